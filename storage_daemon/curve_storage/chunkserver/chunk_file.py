@@ -143,13 +143,17 @@ class ChunkFile:
             self._set_bad(block)
         return self
 
-    def _contradictions(self) -> list[int]:
-        """Blocks whose bit and entry differ. All at once: random reads of many chunks open one after the other."""
+    def _with_checksum(self) -> bytes:
+        """One byte per block, 1 where the table has an entry."""
         raw = bytes(self._raw_table)
         found = 0
         for part in range(4):
             found |= int.from_bytes(raw[part::4], "little")
-        entries = found.to_bytes(BLOCKS, "little").translate(_IS_SET)
+        return found.to_bytes(BLOCKS, "little").translate(_IS_SET)
+
+    def _contradictions(self) -> list[int]:
+        """Blocks whose bit and entry differ. All at once: random reads of many chunks open one after the other."""
+        entries = self._with_checksum()
         bits = _FULL if self._bitmap == _FULL_BITMAP else b"".join([_BITS[each] for each in bytes(self._bitmap)])
         if bits == entries:
             return []
@@ -323,19 +327,11 @@ class ChunkFile:
     def written_runs(self, longest: int) -> list[tuple[int, int]]:
         """(first block, count) of the stretches that have a checksum, each of at most `longest` blocks."""
         runs = []
-        first, count = 0, 0
-        for block in range(BLOCKS):
-            if self.table[block]:
-                if not count:
-                    first = block
-                count += 1
-                if count < longest:
-                    continue
-            if count:
-                runs.append((first, count))
-                count = 0
-        if count:
-            runs.append((first, count))
+        entries = self._with_checksum() + b"\0"
+        end = 0
+        while (first := entries.find(1, end)) >= 0:
+            end = min(entries.find(0, first), first + longest)
+            runs.append((first, end - first))
         return runs
 
 

@@ -333,8 +333,8 @@ class Copyset:
 
     def is_bad(self, chunk: ChunkFile, block: int) -> bool:
         """Reads the block again and compares; blocking, for the rare moment of a repair. Raises DiskFailed."""
-        data = chunk.read_blocking(block * BLOCK_SIZE, BLOCK_SIZE)
-        return bool(chunk.check(block * BLOCK_SIZE, data))
+        offset = block * BLOCK_SIZE
+        return block in chunk.bad or bool(chunk.check(offset, chunk.read_blocking(offset, BLOCK_SIZE)))
 
     def install(self, chunk_id: int, first: int, entries: Sequence[int], data: Buffer) -> int:
         """Puts another replica's blocks where this one's are still bad (a newer write wins). Returns how many.

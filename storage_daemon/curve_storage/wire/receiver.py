@@ -48,7 +48,7 @@ class FrameConnection(asyncio.BufferedProtocol):
     def __init__(self, loop: asyncio.AbstractEventLoop, pool: BufferPool = SHARED_POOL) -> None:
         self._loop = loop
         self._pool = pool
-        self._buffer = bytearray(RECEIVE_BUFFER)
+        self._buffer = bytearray()  # made with the first bytes: attempts to reach a dead peer need none
         self._view = memoryview(self._buffer)
         self._start = 0
         self._end = 0
@@ -118,6 +118,9 @@ class FrameConnection(asyncio.BufferedProtocol):
             return rest
         if self._start == self._end:
             self._start = self._end = 0
+            if not self._buffer:
+                self._buffer = bytearray(RECEIVE_BUFFER)
+                self._view = memoryview(self._buffer)
         elif RECEIVE_BUFFER - self._end < _LEAST_ROOM:
             held = self._end - self._start
             self._view[:held] = self._view[self._start : self._end]
