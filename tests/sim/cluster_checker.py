@@ -138,7 +138,7 @@ class History:
             size = BLOCK if unit[2] < 0 else SECTOR
             found = data[start : start + size]
             number, block, sector = _PATTERN.unpack_from(found)
-            if found.count(0) == size:
+            if found == bytes(size):
                 operation.values[unit] = 0
                 continue
             if found != found[: _PATTERN.size] * (size // _PATTERN.size):

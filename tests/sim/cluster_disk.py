@@ -17,7 +17,7 @@ from typing import Any
 
 from cluster_file import PAGE as PAGE
 from cluster_file import File as File
-from cluster_loop import Killed, Process
+from cluster_loop import RUNNING, Killed, Process
 
 _LARGE = 1 << 20
 MOUNTS: dict[str, Disk] = {}
@@ -68,7 +68,7 @@ class Disk:
     def check(self) -> None:
         """Before each operation: the process may die here. Raises Killed."""
         process = self.process
-        if Process.running is not process or process.loop is None:
+        if RUNNING.process is not process or process.loop is None:
             raise Killed
         process.step()
 
@@ -172,7 +172,7 @@ def _disk(path: Any) -> Disk:
 
 
 def _disk_of(fd: int) -> Disk:
-    process = Process.running
+    process = RUNNING.process
     if process is None or process.loop is None:
         raise Killed
     return MOUNTS[process.name]
@@ -237,7 +237,7 @@ class SimOs:
         return disk.handle(found)
 
     def close(self, fd: int) -> None:
-        process = Process.running
+        process = RUNNING.process
         if process is not None and process.name in MOUNTS:
             MOUNTS[process.name].handles.pop(fd, None)
 

@@ -73,11 +73,12 @@ class Etcd:
 
     def _expire(self) -> None:
         assert self.process.loop is not None
-        self.process.loop.call_later(0.05, self._expire)
         now = self.world.scheduler.time
         for lease, (_, until) in list(self._leases.items()):
             if now >= until:
                 self._drop(lease)
+        soonest = min([0.5, *(until - now for _, until in self._leases.values())])
+        self.process.loop.call_later(max(soonest, 0.01), self._expire)
 
     def _drop(self, lease: int) -> None:
         del self._leases[lease]

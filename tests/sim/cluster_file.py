@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import random
+from typing import Final
 
-PAGE = 4096
-SECTOR = 512
-ZEROS = bytes(PAGE)
+PAGE: Final = 4096
+SECTOR: Final = 512
+ZEROS: Final = bytes(PAGE)
 
 
 class File:
@@ -24,8 +25,8 @@ class File:
 
     def __deepcopy__(self, memo: object) -> File:
         """For `copy.deepcopy` of a disk: pages never change, so copies share them."""
-        twin = File.__new__(File)
-        twin.__dict__.update(self.__dict__)
+        twin = File()
+        twin.size, twin.durable_size, twin.errors, twin.told = self.size, self.durable_size, self.errors, self.told
         twin.pages, twin.durable = dict(self.pages), dict(self.durable)
         twin.unsynced, twin.lost = list(self.unsynced), set(self.lost)
         return twin
@@ -140,7 +141,7 @@ def _put(pages: dict[int, bytes], offset: int, data: bytes) -> None:
         part = data[position : position + size]
         old = pages.get(page)
         if old is None:
-            if part.count(0) != size:
+            if not ZEROS.startswith(part):
                 pages[page] = part if size == PAGE else ZEROS[:start] + part + ZEROS[start + size :]
         else:
             pages[page] = part if size == PAGE else old[:start] + part + old[start + size :]

@@ -9,17 +9,21 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import itertools
 import random
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context, copy_context
-from typing import Any
+from typing import Any, Final
 
-STEPS_PER_TURN = 8
-WALL = 1_700_000_000.0
-_NEVER = float("inf")
+from cluster_task import SimTask
+
+STEPS_PER_TURN: Final = 8
+WALL: Final = 1_700_000_000.0
+_NEVER: Final = float("inf")
+_push: Final[Any] = heapq.heappush
+_pop: Final[Any] = heapq.heappop
+_set_running_loop: Final[Any] = asyncio._set_running_loop
 
 
 class Killed(BaseException):
@@ -31,32 +35,28 @@ class Scheduler:
 
     def __init__(self) -> None:
         self.time = 0.0
-        self._queue: list[tuple[float, int, Callable[[], None]]] = []
-        self._order = itertools.count()
+        self.steps = 0
+        """Callbacks that processes have run."""
+        self._queue: list[tuple[float, int, Callable[[], object]]] = []
+        self._order = 0
 
-    def at(self, when: float, action: Callable[[], None]) -> None:
-        heapq.heappush(self._queue, (when if when > self.time else self.time, next(self._order), action))
+    def at(self, when: float, action: Callable[[], object]) -> None:
+        self._order += 1
+        _push(self._queue, (when if when > self.time else self.time, self._order, action))
 
-    def later(self, delay: float, action: Callable[[], None]) -> None:
+    def later(self, delay: float, action: Callable[[], object]) -> None:
         self.at(self.time + delay, action)
 
     def step(self) -> None:
-        self.time, _, action = heapq.heappop(self._queue)
+        self.time, _, action = _pop(self._queue)
         action()
 
-
-class Numbered:
-    """Hashes by creation: iteration over sets is the same in every run."""
-
-    numbers = itertools.count()
-    """Renewed for each simulation."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._number = next(Numbered.numbers)
-        super().__init__(*args, **kwargs)
-
-    def __hash__(self) -> int:
-        return self._number
+    def run(self, seconds: float) -> None:
+        """The next event, and all that follow it within that time."""
+        self.step()
+        end = self.time + seconds
+        while self._queue and self._queue[0][0] <= end:
+            self.step()
 
 
 class Call:
@@ -66,7 +66,7 @@ class Call:
 
     def __init__(self, callback: Any, args: tuple[Any, ...], context: Context | None, moment: float = 0.0) -> None:
         self.callback = callback
-        self.args = args
+        self.args: Any = args
         self.context = context if context is not None else copy_context()
         self.gone = False
         self.moment = moment
@@ -82,14 +82,6 @@ class Call:
         return self.moment
 
 
-class SimTask(Numbered, asyncio.Task):  # type: ignore[type-arg]
-    pass
-
-
-class SimFuture(Numbered, asyncio.Future):  # type: ignore[type-arg]
-    pass
-
-
 class SimExecutor:
     """Stands for a ThreadPoolExecutor: `ProcessLoop.run_in_executor` runs the work."""
 
@@ -103,12 +95,11 @@ class SimExecutor:
 class Process:
     """A program on a machine of its own: survives its lives. rate, offset: of its monotonic clock against the world's.
 
-    boot: makes the coroutine of a new life. network: see cluster_network; steps, errors: reported to `world`."""
-
-    running: Process | None = None
+    boot: makes the coroutine of a new life. network: see cluster_network; errors: reported to `world`."""
 
     def __init__(self, world: Any, name: str, boot: Callable[[Process], Coroutine[Any, Any, None]]) -> None:
         self.world = world
+        self.scheduler: Scheduler = world.scheduler
         self.name = name
         self.boot = boot
         self.rng: random.Random = world.rng
@@ -130,17 +121,17 @@ class Process:
         """Nothing that is asked of its disk ends."""
         self.threaded = False
         """What runs at the moment runs in a thread."""
-        self._stuck: list[Callable[[], None]] = []
-        self.on_kill: list[Callable[[], None]] = []
+        self._stuck: list[Callable[[], object]] = []
+        self.on_kill: list[Callable[[], object]] = []
         self._buried: list[ProcessLoop] = []
 
     # --- its clock -------------------------------------------------------------------------------------------------
 
     def monotonic(self) -> float:
-        return self.offset + self.world.scheduler.time * self.rate
+        return self.offset + self.scheduler.time * self.rate
 
     def wall(self) -> float:
-        return WALL + self.world.scheduler.time + self.wall_offset
+        return WALL + self.scheduler.time + self.wall_offset
 
     # --- life ------------------------------------------------------------------------------------------------------
 
@@ -195,7 +186,7 @@ class Process:
     def resume(self) -> None:
         self.paused_until = 0.0
         if self.loop is not None:
-            self.loop._wake(self.world.scheduler.time)
+            self.loop._wake(self.scheduler.time)
 
     def on_disk(self, action: Callable[[], Any], delay: float | None = None) -> None:
         """What a thread does with the disk, after as long as that takes (seconds), or when it answers again."""
@@ -219,19 +210,33 @@ class Process:
         self._buried.clear()
 
 
-class ProcessLoop(asyncio.AbstractEventLoop):
-    """The event loop of one life."""
+class Running:
+    """process: whose code runs at the moment. Not an attribute of a class: each change of one slows all its objects."""
+
+    def __init__(self) -> None:
+        self.process: Process | None = None
+
+
+RUNNING: Final = Running()
+
+
+class ProcessLoop:
+    """The event loop of one life: as much of asyncio.AbstractEventLoop as the product uses."""
 
     def __init__(self, process: Process) -> None:
         self.process = process
-        self._scheduler: Scheduler = process.world.scheduler
+        self._scheduler = process.scheduler
         self._ready: deque[Call] = deque()
         self._timers: list[tuple[float, int, Call]] = []
-        self._order = itertools.count()
+        self._order = 0
         self._woken = _NEVER
         self._turns: set[float] = set()
         """When the scheduler will call."""
-        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._tasks: dict[int, asyncio.Task[Any]] = {}
+
+    def next_number(self) -> int:
+        self._order += 1
+        return self._order
 
     @property
     def alive(self) -> bool:
@@ -261,31 +266,32 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         if timers:
             local = process.monotonic() + 1e-9
             while timers and timers[0][0] <= local:
-                call = heapq.heappop(timers)[2]
+                call = _pop(timers)[2]
                 if not call.gone:
                     ready.append(call)
-        self.run(STEPS_PER_TURN)
+        if ready:
+            self.run(STEPS_PER_TURN)
         if process.loop is not self:
             return
         if ready:
             self._wake(now + 2e-5)
             return
         while timers and timers[0][2].gone:
-            heapq.heappop(timers)
+            _pop(timers)
         if timers:
             self._wake((timers[0][0] - process.offset) / process.rate)
 
     def run(self, most: int) -> None:
-        process, ready, world = self.process, self._ready, self.process.world
-        Process.running = process
-        asyncio._set_running_loop(self)
+        process, ready = self.process, self._ready
+        RUNNING.process = process
+        _set_running_loop(self)
         try:
             while ready and most and process.loop is self:
                 call = ready.popleft()
                 if call.gone:
                     continue
                 most -= 1
-                world.steps += 1
+                self._scheduler.steps += 1
                 if process.crash_after:
                     process.step()
                 try:
@@ -297,13 +303,13 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         except Killed:
             pass
         finally:
-            asyncio._set_running_loop(None)
-            Process.running = None
+            _set_running_loop(None)
+            RUNNING.process = None
 
     def dispose(self) -> None:
         self._ready.clear()
         self._timers.clear()
-        for task in self._tasks:
+        for task in list(self._tasks.values()):
             with suppress(BaseException):
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
                 task.get_coro().close()  # type: ignore[union-attr]
@@ -319,35 +325,38 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         process = self.process
         if process.loop is self:
             self._ready.append(call)
-            if Process.running is not process:
+            if RUNNING.process is not process:
                 self._wake(self._scheduler.time)
         return call
 
-    call_soon_threadsafe = call_soon
+    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> Any:
+        return self.call_soon(callback, *args, context=context)
 
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
-        return self.call_at(self.process.monotonic() + delay, callback, *args, context=context)
+        return self._set_timer(Call(callback, args, context, self.process.monotonic() + delay))
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
-        call = Call(callback, args, context, when)
-        process = self.process
+        return self._set_timer(Call(callback, args, context, when))
+
+    def _set_timer(self, call: Call) -> Call:
+        process, when = self.process, call.moment
         if process.loop is self:
-            heapq.heappush(self._timers, (when, next(self._order), call))
-            if Process.running is not process:
+            _push(self._timers, (when, self.next_number(), call))
+            if RUNNING.process is not process:
                 self._wake((when - process.offset) / process.rate)
         return call
 
     def create_future(self) -> asyncio.Future[Any]:
-        return SimFuture(loop=self)
+        return asyncio.Future(loop=self)  # type: ignore[arg-type]
 
     def create_task(self, coro: Any, *, name: str | None = None, context: Any = None) -> asyncio.Task[Any]:
-        task: asyncio.Task[Any] = SimTask(coro, loop=self, name=name, context=context)
-        self._tasks[task] = None
+        task: asyncio.Task[Any] = SimTask(coro, loop=self, name=name, context=context)  # type: ignore[arg-type]
+        self._tasks[id(task)] = task
         task.add_done_callback(self._task_done)
         return task
 
     def _task_done(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.pop(task, None)
+        self._tasks.pop(id(task), None)
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:
         future = self.create_future()
@@ -382,7 +391,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         if delay <= 0:
             self.call_soon(action)
         else:
-            self._scheduler.later(delay, lambda: self.call_soon(action) and None)
+            self._scheduler.later(delay, lambda: self.call_soon(action))
 
     async def create_server(self, factory: Any, host: Any = None, port: Any = None, **_: Any) -> Any:
         return self.process.world.network.listen(self, factory, host, port)

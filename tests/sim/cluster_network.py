@@ -10,13 +10,14 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
-from cluster_loop import ProcessLoop
+from cluster_loop import ProcessLoop, Scheduler
 
 from curve_storage.wire.frame import HEADER, HEADER_SIZE
 
-_HIGH = 8 << 20
+_HIGH: Final = 8 << 20
 
 
 class Network:
@@ -24,42 +25,43 @@ class Network:
 
     def __init__(self, world: Any) -> None:
         self.world = world
+        self.scheduler: Scheduler = world.scheduler
         self.rng: random.Random = world.rng
         self.listeners: dict[str, tuple[ProcessLoop, Callable[[], Any]]] = {}
         self.connections: dict[Connection, None] = {}
         self.cut: set[tuple[str, str]] = set()
         self.jitter = 0.0
         self.duplicates = 0.0
-        self._waiting: dict[tuple[str, str], list[Callable[[], None]]] = {}
+        self._waiting: dict[tuple[str, str], list[Callable[[], object]]] = {}
 
     def delay(self) -> float:
         rng = self.rng
-        base = rng.uniform(0.0001, 0.002)
+        base = 0.0001 + 0.0019 * rng.random()
         return base + (rng.uniform(0.0, 0.4) if self.jitter and rng.random() < self.jitter else 0.0)
 
-    def reach(self, source: str, target: str, action: Callable[[], None]) -> None:
+    def reach(self, source: str, target: str, action: Callable[[], object]) -> None:
         """Now, or when the link works again."""
         if (source, target) in self.cut:
             self._waiting.setdefault((source, target), []).append(action)
         else:
             action()
 
-    def send(self, source: str, target: str, action: Callable[[], None]) -> None:
+    def send(self, source: str, target: str, action: Callable[[], object]) -> None:
         """One message, in no order with others."""
-        self.world.scheduler.later(self.delay(), lambda: self.reach(source, target, action))
+        self.scheduler.later(self.delay(), lambda: self.reach(source, target, action))
 
     def set_cut(self, links: set[tuple[str, str]]) -> None:
         self.cut = links
         for link in [link for link in self._waiting if link not in links]:
             for action in self._waiting.pop(link):
-                self.world.scheduler.later(self.delay(), lambda link=link, action=action: self.reach(*link, action))
+                self.scheduler.later(self.delay(), partial(self.reach, link[0], link[1], action))
 
     # --- TCP ---------------------------------------------------------------------------------------------------------
 
     def listen(self, loop: ProcessLoop, factory: Callable[[], Any], host: str, port: int) -> SimServer:
         address = f"{host}:{port}"
         self.listeners[address] = (loop, factory)
-        loop.process.on_kill.append(lambda: self.listeners.pop(address, None) and None)
+        loop.process.on_kill.append(lambda: self.listeners.pop(address, None))
         return SimServer(self, address)
 
     async def connect(self, loop: ProcessLoop, factory: Callable[[], Any], address: str) -> tuple[Any, Any]:
@@ -101,11 +103,9 @@ class Network:
                 if end.loop.process.name == name:
                     other = end.other
                     end.dead = True
-                    self.world.scheduler.later(
-                        silent + self.delay(),
-                        lambda other=other, name=name: self.reach(
-                            name, other.loop.process.name, lambda: other.break_(ConnectionResetError(104, "reset"))
-                        ),
+                    reset = partial(other.break_, ConnectionResetError(104, "reset"))
+                    self.scheduler.later(
+                        silent + self.delay(), partial(self.reach, name, other.loop.process.name, reset)
                     )
 
 
@@ -143,13 +143,12 @@ class Connection:
         self.ends = (near, far)
 
 
-class SimTransport(asyncio.Transport):
-    """One end of a connection."""
+class SimTransport:
+    """One end of a connection: as much of asyncio.Transport as the product uses."""
 
     other: SimTransport
 
     def __init__(self, network: Network, connection: Connection, loop: ProcessLoop, protocol: Any, peer: str) -> None:
-        super().__init__()
         self.network = network
         self.connection = connection
         self.loop = loop
@@ -184,7 +183,7 @@ class SimTransport(asyncio.Transport):
         self._send(chunk)
         if whole and network.duplicates and network.rng.random() < network.duplicates:
             delay = network.rng.choice((0.01, 0.3, 3.0)) * network.rng.random()
-            network.world.scheduler.later(delay, lambda: self._again(chunk))
+            network.scheduler.later(delay, lambda: self._again(chunk))
 
     def writelines(self, parts: Any) -> None:
         self.write(b"".join(parts))
@@ -209,13 +208,13 @@ class SimTransport(asyncio.Transport):
 
     def _send(self, chunk: bytes | None) -> None:
         network = self.network
-        self._last = max(self._last, network.world.scheduler.time + network.delay())
+        self._last = max(self._last, network.scheduler.time + network.delay())
         if chunk is not None:
             self._flying += len(chunk)
             if self._flying > self._high and not self._paused:
                 self._paused = True
                 self.protocol.pause_writing()
-        network.world.scheduler.at(self._last, lambda: self._arrive(chunk))
+        network.scheduler.at(self._last, lambda: self._arrive(chunk))
 
     def _arrive(self, chunk: bytes | None) -> None:
         link = self.loop.process.name, self.other.loop.process.name

@@ -16,14 +16,14 @@ import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
 import structlog
 from cluster_disk import SimOs
-from cluster_loop import Process, ProcessLoop, SimExecutor
+from cluster_loop import RUNNING, Process, ProcessLoop, SimExecutor
 from cluster_rpc import SimChannel, SimGrpcServer
 from grpc import aio
 from releases.kept import package
@@ -42,8 +42,8 @@ class SimSync:
         self._finished = finished
 
     def start(self) -> None:
-        assert Process.running is not None and Process.running.loop is not None
-        self._loop: ProcessLoop = Process.running.loop
+        assert RUNNING.process is not None and RUNNING.process.loop is not None
+        self._loop: ProcessLoop = RUNNING.process.loop
 
     def submit(self, batch: Batch) -> None:
         process = self._loop.process
@@ -59,10 +59,7 @@ class SimSync:
             finally:
                 process.threaded = False
             # The disk is done; the loop hears of it later.
-            self._loop.later(
-                process.rng.uniform(0, 1e-3),
-                lambda: self._loop.call_soon_threadsafe(self._finished, batch, error, delay),
-            )
+            self._loop.later(process.rng.uniform(0, 1e-3), partial(self._finished, batch, error, delay))
 
         process.on_disk(write, delay)
 
@@ -73,15 +70,38 @@ class SimSync:
         pass
 
 
+class SimEvent:
+    """threading.Event of the pool's worker."""
+
+    def __init__(self) -> None:
+        self._set = False
+        self._waiter: Callable[[], None] | None = None
+
+    def set(self) -> None:
+        self._set = True
+        waiter, self._waiter = self._waiter, None
+        if waiter is not None:
+            waiter()
+
+    def clear(self) -> None:
+        self._set = False
+
+    def then(self, waiter: Callable[[], None], loop: ProcessLoop, timeout: float) -> None:
+        """Stands for `wait`."""
+        self._waiter = waiter
+        loop.later(0.0 if self._set else timeout, lambda: self.set() if self._waiter is waiter else None)
+
+
 def start_pool(pool: Any) -> None:
     """The pool's worker, as steps of the event loop."""
-    process = Process.running
+    process = RUNNING.process
     assert process is not None and process.loop is not None
     loop = process.loop
 
     def work() -> None:
         if pool._stopping:
             return
+        pool._wake.clear()
         process.threaded = True
         try:
             busy = pool._try_step()
@@ -93,8 +113,14 @@ def start_pool(pool: Any) -> None:
             return
         finally:
             process.threaded = False
+        if busy:
+            go_on()
+        else:  # a thread that is woken may be kept waiting for a processor
+            pool._wake.then(lambda: loop.later(process.rng.uniform(0.0, 0.1), go_on), loop, 1.0)
+
+    def go_on() -> None:
         if process.loop is loop:
-            process.on_disk(work, None if busy else 0.1)
+            process.on_disk(work)
 
     process.on_disk(work)
 
@@ -133,7 +159,7 @@ def simulated(world: Any) -> Iterator[None]:
     before = structlog.get_config()
 
     def trace(_logger: Any, method: str, event: dict[str, Any]) -> Any:
-        process = Process.running
+        process = RUNNING.process
         fields = " ".join(f"{key}={value}" for key, value in event.items() if key not in ("event", "source"))
         world.note(process.name if process else "-", f"{event.get('source')}: {event['event']} {fields}", method)
         raise structlog.DropEvent
@@ -185,7 +211,7 @@ def _machine(rng: random.Random, disk: SimOs, put: Callable[[Any, str, Any], Non
 
 
 def _clock(real: Callable[[], float], simulated: Callable[[Process], float]) -> float:
-    process = Process.running
+    process = RUNNING.process
     return real() if process is None else simulated(process)
 
 
@@ -193,13 +219,18 @@ def _never(seconds: float) -> None:
     raise AssertionError("nothing may block in the simulation")
 
 
-def _patch(product: str, disk: SimOs, put: Callable[[Any, str, Any], None]) -> None:
-    """product: the package's name, of the present release or of an earlier one."""
+@cache
+def _load(product: str) -> None:
     for part in _PACKAGES:
         with suppress(ModuleNotFoundError):  # an earlier release has fewer
             for found in pkgutil.iter_modules(import_module(f"{product}.{part}").__path__, f"{product}.{part}."):
                 if not found.name.endswith(".main"):
                     import_module(found.name)
+
+
+def _patch(product: str, disk: SimOs, put: Callable[[Any, str, Any], None]) -> None:
+    """product: the package's name, of the present release or of an earlier one."""
+    _load(product)
     modules = {
         name.removeprefix(f"{product}."): module
         for name, module in list(sys.modules.items())
@@ -227,6 +258,7 @@ def _patch(product: str, disk: SimOs, put: Callable[[Any, str, Any], None]) -> N
     if last_word := modules.get("replica.last_word"):  # not in 0.1.0
         put(last_word, "threading", SimpleNamespace(Thread=_AtOnce))
         put(last_word.LastWord, "_report", _tell_all)
+    put(modules["chunkserver.pool"], "threading", SimpleNamespace(Event=SimEvent))
     pool = modules["chunkserver.pool"].ChunkPool
     put(pool, "start", start_pool)
     put(pool, "_write_ahead", lambda pool, path: None)
@@ -245,7 +277,7 @@ class _AtOnce:
         self._target = target
 
     def start(self) -> None:
-        process = Process.running
+        process = RUNNING.process
         assert process is not None
         if not process.hangs:
             self._target()
@@ -256,7 +288,7 @@ class _AtOnce:
 
 def _tell_all(word: Any, request: Any, addresses: dict[str, None]) -> bool:
     """The process that says it does not live to hear an answer."""
-    process = Process.running
+    process = RUNNING.process
     assert process is not None
     for address in addresses:
         process.world.rpc.tell(process.name, address, "/curve.mds.v1.Heartbeat/Report", request.SerializeToString())
@@ -265,5 +297,5 @@ def _tell_all(word: Any, request: Any, addresses: dict[str, None]) -> bool:
 
 def _tuned(config: Any, **values: Any) -> Any:
     """The configuration of consensus, with what is drawn for this machine."""
-    assert Process.running is not None
-    return config(**values, **Process.running.consensus)
+    assert RUNNING.process is not None
+    return config(**values, **RUNNING.process.consensus)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 import grpc
-from cluster_loop import Process, ProcessLoop
+from cluster_loop import RUNNING, Process, ProcessLoop
 from grpc import aio
 
 from curve_storage.errors import CurveError
@@ -97,9 +97,9 @@ class SimChannel:
     """Of the process that makes it."""
 
     def __init__(self, address: str, *_: Any, **__: Any) -> None:
-        assert Process.running is not None and Process.running.loop is not None
-        self._loop = Process.running.loop
-        self._rpc: Rpc = Process.running.world.rpc
+        assert RUNNING.process is not None and RUNNING.process.loop is not None
+        self._loop = RUNNING.process.loop
+        self._rpc: Rpc = RUNNING.process.world.rpc
         self._address = address
 
     def unary_unary(
@@ -222,9 +222,9 @@ class SimGrpcServer:
     """grpc.aio.Server for the generated add_…Servicer_to_server functions; `listen` gives it an address."""
 
     def __init__(self) -> None:
-        assert Process.running is not None and Process.running.loop is not None
-        self._process = Process.running
-        self._loop: ProcessLoop = Process.running.loop
+        assert RUNNING.process is not None and RUNNING.process.loop is not None
+        self._process = RUNNING.process
+        self._loop: ProcessLoop = RUNNING.process.loop
         self._handlers: dict[str, Any] = {}
 
     def add_generic_rpc_handlers(self, handlers: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import zlib
 from array import array
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ from cluster_disk import SimPath
 from cluster_draw import Draw
 from cluster_faults import Faults
 from cluster_lasting import LastingFault
-from cluster_loop import Killed, Process
+from cluster_loop import RUNNING, Killed, Process
 from cluster_patches import simulated
 from cluster_workload import Director
 from cluster_world import StorageMachine, Violation, World
@@ -29,6 +30,7 @@ EVENTS = 400
 _READY_WITHIN = 60.0
 _CALM_WITHIN = 120.0
 _LOAD_WITHIN = 400.0
+_lives = itertools.count()
 
 __all__ = ["EVENTS", "Life", "Violation", "run"]
 
@@ -187,13 +189,13 @@ class Life:
 
 @contextmanager
 def _inside(process: Process) -> Iterator[None]:
-    Process.running = process
+    RUNNING.process = process
     try:
         yield
     except Killed:
         raise AssertionError("a machine died while it was looked at") from None
     finally:
-        Process.running = None
+        RUNNING.process = None
 
 
 def _replica(machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
@@ -217,8 +219,9 @@ def _replica(machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
                 return f"chunk {number} has bad blocks {sorted(chunk.bad)[:5]}"
             entries = chunk.entries(0, BLOCKS)
             file: Any = machine.disk.get(SimPath(copyset.path / chunk_file_name(number)))
-            for block, entry in enumerate(array("I", entries)):
-                if entry and (crc32c(file.read(DATA_START + block * 4096, 4096)) or 1) != entry:
+            table = array("I", entries)
+            for block in itertools.compress(range(BLOCKS), table):
+                if (crc32c(file.read(DATA_START + block * 4096, 4096)) or 1) != table[block]:
                     return f"chunk {number} block {block} does not match its checksum"
             chunks.append((number, zlib.crc32(entries)))
     writers = copyset.writers.dump()
@@ -228,7 +231,8 @@ def _replica(machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
 @contextmanager
 def _rare_collections() -> Iterator[None]:
     """What was there before is not searched for garbage again and again, nor what lives as long as this."""
-    gc.collect()  # of the life before, which would stay for ever
+    if next(_lives) % 16 == 0:
+        gc.collect()  # of the lives before, which would stay for ever
     gc.freeze()
     before = gc.get_threshold()
     gc.set_threshold(200_000, 20, 100)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from cluster_checker import BLOCK, SECTOR, History, Operation, Unit, Writer, pattern
-from cluster_loop import Process
+from cluster_loop import RUNNING, Process
 from cluster_world import ClientMachine, World
 
 from curve_storage.client.cluster import Cluster
@@ -216,11 +216,19 @@ class Node(ClientMachine):
         super().__init__(world, name)
         self.history = history
         self.volumes = volumes
+        self._news = asyncio.Event()
+
+    def tell(self) -> None:
+        """It holds another volume."""
+        if self.process.loop is not None:
+            self.process.loop.later(self.world.rng.uniform(0.0, 0.05), self._news.set)
 
     async def work(self, cluster: Cluster) -> None:
         begun: set[tuple[str, int]] = set()
         tasks = set()
+        self._news = news = asyncio.Event()
         while True:
+            news.clear()
             for volume in self.volumes:
                 key = volume.path, volume.epoch
                 if volume.holder is self and key not in begun:
@@ -228,10 +236,10 @@ class Node(ClientMachine):
                     task = asyncio.get_running_loop().create_task(self._hold(cluster, volume, volume.epoch))
                     tasks.add(task)
                     task.add_done_callback(tasks.discard)
-            await asyncio.sleep(0.05)
+            await news.wait()
 
     async def _hold(self, cluster: Cluster, volume: Volume, epoch: int) -> None:
-        process = Process.running
+        process = RUNNING.process
         assert process is not None
         try:
             handle = await BlockVolume.open(cluster, path=volume.path, epoch=epoch, patience=None)
@@ -351,6 +359,7 @@ class Director(ClientMachine):
         self.attachments += 1
         self.history.fence(volume.name, reply.epoch)
         volume.epoch, volume.holder = reply.epoch, node
+        node.tell()
 
     def _keep_unaware(self, node: Node) -> None:
         """The old holder cannot hear of it from the MDS for a while: it goes on writing, and must be refused."""
@@ -404,8 +413,8 @@ class Director(ClientMachine):
         create = pb.CreateVolumeRequest(path=volume.path, size=GiB)
         made = await self.persist(lambda: cluster.mds.namespace.CreateVolume(create, timeout=5))
         handle = await BlockVolume.open(cluster, volume_id=made.volume.id, patience=None)
-        assert Process.running is not None
-        return made.volume.id, WriterSession(self.world, self.history, Process.running, volume, handle)
+        assert RUNNING.process is not None
+        return made.volume.id, WriterSession(self.world, self.history, RUNNING.process, volume, handle)
 
     async def _remove(self, cluster: Cluster, identity: int) -> None:
         delete = pb.DeleteVolumeRequest(volume=pb.VolumeRef(id=identity), force=True)
@@ -433,8 +442,8 @@ class Director(ClientMachine):
             )  # type: ignore[misc]
             self.history.fence(volume.name, reply.epoch)
             handle = await BlockVolume.open(cluster, path=volume.path, epoch=reply.epoch, patience=None)
-            assert Process.running is not None
-            session = WriterSession(self.world, self.history, Process.running, volume, handle)
+            assert RUNNING.process is not None
+            session = WriterSession(self.world, self.history, RUNNING.process, volume, handle)
             for block in volume.blocks():
                 await session.read(block, 1)
             await handle.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import itertools
 import random
 import sys
 from collections import Counter
@@ -16,7 +15,7 @@ from typing import Any
 from cluster_disk import MOUNTS, Directory, Disk, SimPath
 from cluster_etcd import ADDRESS as ETCD
 from cluster_etcd import Etcd
-from cluster_loop import Killed, Numbered, Process, Scheduler
+from cluster_loop import Killed, Process, Scheduler
 from cluster_network import Network
 from cluster_rpc import Rpc
 from releases.kept import package
@@ -30,6 +29,7 @@ from curve_storage.units import CHUNKS_PER_SEGMENT, KiB, MiB
 
 MDS = ("mds1:6700", "mds2:6700")
 KEYRING = Path("/keyring")
+_MOMENT = 0.01
 SEGMENT = 256 * KiB
 LOG_MARGIN = 4 * SEGMENT
 """The log may be so much larger than its limit: what is not committed must get in to be settled."""
@@ -48,11 +48,9 @@ class World:
     """The machines, what connects them, and the record of what happened."""
 
     def __init__(self, seed: int) -> None:
-        Numbered.numbers = itertools.count()
         self.seed = seed
         self.rng = random.Random(seed)
         self.scheduler = Scheduler()
-        self.steps = 0
         self.events = 0
         self.calm = False
         """Clients and faults have ended."""
@@ -128,7 +126,8 @@ class World:
     # --- time --------------------------------------------------------------------------------------------------------
 
     def step(self) -> None:
-        self.scheduler.step()
+        """A moment goes by. Raises the first Violation."""
+        self.scheduler.run(_MOMENT)
         if self.violation is not None:
             raise self.violation
 

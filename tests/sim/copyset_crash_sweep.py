@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 from cluster_disk import MOUNTS, Disk, File
-from cluster_loop import Process
+from cluster_loop import RUNNING
 from copyset_member import GROUP, MEMBERS, NODE, Loss, Machine, Member, SweepOs, mounted
 from copyset_model import SPAN, Clients, State, content
 
@@ -65,17 +65,17 @@ class Workload:
         mounted(self.peer)
 
     def _copy(self) -> None:
-        if Process.running is self.machine:
+        if RUNNING.process is self.machine:
             root, journal = copy.deepcopy((self.disk.root, self.disk._journal))
             self.points.append(Point(root, journal, self.member.acknowledged))
 
     @contextmanager
     def at(self, machine: Machine) -> Iterator[None]:
-        before, Process.running = Process.running, machine  # type: ignore[assignment]
+        before, RUNNING.process = RUNNING.process, machine  # type: ignore[assignment]
         try:
             yield
         finally:
-            Process.running = before
+            RUNNING.process = before
 
     async def run(self, steps: int) -> None:
         with self.at(self.peer):
@@ -301,7 +301,7 @@ def on_simulated_disks(os: SweepOs) -> Iterator[None]:
         try:
             yield
         finally:
-            Process.running = None
+            RUNNING.process = None
             MOUNTS.pop("m", None)
             MOUNTS.pop("peer", None)
 

@@ -1,0 +1,16 @@
+"""Tasks whose order in a set is the same in every run."""
+
+from __future__ import annotations
+
+import asyncio
+
+
+class SimTask(asyncio.Task):  # type: ignore[type-arg]
+    """number: by creation, in its event loop. asyncio hashes a task before its maker can tell it one."""
+
+    number = 0
+
+    def __hash__(self) -> int:
+        if not self.number:
+            self.number = self.get_loop().next_number()  # type: ignore[attr-defined]
+        return self.number
