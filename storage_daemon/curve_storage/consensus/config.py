@@ -10,6 +10,7 @@ from curve_storage.units import GiB, KiB, MiB
 
 LARGEST_SEGMENT: Final = 4 * GiB
 """An entry's place in its segment is kept in four bytes."""
+FEWEST_SEGMENTS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +80,7 @@ class LogConfig:
             raise ConfigError("segment_size must be a multiple of 4 KiB, at least 32 KiB", where="log")
         if self.segment_size > LARGEST_SEGMENT:
             raise ConfigError(f"segment_size must be at most {LARGEST_SEGMENT} bytes", where="log")
-        if self.max_size < 3 * self.segment_size:
+        if self.max_size < FEWEST_SEGMENTS * self.segment_size:
             raise ConfigError("max_size must hold at least three segments", where="log", todo="Raise log.max_size")
 
 

@@ -135,6 +135,7 @@ class Host:
             self._incarnation = next_incarnation(self._directory / "incarnation", self.clock.wall)
             opened = SharedLog(disk, self.config.log)
             opened.open()
+            opened.pool.keep_reserve()
             return opened
 
         shared = await self.in_background(open_log)

@@ -73,11 +73,9 @@ class Checkpointer:
         # What a batch brings may be applied when it is durable, and a checkpoint then frees the log.
         room_comes = freed or self._segments.recycling or self._host.syncing or shared.pool.free or shared.relocating
         room_comes = room_comes or self._slow_one_frees()
-        if shared.stalled and not room_comes and shared.pool.files >= shared.pool.max_files:
-            # What fills the log is not committed yet: a vote or a truncation must get in to settle it.
-            await self._host.in_background(lambda: shared.pool.prepare(beyond_limit=True))
-            await self._relocation.run()
-            self._host.schedule()
+        if shared.stalled and not room_comes and shared.pool.files >= shared.pool.limit:
+            # What fills the log is not committed yet: it must move, or a vote or a truncation get in to settle it.
+            await self._relocation.run(beyond_limit=True)
 
     async def _run_slow(self, group: Group) -> None:
         await self.checkpoint(group)

@@ -39,8 +39,25 @@ class Relocation:
         shared = self._host.engine.log
         return shared.needed()[0] * 2 >= shared.pool.limit
 
-    async def run(self) -> None:
-        """Writes once more what holds the log back now that everything has its checkpoint, unless it is too much."""
+    async def run(self, *, beyond_limit: bool = False) -> None:
+        """Writes once more what holds the log back now that everything has its checkpoint, unless it is too much.
+
+        beyond_limit: the log is full and gets one more file first, of which others have what is left afterwards."""
+        try:
+            if beyond_limit:
+                await self._room()
+            await self._move()
+            self._complained = False
+        except CurveError as error:  # it goes on from there when there is room
+            if not self._complained:
+                log.warning("no room to write once more what holds the log back", error=str(error))
+            self._complained = True
+        finally:
+            self._host.engine.log.let_go()
+        self._host.schedule()
+
+    async def _move(self) -> None:
+        """Raises DiskFailed when there is no room."""
         host = self._host
         shared = host.engine.log
         slow = [
@@ -52,28 +69,21 @@ class Relocation:
         ]
         size = host.config.log.segment_size
         total = sum(group.log.needed_bytes() for group in slow)
-        little = total <= shared.pool.limit * size // 8
+        most = size * 2 // 3
+        # A log that cannot grow has no other way.
+        little = total <= shared.pool.limit * size // 8 or (shared.pool.refused and shared.stalled and total <= most)
         pays = self._pays(slow, total)
-        try:
-            for group in slow:
-                try:
-                    small = little and group.log.needed_bytes() <= size * 2 // 3
-                    if small and await self._relocates(group):
-                        continue
-                    if pays:
-                        await self._copy(group)
-                    elif not small and shared.needed()[0] + 1 >= shared.pool.limit:
-                        group.log.pinned = None  # the bound is near: the member that lags gets another snapshot instead
-                except Corruption as error:
-                    host.engine.condemn(group, error)
-            self._complained = False
-        except CurveError as error:  # it goes on from there when there is room
-            if not self._complained:
-                log.warning("no room to write once more what holds the log back", error=str(error))
-            self._complained = True
-        finally:
-            shared.let_go()
-        host.schedule()
+        for group in slow:
+            try:
+                small = little and group.log.needed_bytes() <= most
+                if small and await self._relocates(group):
+                    continue
+                if pays:
+                    await self._copy(group)
+                elif not small and shared.needed()[0] + 1 >= shared.pool.limit:
+                    group.log.pinned = None  # the bound is near: the member that lags gets another snapshot instead
+            except Corruption as error:
+                host.engine.condemn(group, error)
 
     def _pays(self, slow: list[Group], total: int) -> bool:
         """Whether to copy what these groups need, `total` bytes: it is time, and twice as much becomes free."""
@@ -144,7 +154,7 @@ class Relocation:
         if self._segments.recycling:
             await asyncio.sleep(_PAUSE)
             return
-        full = pool.files >= pool.max_files
+        full = pool.files >= pool.limit
         if full:
             self._host.engine.log.hold()
         await self._host.in_background(lambda: pool.prepare(beyond_limit=full))
@@ -168,7 +178,8 @@ class Relocation:
         raft = group.raft
         if raft is None or group.installing or host.engine.groups.get(group.id) is not group:
             return False
-        if raft.persisted_index < group.log.last_index:
+        # In a full log raft hears of what is durable only with the rest of its entries, which wait for room.
+        if raft.persisted_index < group.log.last_index and (host.syncing or host.engine.log.unwritten):
             await asyncio.sleep(_PAUSE)  # the newest are not on the disk yet
             return False
         if first <= group.log.base_index:

@@ -221,6 +221,11 @@ class SharedLog(CopyingLog):
 
     # --- batches ---------------------------------------------------------------------------------------------------
 
+    @property
+    def unwritten(self) -> bool:
+        """Records have their places and are in no batch yet."""
+        return bool(self._batch.parts)
+
     def take_batch(self) -> Batch | None:
         """Everything appended since the last batch; the one before must have been finished."""
         if not self._batch.parts and not self._batch.tokens:

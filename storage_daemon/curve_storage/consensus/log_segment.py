@@ -3,6 +3,8 @@
 A file in the pool is written out, so that a sync has no metadata to store, and its first record has no header, so that
 it is never taken for a live segment. Recycling erases the header durably before the file returns, and nothing else:
 torn, it leaves either the whole old segment or none.
+
+One file may be kept in reserve. To make room in a full log takes room, and a full file system has none to give then.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import re
 import threading
 from typing import Final
 
-from curve_storage.consensus.config import LogConfig
+from curve_storage.consensus.config import FEWEST_SEGMENTS, LogConfig
 from curve_storage.consensus.disk import Disk, DiskFile
 from curve_storage.consensus.log_record import HEADER_SIZE, MAGIC_BYTES
 
@@ -64,6 +66,19 @@ class SegmentPool:
         self._numbers: set[int] = set()
         self.max_files = config.max_size // config.segment_size
         self._refused = False
+        self._keeps_reserve = False
+        self._reserve: DiskFile | None = None
+
+    def keep_reserve(self) -> None:
+        """From now on one file is set aside for `prepare(beyond_limit=True)`: one of those that `max_size` holds, or a
+        fourth one. To other versions it is a free file."""
+        self._keeps_reserve = True
+        self.max_files = max(FEWEST_SEGMENTS, self.max_files - 1)
+        self._reserve = self.take()
+
+    @property
+    def _lacks_reserve(self) -> bool:
+        return self._keeps_reserve and self._reserve is None
 
     def existing(self) -> list[DiskFile]:
         """Opens every segment file found; the caller says which of them are free."""
@@ -89,20 +104,35 @@ class SegmentPool:
 
     @property
     def files(self) -> int:
-        return len(self._numbers)
+        """Live and free ones, without the reserve."""
+        return len(self._numbers) - (self._reserve is not None)
+
+    @property
+    def refused(self) -> bool:
+        """The disk had no room for the last file that was begun."""
+        return self._refused
 
     @property
     def limit(self) -> int:
         """How many files there can be: `max_files`, or those there are while the disk has no room for another."""
-        return len(self._numbers) if self._refused else self.max_files
+        return self.files if self._refused else self.max_files
+
+    @property
+    def _may_grow(self) -> bool:
+        return self.files < self.max_files + self._lacks_reserve
 
     def wants_more(self) -> bool:
-        return len(self._free) < self._config.ready_segments and len(self._numbers) < self.max_files
+        return (len(self._free) < self._config.ready_segments or self._lacks_reserve) and self._may_grow
 
     def prepare(self, beyond_limit: bool = False) -> bool:
-        """Writes one more file out; False when the limit is reached. Raises DiskFailed."""
+        """Writes one more file out; False when the limit is reached. beyond_limit: the reserve becomes a free file, or
+        else a new one. Raises DiskFailed."""
         with self._lock:
-            if len(self._numbers) >= self.max_files and not beyond_limit:
+            if beyond_limit and self._reserve is not None:
+                self._free.append(self._reserve)
+                self._reserve = None
+                return True
+            if not self._may_grow and not beyond_limit:
                 return False
             number = next(n for n in range(1, len(self._numbers) + 2) if n not in self._numbers)
             self._numbers.add(number)
@@ -114,14 +144,24 @@ class SegmentPool:
                 self._refused = True
             raise
         self._refused = False
-        self.add_free(file)
+        if beyond_limit:
+            self.add_free(file)
+        else:
+            self._put(file)
         return True
+
+    def _put(self, file: DiskFile) -> None:
+        with self._lock:
+            if self._lacks_reserve:
+                self._reserve = file
+            else:
+                self._free.append(file)
 
     def recycle(self, file: DiskFile) -> None:
         """Makes the file ready again, or removes it when there are more than the limit. Raises DiskFailed."""
         match = _NAME.match(file.name)
         with self._lock:
-            surplus = match is not None and len(self._numbers) > self.max_files
+            surplus = match is not None and self.files > self.max_files + self._lacks_reserve
             if match is not None and surplus:
                 self._numbers.discard(int(match.group(1)))
         if surplus:
@@ -130,10 +170,12 @@ class SegmentPool:
             return
         erase(file)
         file.sync()
-        self.add_free(file)
+        self._put(file)
 
     def close(self) -> None:
         with self._lock:
             for file in self._free:
                 file.close()
             self._free.clear()
+            if self._reserve is not None:
+                self._reserve.close()
