@@ -111,8 +111,8 @@ class History:
             self._events[unit].append(("end", operation, self._line()))
         if not operation.reading:
             volume = operation.units[0][0]
-            fences = (line for epoch, line in self._fenced_at[volume] if epoch > operation.writer[0])
-            if operation.begun > next(fences, 1 << 60):
+            fences = [line for epoch, line in self._fenced_at[volume] if epoch > operation.writer[0]]
+            if fences and operation.begun > fences[0]:
                 self.world.fail(f"a fenced writer's write was acknowledged: #{operation.number} {operation.what}")
 
     def refused(self, writer: Writer, volume: str) -> None:

@@ -12,6 +12,7 @@ import itertools
 import os as real_os
 import random
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -55,6 +56,8 @@ class Disk:
         self._journal: list[list[_Change]] = []
         self.capacity = 1 << 42
         """Bytes, as `statvfs` tells it: writes succeed beyond it."""
+        self.room: int | None = None
+        """Somebody else has filled the file system: no file grows beyond so many bytes (ENOSPC)."""
         self.refuses = 0
         """The next so many times that something is written out, some of it fails (EIO)."""
         self.refuses_large = False
@@ -71,6 +74,11 @@ class Disk:
         if RUNNING.process is not process or process.loop is None:
             raise Killed
         process.step()
+
+    def grow(self, file: File, size: int) -> None:
+        """Before the file is written up to there. Raises OSError."""
+        if self.room is not None and size > max(file.size + -file.size % PAGE, self.room):
+            raise OSError(errno.ENOSPC, "No space left on device")
 
     def write_out(self, fd: int, file: File, rng: random.Random, *, sync: bool) -> None:
         """sync: for good. Raises OSError for what could not be written since this handle was told last."""
@@ -155,6 +163,7 @@ class Disk:
 
     def wipe(self) -> None:
         """A new, empty disk in its place."""
+        self.room = None
         self.root = Directory()
         self._journal.clear()
         self.handles.clear()
@@ -260,12 +269,14 @@ class SimOs:
 
     def pwrite(self, fd: int, data: Any, offset: int) -> int:
         file, data = self._file(fd), bytes(data)
+        _disk_of(fd).grow(file, offset + len(data))
         file.write(offset, data)
         return len(data)
 
     def write(self, fd: int, data: Any) -> int:
         """Only ever used to fill a new file from its beginning."""
         file, data = self._file(fd), bytes(data)
+        _disk_of(fd).grow(file, file.size + len(data))
         file.write(file.size, data)
         return len(data)
 
@@ -303,6 +314,7 @@ class SimOs:
 
     def posix_fallocate(self, fd: int, offset: int, length: int) -> None:
         file = self._file(fd)
+        _disk_of(fd).grow(file, offset + length)
         file.size = max(file.size, offset + length)
 
     def posix_fadvise(self, fd: int, offset: int, length: int, advice: int) -> None:
@@ -346,6 +358,8 @@ class SimOs:
         disk = _disk(path)
         blocks = disk.capacity // PAGE
         free = max(0, disk.capacity - sum(file.size for _, file in disk.files(disk.root))) // PAGE
+        if disk.room is not None:
+            free = min(free, disk.room // PAGE)
         return real_os.statvfs_result((PAGE, PAGE, blocks, free, free, blocks, blocks, blocks, 0, 255))
 
 
@@ -353,6 +367,13 @@ class SimPath(PurePosixPath):
     """A path on a simulated disk."""
 
     __slots__ = ()
+
+    def __truediv__(self, name: Any) -> SimPath:
+        return _joined(str(self), name)
+
+    @property
+    def parent(self) -> SimPath:
+        return _joined(str(self).rpartition("/")[0] or "/", "")
 
     def _disk(self) -> Disk:
         disk = _disk(self)
@@ -420,14 +441,21 @@ class SimPath(PurePosixPath):
         return self
 
     def open(self, mode: str = "r") -> _Writer:
-        assert mode in ("w", "wb")
+        assert mode in ("w", "wb", "r+b")
         disk = self._disk()
         found = disk.find(self)
         if not isinstance(found, File):
             found = File()
             disk.change((*disk.place(self), found))
-        found.truncate()
+        if mode != "r+b":
+            found.truncate()
         return _Writer(disk, found)
+
+
+@lru_cache(maxsize=4096)
+def _joined(folder: str, name: Any) -> SimPath:
+    """The same few paths are made again and again."""
+    return SimPath(folder, name)
 
 
 class _Writer:
@@ -435,10 +463,14 @@ class _Writer:
         self._disk = disk
         self._file = file
         self._fd = disk.handle(file)
+        self._position = 0
 
     def write(self, data: str | bytes) -> None:
         self._disk.check()
-        self._file.write(self._file.size, data.encode() if isinstance(data, str) else bytes(data))
+        raw = data.encode() if isinstance(data, str) else bytes(data)
+        self._disk.grow(self._file, self._position + len(raw))
+        self._file.write(self._position, raw)
+        self._position += len(raw)
 
     def flush(self) -> None:
         pass

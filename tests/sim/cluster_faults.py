@@ -11,7 +11,7 @@ from cluster_disk import PAGE
 from cluster_draw import drawn
 from cluster_loop import Process
 from cluster_workload import Director
-from cluster_world import StorageMachine, World
+from cluster_world import SMALL_FILES, StorageMachine, World
 
 from curve_storage.chunkserver.chunk_file import DATA_START
 
@@ -51,6 +51,7 @@ class Faults:
             "wall clock": (2, self.wall_clock),
             "hang": (2, self.hang),
             "disk error": (3, self.disk_error),
+            "full file system": (0 if world.releases else 2, self.fill),
             "older metadata": (1, self.older_metadata),
             "rot": (6 if self.rot else 0, self.flip),
             "lose a disk": (0 if self.rot else 3, self.lose_disk),
@@ -276,6 +277,21 @@ class Faults:
         self.world.note("fault", f"the disk of {machine.process.name} will refuse {times} writes {what}")
         if self.rng.random() < 0.5:
             self._cut_power(machine)
+
+    def fill(self) -> None:
+        """Another program takes the file system's space for a while: all of it, or all but enough for small files."""
+        machine = self.rng.choice(self.world.chunkservers)
+        disk = machine.disk
+        if disk.room is not None or not machine.serving:
+            return
+        disk.room = self.rng.choice((0, SMALL_FILES))
+        self.world.note("fault", f"the file system of {machine.process.name} is full but for {disk.room} bytes")
+
+        def free() -> None:
+            self.world.note("fault", f"the file system of {machine.process.name} has room again")
+            disk.room = None
+
+        self.world.scheduler.later(self.rng.choice((0.5, 3.0, 20.0)), free)
 
     def _cut_power(self, machine: StorageMachine) -> None:
         """When the writes were refused: what only the page cache has is gone then."""

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from cluster_checker import History
 from cluster_draw import LASTING, drawn
 from cluster_workload import Director
-from cluster_world import World
+from cluster_world import SMALL_FILES, World
 
 LONGEST = 10.0
 """Seconds that a read or write may wait."""
@@ -16,6 +16,8 @@ LONGEST_ATTACHMENT = 20.0
 """Seconds until a volume has moved to another node."""
 AT_LEAST, AT_MOST = 30.0, 45.0
 """Seconds for which the fault lasts."""
+MINUTES = (130.0, 200.0)
+"""Seconds, in one life of twenty: beyond everything that daemons and clients remember of one another."""
 
 
 class LastingFault:
@@ -34,6 +36,7 @@ class LastingFault:
         self.kinds = dict(zip(LASTING, actions, strict=True))
         if len(world.chunkservers) < 5:
             del self.kinds["lost majority"]
+        self.least = self.rng.uniform(*MINUTES) if self.rng.random() < 0.05 else AT_LEAST
         self.name = ""
         self.began = float("inf")
         self.over = False
@@ -47,7 +50,7 @@ class LastingFault:
     def lasted(self, events: int) -> bool:
         """Long enough; events: how many there were."""
         age = self.world.scheduler.time - self.began
-        return age >= AT_MOST or (age >= AT_LEAST and events >= self.events)
+        return age >= self.least and (age >= AT_MOST or events >= self.events)
 
     def judge(self) -> None:
         """And ends it, but for a wrong clock."""
@@ -123,6 +126,22 @@ class LastingFault:
         for machine in self.rng.sample(self.world.chunkservers, 2):
             self._note(f"{machine.process.name} is away")
             self.world.kill(machine.process, power=True)
+        if self.rng.random() < 0.5:
+            self._note("no file system has room for another file of the log")
+            for machine in self.world.chunkservers:
+                machine.disk.room = SMALL_FILES
+        self._watch_logs({})
+
+    def _watch_logs(self, full_since: dict[str, float]) -> None:
+        if self.over:
+            return
+        now = self.world.scheduler.time
+        full = [each.process.name for each in self.world.chunkservers if each.serving and each.host.engine.log.stalled]
+        full_since = {name: full_since.get(name, now) for name in full}
+        for name, since in full_since.items():
+            if now - since > LONGEST:
+                self.world.fail(f"the log of {name} has been full for {now - since:.1f} s")
+        self.world.scheduler.later(0.1, lambda: self._watch_logs(full_since))
 
     def away(self) -> None:
         process = self.rng.choice(self.world.daemons())

@@ -271,7 +271,7 @@ class ProcessLoop:
                     ready.append(call)
         if ready:
             self.run(STEPS_PER_TURN)
-        if process.loop is not self:
+        if not self.alive:
             return
         if ready:
             self._wake(now + 2e-5)
@@ -286,7 +286,7 @@ class ProcessLoop:
         RUNNING.process = process
         _set_running_loop(self)
         try:
-            while ready and most and process.loop is self:
+            while ready and most and self.alive:
                 call = ready.popleft()
                 if call.gone:
                     continue
@@ -323,7 +323,7 @@ class ProcessLoop:
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> Any:
         call = Call(callback, args, context)
         process = self.process
-        if process.loop is self:
+        if self.alive:
             self._ready.append(call)
             if RUNNING.process is not process:
                 self._wake(self._scheduler.time)
@@ -340,7 +340,7 @@ class ProcessLoop:
 
     def _set_timer(self, call: Call) -> Call:
         process, when = self.process, call.moment
-        if process.loop is self:
+        if self.alive:
             _push(self._timers, (when, self.next_number(), call))
             if RUNNING.process is not process:
                 self._wake((when - process.offset) / process.rate)

@@ -125,7 +125,9 @@ class SimChannel:
 
         return open_
 
-    unary_stream = stream_unary = unary_unary
+    def unary_stream(self, method: str, **options: Any) -> Callable[..., Any]:
+        """Stubs ask for it; nobody calls it."""
+        return self.unary_unary(method, **options)
 
     async def close(self, grace: float | None = None) -> None:
         pass

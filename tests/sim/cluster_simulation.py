@@ -110,7 +110,7 @@ class Life:
         world.network.set_cut(set())
         world.network.jitter = world.network.duplicates = 0.0
         for machine in world.chunkservers:
-            machine.disk.refuses = 0
+            machine.disk.refuses, machine.disk.room = 0, None
         self._complete_upgrade()
         for process in faults.processes():
             process.crash_after = 0

@@ -31,6 +31,8 @@ MDS = ("mds1:6700", "mds2:6700")
 KEYRING = Path("/keyring")
 _MOMENT = 0.01
 SEGMENT = 256 * KiB
+SMALL_FILES = SEGMENT // 2
+"""Bytes: room for checkpoints, but not for another file of the log."""
 LOG_MARGIN = 4 * SEGMENT
 """The log may be so much larger than its limit: what is not committed must get in to be settled."""
 

@@ -24,6 +24,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parent))
+import compiled_machines
 from seed_kinds import FAILED, KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -178,6 +179,7 @@ def main() -> None:
     parser.add_argument("--base", type=int, help="the first seed (1); of new ones: what they are drawn from")
     parser.add_argument("--workers", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--state", type=Path, default=STATE)
+    parser.add_argument("--compiled", action="store_true", help="whole clusters, faster: after `make compiled`")
     arguments = parser.parse_args()
     kinds = arguments.kind or list(KINDS)
     drawn = arguments.new is not None or arguments.seconds is not None
@@ -187,6 +189,10 @@ def main() -> None:
         value = getattr(arguments, name)
         if value is not None and value <= 0:
             parser.error(f"--{name}: {value} is not above 0")
+    if arguments.compiled:
+        if kinds != ["cluster"]:
+            parser.error("--compiled needs --kind cluster, and no other kind")
+        compiled_machines.use()
     runner = Runner(arguments.workers)
     if arguments.seed is not None:
         if len(kinds) != 1:
