@@ -21,6 +21,8 @@ _ATTEMPTS: Final = 5
 
 def read_now(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Buffer | None:
     """Verified bytes if they are at hand; None: use `read`. Raises ChunkNotExist, DiskFailed."""
+    if copyset.crowded and chunk_id in copyset.deferred:
+        return None  # a file that came with a snapshot does not know which of its blocks are out of date
     try:
         chunk = copyset.chunks.get(chunk_id, False)
     except BlockingIOError:
@@ -38,6 +40,8 @@ def read_now(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Buffe
 def read_into(copyset: Copyset, chunk_id: int, offset: int, target: memoryview) -> bool:
     """Fills `target` with verified bytes if they are at hand, zeros where the chunk was never written; False: use
     `read`. Raises DiskFailed."""
+    if copyset.crowded and chunk_id in copyset.deferred:
+        return False
     chunks = copyset.chunks
     try:
         chunk = chunks.get(chunk_id, False)

@@ -367,3 +367,19 @@ async def test_a_copy_from_a_full_disk_to_another_one_comes_to_an_end(tmp_path: 
     for chunk in (3, 4, 5):
         found = await reading.read(group.machines[2], chunk, 0, 2 * BLOCK_SIZE, group.repairer)
         assert bytes(found) == block(chunk + 30) + block(chunk + 10)
+
+
+async def test_what_waited_at_the_sender_of_a_copy_is_read_at_once(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """The chunk comes from a replica that is behind: its old block has a good checksum."""
+    group = Group(tmp_path, parts, files=2)
+    await group.run_out_of_space()
+    group.write(3, 0, 33, nodes=(1, 3))
+    group.mine.around.others, second = group.repairer, group.machines[2]
+    taken, sink = await group.mine.snapshot(), await second.restore()
+    async for piece in taken.pieces():
+        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+    await sink.commit(taken.index)
+    assert bytes(await reading.read(second, 3, 0, BLOCK_SIZE, group.repairer)) == block(33)
+    assert reading.read_now(second, 3, 0, BLOCK_SIZE) in (None, block(33))
+    target = memoryview(bytearray(BLOCK_SIZE))
+    assert not reading.read_into(second, 3, 0, target) or target == block(33)
