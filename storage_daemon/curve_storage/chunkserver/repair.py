@@ -77,6 +77,8 @@ class Repairer:
         self._replicas = replicas
         self._sleep = sleep
         self._locks: dict[tuple[int, int], asyncio.Lock] = {}
+        self._failed: dict[int, int] = {}
+        """Node → its place among those that could not be asked, the latest last: a silent one costs seconds."""
 
     async def repair(self, copyset: Copyset, chunk: int, blocks: Sequence[int], *, patient: bool = True) -> None:
         """Replaces these blocks of the local replica. patient: as for `fetch`. Raises Corruption (no good copy
@@ -166,7 +168,7 @@ class Repairer:
         from one that is a moment behind."""
         needed = copyset.needed(chunk, range(first, first + count))
         request = FetchRequest(copyset.group, chunk, first * BLOCK_SIZE, count * BLOCK_SIZE, needed, deferred=True)
-        others = sorted(copyset.membership.members - {self._node})
+        others = sorted(copyset.membership.members - {self._node}, key=lambda node: (self._failed.get(node, 0), node))
         where = f"copyset {copyset.group >> 32}/{copyset.group & 0xFFFFFFFF} chunk {chunk} block {first}"
         reasons: dict[int, str] = {}
         for attempt in range(_ROUNDS):
@@ -180,6 +182,7 @@ class Repairer:
                 except CurveError as error:
                     reasons[node] = error.what
                     unsure = True
+                    self._failed[node] = 1 + max(self._failed.values(), default=0)
             if not unsure or (rotten and attempt and not patient):
                 break
             if attempt < _ROUNDS - 1:

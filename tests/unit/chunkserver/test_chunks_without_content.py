@@ -383,3 +383,15 @@ async def test_what_waited_at_the_sender_of_a_copy_is_read_at_once(tmp_path: Pat
     assert reading.read_now(second, 3, 0, BLOCK_SIZE) in (None, block(33))
     target = memoryview(bytearray(BLOCK_SIZE))
     assert not reading.read_into(second, 3, 0, target) or target == block(33)
+
+
+async def test_a_copy_from_a_full_disk_waits_once_for_a_silent_member(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """Not for each MiB: nothing is sent of unwritten ones, and the receiver would give the sender up each time."""
+    group = Group(tmp_path, parts, files=2)
+    await group.run_out_of_space()
+    group.mine.around.others, group.replicas.down = group.repairer, {2}
+    group.replicas.asked.clear()
+    assert [piece async for piece in (await group.mine.snapshot()).pieces()]
+    assert [node for node, _, _ in group.replicas.asked].count(2) == 1
+    group.replicas.down = {3}
+    assert bytes(await group.read(3, 0, 1)) == block(3)
