@@ -144,8 +144,8 @@ class Raft:
         self.clock.advance(now)
         if self.role is Role.LEADER:
             self._beat()
-        elif not self.voter or self.disk_hangs or self.out.saving:
-            self._await_election()  # a vote, its own too, would have to wait for the disk
+        elif not self.voter or self.disk_hangs or self.out.saving or self.follower.in_former_lease:
+            self._await_election()  # a vote, its own too, would have to wait for the disk, or for a former lease
         else:
             self.campaign()
         return True

@@ -23,6 +23,7 @@ class Follower:
         "clock",
         "contact",
         "force_from",
+        "former_until",
         "given",
         "heard_term",
         "leader_stamp",
@@ -44,6 +45,7 @@ class Follower:
         later, when that was a longer one."""
         self.force_from = self.contact + config.lease
         """Transfers may break the lease only from here: what was heard before a restart is forgotten."""
+        self.former_until = self.force_from if config.former_lease > config.lease else -NEVER
         self.heard_term = 0
         self.leader_stamp = 0
         """Term of the leader last heard, and its newest stamp."""
@@ -66,7 +68,12 @@ class Follower:
 
     @property
     def in_lease(self) -> bool:
-        return self.clock.now - self.contact < self.lease
+        return self.clock.now - self.contact < self.lease or self.in_former_lease
+
+    @property
+    def in_former_lease(self) -> bool:
+        """A longer one from before the restart may still run, whatever was heard since."""
+        return self.clock.now < self.former_until
 
     def transferred(self, message: Message) -> bool:
         """Whether a vote is forced by a transfer that this member's leader has not gone beyond."""

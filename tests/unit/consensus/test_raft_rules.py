@@ -215,7 +215,8 @@ def test_a_lease_is_no_longer_than_what_the_members_give() -> None:
     assert former.role is Role.LEADER and not former.lease_valid(lab.now)
 
 
-def test_a_restart_with_a_shorter_timeout_does_not_cut_the_lease_that_was_given() -> None:
+@pytest.mark.parametrize("heard_again", [False, True])
+def test_a_restart_with_a_shorter_timeout_does_not_cut_the_lease_that_was_given(heard_again: bool) -> None:
     slow = replace(timing(5.0), hibernate_after=0.0)
     lab, membership = Lab(1, 2, 3), Membership(voters=(1, 2, 3))
     for number in (1, 2):
@@ -230,6 +231,10 @@ def test_a_restart_with_a_shorter_timeout_does_not_cut_the_lease_that_was_given(
         applied=before.applied,
     )  # fmt: skip
     lab.members[2].raft = Raft(2, 1, again, random.Random(2), lab.members[2].storage, state, lab.now)
+    if heard_again:  # and its answer is lost
+        former.tick(lab.now)
+        former.propose([(b"x", b"")], lab.now)
+        lab.raft(2).step(next(each for each in lab.members[1].work() if each.dst == 2), lab.now)
     while not {2, 3} & set(lab.leaders()):
         lab.advance(0.02, step=0.02)
     assert former.role is Role.LEADER and not former.lease_valid(lab.now)
