@@ -13,7 +13,8 @@ from curve_storage.consensus.disk import RealDisk
 from curve_storage.consensus.entry import COMMAND, Entry, HardState
 from curve_storage.consensus.log import SharedLog
 from curve_storage.consensus.log_record import RESTORE, unpack_header
-from curve_storage.feature_level import OLDEST, FeatureLevel
+from curve_storage.errors import DiskFailed
+from curve_storage.feature_level import LEVEL, OLDEST, FeatureLevel
 
 STILL = GROUP + 1
 SEGMENT = SMALL.log.segment_size
@@ -21,14 +22,14 @@ LIMIT = SMALL.log.max_size // SEGMENT
 DATA = bytes(8000)
 
 
-def prepare(directory: Path, segments: int) -> int:
+def prepare(directory: Path, segments: float) -> int:
     """The log of a member that has lost both others with so much that was not committed. Returns its last index."""
     directory.mkdir(parents=True)
     log = SharedLog(RealDisk(directory), SMALL.log)
     log.open()
     group = log.create_group(STILL, Membership(voters=(1, 2, 3)))
     log.save(group, HardState(1, 1), [], None)
-    last = segments * SEGMENT // len(DATA)
+    last = int(segments * SEGMENT) // len(DATA)
     for index in range(1, last + 1):
         log.save(group, None, [Entry(index, 1, COMMAND, b"%d" % index, DATA)], None)
         log.pool.prepare()
@@ -76,6 +77,30 @@ async def test_the_log_stays_bounded_beside_a_group_that_needs_many_segments(
         check(node, last)
         await node.kill()
         check(await start(cluster), last)
+    finally:
+        await cluster.stop()
+
+
+@pytest.mark.parametrize("level", [FeatureLevel(OLDEST), FeatureLevel(LEVEL)], ids=["oldest", "newest"])
+@pytest.mark.parametrize("needed", [0.1, 0.6])
+async def test_others_go_on_when_the_file_system_has_no_room_for_another_segment(
+    needed: float, level: FeatureLevel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_room(*_: object) -> None:
+        raise DiskFailed("cannot create: No space left on device")
+
+    last = prepare(tmp_path / "node1" / "log", needed)
+    for path in sorted((tmp_path / "node1" / "log").glob("segment-*.log"))[3:]:
+        path.unlink()  # free ones: the log has not grown to its limit yet
+    monkeypatch.setattr(RealDisk, "create", no_room)
+    cluster = Cluster(tmp_path)
+    cluster.level = level
+    try:
+        for _ in range(2):
+            node = await start(cluster)
+            assert await asyncio.wait_for(load(cluster, 6), 40) == 3
+            check(node, last)
+            await node.kill()
     finally:
         await cluster.stop()
 
