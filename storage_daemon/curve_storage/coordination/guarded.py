@@ -5,8 +5,9 @@ slot still holds the id of the slot's previous commit. The transaction itself pu
 again when an answer is lost: a second execution, even a late one, fails the second condition, and what it then reads
 from the slot tells whether the first one took effect. The slots' keys live under the leader's lease and vanish with it.
 
-A commit takes the slot that was used last. So it also fails when etcd was set back under this leader, to a backup or
-with its machines: what this process holds in memory must not be mixed with older records.
+A third condition is that the newest commit which was answered is still there. So none gets into an etcd that was set
+back under this leader, to a backup or with its machines: what this process holds in memory must not be mixed with older
+records.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ class GuardedStore:
         self._free = list(range(_SLOTS))
         self._turn = asyncio.Semaphore(_SLOTS)
         self._count = 0
+        self._newest = (0, 0)
+        """Revision and slot of the newest commit of this term that was answered; revision 0: none."""
 
     async def commit(
         self,
@@ -58,7 +61,7 @@ class GuardedStore:
                 f"a commit of {len(operations)} operations", todo=f"Split it into parts of {MAX_COMMIT_OPERATIONS}"
             )
         async with self._turn:
-            slot = self._free.pop()  # the latest one: see above
+            slot = self._free.pop()
             try:
                 return await self._commit(slot, operations, compares)
             finally:
@@ -69,16 +72,18 @@ class GuardedStore:
         guard = election.guard
         term = election.term
         if term != self._term:
-            self._term, self._slots = term, {}
+            self._term, self._slots, self._newest = term, {}, (0, 0)
         self._count += 1
         identity = b"%d.%d" % (term, self._count)
         key = election.commit_key(slot)
         previous = self._slots.get(slot)
         condition = Compare.absent(key) if previous is None else Compare.equals(key, previous)
+        revision, its_slot = self._newest
+        not_set_back = Compare(election.commit_key(its_slot), "mod", ">", revision - 1)
         mark = self._client.put_operation(key, identity, election.lease_id)
         try:
             result = await self._client.submit(
-                [guard, condition, *compares],
+                [guard, condition, not_set_back, *compares],
                 [*operations, mark],
                 otherwise_get=[guard.key, key],
                 repeatable=True,
@@ -97,14 +102,10 @@ class GuardedStore:
                 ) from error
             raise
         if result.succeeded:
-            if self._term == term:
-                self._slots[slot] = identity
-            return result.revision
+            return self._done(term, slot, identity, result.revision)
         leader, mine = result.found
         if mine is not None and mine.value == identity:  # an attempt whose answer was lost
-            if self._term == term:
-                self._slots[slot] = identity
-            return mine.mod_revision
+            return self._done(term, slot, identity, mine.mod_revision)
         if leader is None or leader.create_revision != term:
             election.abandon("the leader key is gone")
             raise NotLeader("this process is no longer the leader", todo="Ask the leader")
@@ -112,3 +113,9 @@ class GuardedStore:
             raise Aborted("what the commit depends on has changed", todo="Read again")
         election.abandon("the commit slots were changed by someone else, or etcd was set back")
         raise NotLeader("this process is no longer the only writer", todo="Ask the leader")
+
+    def _done(self, term: int, slot: int, identity: bytes, revision: int) -> int:
+        if self._term == term:
+            self._slots[slot] = identity
+            self._newest = max(self._newest, (revision, slot))
+        return revision

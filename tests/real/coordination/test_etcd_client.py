@@ -245,3 +245,18 @@ async def test_commit_sent_twice_takes_effect_once(client: EtcdClient, monkeypat
     kept = await client.get(b"k")
     assert kept is not None and kept.value == b"2", "a late duplicate must not undo later commits"
     await one.resign()
+
+
+async def test_none_of_several_commits_at_a_time_gets_into_an_etcd_that_was_set_back(client: EtcdClient) -> None:
+    one = candidate(client, "one")
+    store = GuardedStore(client, one)
+    await one.campaign()
+    backup = {pair.key for pair in (await client.get_prefix(b""))[0]}
+    await store.commit({b"lost": b""})
+    for pair in (await client.get_prefix(b""))[0]:
+        if pair.key not in backup:
+            await client.delete(pair.key)
+    ends = await asyncio.gather(*[store.commit({b"n/%d" % n: b""}) for n in range(5)], return_exceptions=True)
+    assert (await client.get_prefix(b"n/"))[0] == []
+    assert all(isinstance(end, NotLeader) for end in ends) and not one.is_leader()
+    await one.resign()
