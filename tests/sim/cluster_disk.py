@@ -268,8 +268,9 @@ class SimOs:
         return done
 
     def pwrite(self, fd: int, data: Any, offset: int) -> int:
-        file, data = self._file(fd), bytes(data)
+        file = self._file(fd)
         _disk_of(fd).grow(file, offset + len(data))
+        data = bytes(data)
         file.write(offset, data)
         return len(data)
 

@@ -36,12 +36,14 @@ class File:
         first, last = offset // PAGE, (offset + length - 1) // PAGE
         if not length:
             return b""
-        get = self.pages.get
-        data = b"".join([get(page, ZEROS) for page in range(first, last + 1)])
-        return data[offset - first * PAGE :][:length]
+        if not self.pages:
+            return bytes(length)
+        data = b"".join([self.pages.get(page, ZEROS) for page in range(first, last + 1)])
+        return data[offset % PAGE : offset % PAGE + length]
 
     def write(self, offset: int, data: bytes) -> None:
-        _put(self.pages, offset, data)
+        if self.pages or data != bytes(len(data)):
+            _put(self.pages, offset, data)
         self.size = max(self.size, offset + len(data))
         self.unsynced.append((offset, data))
 
@@ -53,7 +55,7 @@ class File:
             self.durable = dict(self.pages)
             self.lost.clear()
         else:
-            for offset, data in self.unsynced:
+            for offset, data in self.unsynced if self.pages else []:
                 for page in range(offset // PAGE, (offset + len(data) - 1) // PAGE + 1):
                     if page in self.pages:
                         self.durable[page] = self.pages[page]
@@ -136,7 +138,7 @@ class File:
 def _put(pages: dict[int, bytes], offset: int, data: bytes) -> None:
     position = 0
     while position < len(data):
-        page, start = divmod(offset + position, PAGE)
+        page, start = (offset + position) // PAGE, (offset + position) % PAGE
         size = min(PAGE - start, len(data) - position)
         part = data[position : position + size]
         old = pages.get(page)
