@@ -46,17 +46,26 @@ class Relocation:
         try:
             if beyond_limit:
                 await self._room()
-            await self._move()
+            await self._move(beyond_limit)
             self._complained = False
         except CurveError as error:  # it goes on from there when there is room
             if not self._complained:
                 log.warning("no room to write once more what holds the log back", error=str(error))
             self._complained = True
+            if beyond_limit:
+                self._unpin()
         finally:
             self._host.engine.log.let_go()
         self._host.schedule()
 
-    async def _move(self) -> None:
+    def _unpin(self) -> None:
+        """All groups wait, and no room comes: the member that lags gets another snapshot instead."""
+        shared = self._host.engine.log
+        for number in shared.needed()[1]:
+            if (group := shared.groups.get(number)) is not None:
+                group.pinned = None
+
+    async def _move(self, beyond_limit: bool) -> None:
         """Raises DiskFailed when there is no room."""
         host = self._host
         shared = host.engine.log
@@ -70,13 +79,18 @@ class Relocation:
         size = host.config.log.segment_size
         total = sum(group.log.needed_bytes() for group in slow)
         most = size * 2 // 3
-        # A log that cannot grow has no other way.
-        little = total <= shared.pool.limit * size // 8 or (shared.pool.refused and shared.stalled and total <= most)
+        little = total <= shared.pool.limit * size // 8
+        # This file may be the last one that the log gets: as many as fit, also while others have no checkpoint.
+        room = most if beyond_limit or (shared.pool.refused and shared.stalled) else 0
+        if room and not little:
+            slow.sort(key=lambda group: group.log.needed_bytes())
         pays = self._pays(slow, total)
         for group in slow:
             try:
-                small = little and group.log.needed_bytes() <= most
+                needed = group.log.needed_bytes()
+                small = needed <= (most if little else room)
                 if small and await self._relocates(group):
+                    room -= needed
                     continue
                 if pays:
                     await self._copy(group)

@@ -13,7 +13,7 @@ from curve_storage.consensus.disk import RealDisk
 from curve_storage.consensus.entry import COMMAND, Entry, HardState
 from curve_storage.consensus.log import SharedLog
 from curve_storage.consensus.log_record import RESTORE, unpack_header
-from curve_storage.errors import DiskFailed
+from curve_storage.errors import DiskFailed, StoreReadOnly
 from curve_storage.feature_level import LEVEL, OLDEST, FeatureLevel
 
 STILL = GROUP + 1
@@ -122,3 +122,57 @@ async def test_no_record_that_the_release_before_does_not_know_before_the_level_
             found.add(record.type)
             offset += record.length
     assert found and max(found) <= RESTORE
+
+
+def fill_file_system(directory: Path, files: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log has so many files, and gets no more."""
+
+    def no_room(*_: object) -> None:
+        raise DiskFailed("cannot create: No space left on device")
+
+    for number in range(1, LIMIT + 1):
+        path = directory / f"segment-{number:04d}.log"
+        if number > files:
+            path.unlink(missing_ok=True)
+        elif not path.exists():
+            path.write_bytes(bytes(SEGMENT))
+    monkeypatch.setattr(RealDisk, "create", no_room)
+
+
+@pytest.mark.parametrize("files", [3, LIMIT])
+async def test_others_go_on_when_there_is_room_for_checkpoints_again_but_for_no_segment(
+    files: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refused(_: Commands) -> int:
+        raise StoreReadOnly("the file system is full")
+
+    last = prepare(tmp_path / "node1" / "log", 0.1)
+    fill_file_system(tmp_path / "node1" / "log", files, monkeypatch)
+    cluster = Cluster(tmp_path)
+    try:
+        with monkeypatch.context() as full:
+            full.setattr(Commands, "checkpoint", refused)
+            node = await start(cluster)
+            loading, log = asyncio.ensure_future(load(cluster, files + 3)), node.live.engine.log
+            while not (loading.done() or (log.stalled and len(log.segments) == files)):
+                await asyncio.sleep(0.05)
+            await asyncio.sleep(0.3)
+        await asyncio.wait_for(loading, 40)
+        check(node, last)
+    finally:
+        await cluster.stop()
+
+
+@pytest.mark.parametrize("files", [3, LIMIT])
+async def test_a_log_that_cannot_grow_does_not_wait_for_a_member_that_is_sent_a_copy(
+    files: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    last = prepare(tmp_path / "node1" / "log", files * 0.4)
+    fill_file_system(tmp_path / "node1" / "log", files, monkeypatch)
+    cluster = Cluster(tmp_path)
+    try:
+        kept = (await start(cluster)).live.engine.groups[STILL].log
+        kept.released, kept.pinned = last, 0
+        await asyncio.wait_for(load(cluster, files + 3), 40)
+    finally:
+        await cluster.stop()
