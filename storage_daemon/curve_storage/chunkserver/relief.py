@@ -97,14 +97,16 @@ class Relief:
         """Raises DiskFailed, Unavailable (removed)."""
         if copyset.retry():
             return
-        chunks = copyset.deferred.chunks()
+        chunks, renewals = copyset.deferred.chunks(), copyset.chunks.renewals
         for start in range(0, len(chunks), _AT_ONCE):
-            await asyncio.gather(*[self._leave(copyset, chunk) for chunk in chunks[start : start + _AT_ONCE]])
+            await asyncio.gather(*[self._leave(copyset, chunk, renewals) for chunk in chunks[start : start + _AT_ONCE]])
 
-    async def _leave(self, copyset: Copyset, chunk: int) -> None:
+    async def _leave(self, copyset: Copyset, chunk: int, renewals: int) -> None:
+        """renewals: as of `retry`. A file that a copy has brought since does not know which blocks are out of date."""
         changes, applied = copyset.deferred.of(chunk), copyset.applied
         blocks = {block for change in changes for block in change.blocks}
-        if changes and await self._repairer.others_have(copyset, chunk, blocks, applied):
+        shown = bool(changes) and await self._repairer.others_have(copyset, chunk, blocks, applied)
+        if shown and copyset.chunks.renewals == renewals:
             copyset.forgo(chunk, changes, applied)
 
     def _tell(self, waiting: set[int]) -> None:

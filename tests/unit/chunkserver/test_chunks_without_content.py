@@ -16,7 +16,7 @@ from curve_storage.chunkserver import relief as relief_module
 from curve_storage.chunkserver.chunk_file import DATA_START, HEADER_SIZE
 from curve_storage.chunkserver.copyset import Copyset
 from curve_storage.chunkserver.placed import PlacedChunks
-from curve_storage.chunkserver.repair import Repairer
+from curve_storage.chunkserver.repair import FetchRequest, Repairer
 from curve_storage.chunkserver.space_notice import AbsentMembers, SpaceNotices
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.api import Membership, Piece
@@ -395,3 +395,36 @@ async def test_a_copy_from_a_full_disk_waits_once_for_a_silent_member(tmp_path: 
     assert [node for node, _, _ in group.replicas.asked].count(2) == 1
     group.replicas.down = {3}
     assert bytes(await group.read(3, 0, 1)) == block(3)
+
+
+async def test_what_came_with_a_copy_is_not_let_go_by_a_look_from_before_it(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The same write waits at both ends, and the file that comes has the block from before it, with a good checksum."""
+    group = Group(tmp_path, parts, files=2)
+    await group.run_out_of_space()
+    group.mine.around.others, second = group.repairer, group.machines[2]
+    later = group.write(3, 0, 33, nodes=(1,))
+    with monkeypatch.context() as full:
+        full.setattr(second.chunks, "for_write", lambda *_: None)
+        last = group.write(1, 0, 31, nodes=(1,))
+        taken, sink = await group.mine.snapshot(), await second.restore()
+        async for piece in taken.pieces():
+            await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        group.apply(later, nodes=(2,))
+        for command in (later, last):
+            group.apply(command, nodes=(3,))
+        group.apply(parts.delete(2, group.seq + 1), nodes=(1, 3))
+        group.disks[1].settle()
+        assert group.mine.retry()
+        fetch = group.replicas.fetch
+
+        async def slowly(node: int, request: FetchRequest) -> object:
+            if node == 3:
+                await sink.commit(taken.index)
+            return await fetch(node, request)
+
+        full.setattr(group.replicas, "fetch", slowly)
+        await group.relief(2).copyset(second)
+    assert second.applied == taken.index
+    assert bytes(await reading.read(second, 3, 0, BLOCK_SIZE, Repairer(2, group.replicas))) == block(33)
