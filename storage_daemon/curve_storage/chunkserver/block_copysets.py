@@ -10,7 +10,6 @@ from curve_storage.chunkserver import copyset_meta
 from curve_storage.chunkserver.chunk_directory import PREFIX
 from curve_storage.chunkserver.copyset import Copyset, Surroundings
 from curve_storage.chunkserver.copyset_meta import CopysetMeta
-from curve_storage.chunkserver.snapshot import discard_directory
 from curve_storage.replica.atomic_file import fsync_directory, write_atomic
 from curve_storage.replica.copysets import Copysets
 
@@ -41,7 +40,7 @@ class ChunkReplicas:
             take_away()
 
     def discard(self, path: Path) -> None:
-        discard_directory(path, self._around.pool)
+        self._around.pool.left.discard(path)
 
 
 class BlockCopysets(Copysets[Copyset]):

@@ -47,12 +47,11 @@ from curve_storage.chunkserver.deferred import Deferred
 from curve_storage.chunkserver.difference import Difference, Held
 from curve_storage.chunkserver.joined_checksum import joined
 from curve_storage.chunkserver.kept_blocks import KeptBlocks
-from curve_storage.chunkserver.pool import ChunkPool
 from curve_storage.consensus.api import Buffer, Piece
 from curve_storage.errors import Aborted, Corruption, InvalidArgument, NewerVersion, NoSpace, Unavailable
 from curve_storage.replica.atomic_file import fsync_directory
-from curve_storage.replica.disk_error import disk_failed
-from curve_storage.replica.exchange import INCOMING, UNCHANGED, complete, make_ready
+from curve_storage.replica.disk_error import data_lost, disk_failed
+from curve_storage.replica.exchange import INCOMING, UNCHANGED, complete, make_ready, with_space
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 
 if TYPE_CHECKING:
@@ -220,7 +219,7 @@ class CopysetSink:
         self._copyset = copyset
         self._pool = copyset.around.pool
         self._path = copyset.path.with_name(copyset.path.name + INCOMING)
-        discard_directory(self._path, self._pool)
+        self._pool.left.discard(self._path)
         self._path.mkdir(parents=True)
         self._texts = {copyset_meta.FILE: bytearray(), difference.FILE: bytearray()}
         self._handles: dict[str, Handle] = {}
@@ -457,12 +456,16 @@ class CopysetSink:
                 await loop.run_in_executor(io, make_ready, copyset.path, handles, files)
                 await copyset.save_chunks()  # repaired since
                 copyset.chunks.remove()  # until the new state is loaded nobody may look for its files
-                old = await loop.run_in_executor(io, complete, copyset.path)
+                old = await with_space(copyset.path, lambda: loop.run_in_executor(io, complete, copyset.path))
                 copyset.load()
                 if old is not None:
-                    discard_directory(old, self._pool)
+                    await with_space(copyset.path, lambda: self._discard(old))
             except OSError as error:
-                raise disk_failed(error, self._path) from error
+                # Once the copy counts, the old replica must not go on: the next start completes it.
+                raise (disk_failed if self._path.exists() else data_lost)(error, self._path) from error
+
+    async def _discard(self, old: Path) -> None:
+        self._pool.left.discard(old)
 
     def _refuse_given_up(self) -> None:
         """The next copy may be in the same directory by now. Raises Aborted."""
@@ -483,7 +486,7 @@ class CopysetSink:
         if self._replaced:
             fsync_directory(self._copyset.path)
             self._give_back_replaced()
-        discard_directory(self._path, self._pool)
+        self._pool.left.discard(self._path)
 
 
 def _number(name: str) -> int:
@@ -493,8 +496,3 @@ def _number(name: str) -> int:
 
 def _matches(data: memoryview, block: int, entry: int) -> bool:
     return (crc32c(data[block * BLOCK_SIZE : (block + 1) * BLOCK_SIZE]) or 1) == entry
-
-
-def discard_directory(path: Path, pool: ChunkPool) -> None:
-    """Out of the way at once; the pool's worker takes the chunk files back. Absent is fine. Raises OSError."""
-    pool.left.discard(path)

@@ -7,17 +7,24 @@ it names what is taken over from the old replica then.
 
 from __future__ import annotations
 
+import asyncio
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from curve_storage.replica.atomic_file import fsync_directory, write_atomic
+from curve_storage.replica.disk_error import NO_SPACE
+from curve_storage.telemetry import logs
 
 INCOMING = ".incoming"
 READY = ".ready"
 OLD = ".old"
 UNCHANGED = "unchanged"
+_PAUSE = 0.25
+_T = TypeVar("_T")
+
+log = logs.get("exchange")
 
 
 class _Open(Protocol):
@@ -48,6 +55,22 @@ def complete(target: Path) -> Path | None:
         os.rename(ready, target)
         fsync_directory(target.parent)
     return old if old.exists() else None
+
+
+async def with_space(target: Path, step: Callable[[], Awaitable[_T]]) -> _T:
+    """A repeatable step after `make_ready`, from where there is no way back. Even a new name may need space: that is
+    waited for. Raises OSError."""
+    told = False
+    while True:
+        try:
+            return await step()
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+        if not told:
+            log.warning("a received replica waits for space", path=str(target), todo="Free space on its file system")
+            told = True
+        await asyncio.sleep(_PAUSE)
 
 
 def _take_over(target: Path, ready: Path) -> None:

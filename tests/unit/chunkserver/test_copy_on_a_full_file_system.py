@@ -1,0 +1,82 @@
+"""A copy that is `ready` counts: the replica cannot go on as the old one, whatever the file system says then."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from replica_group import Group, block
+
+from curve_storage.consensus.api import Piece, SnapshotSink
+from curve_storage.errors import DiskFailed, StoreReadOnly
+
+FULL = (errno.ENOSPC, "No space left on device")
+
+
+async def received(group: Group) -> SnapshotSink:
+    """Chunk 1 stays, chunk 2 has come."""
+    group.write(1, 0, 1)
+    group.write(2, 0, 2)
+    group.write(2, 0, 22, nodes=(2, 3))
+    source, sink = await group.machines[2].snapshot(), await group.mine.restore()
+    source.leave_out(sink.held)
+    async for piece in source.pieces():
+        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+    return sink
+
+
+def refuse_once(monkeypatch: pytest.MonkeyPatch, pattern: str) -> list[Path]:
+    """A new name needs space when its directory has to grow."""
+    real, refused = os.rename, list[Path]()
+
+    def rename(source: Path, target: Path) -> None:
+        if not refused and Path(target).match(pattern):
+            refused.append(target)
+            raise OSError(*FULL)
+        real(source, target)
+
+    monkeypatch.setattr(os, "rename", rename)
+    return refused
+
+
+@pytest.mark.parametrize("name", ["*.ready/chunk_*", "*.old", "?" * 16, "trash/*"])
+async def test_a_copy_that_counts_waits_for_space(
+    name: str, tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = Group(tmp_path, parts)
+    sink = await received(group)
+    refused = refuse_once(monkeypatch, name)
+    try:
+        await sink.commit(3)
+    except StoreReadOnly:  # raft would go on with the old state
+        assert group.mine.applied == 2 and bytes(await group.read(2, 0, 1)) == block(2)
+    assert refused and group.mine.applied == 3
+    assert [bytes(await group.read(chunk, 0, 1)) for chunk in (1, 2)] == [block(1), block(22)]
+
+
+async def test_before_it_counts_the_old_replica_goes_on(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = Group(tmp_path, parts)
+    sink = await received(group)
+    refuse_once(monkeypatch, "*.ready")
+    with pytest.raises(StoreReadOnly):
+        await sink.commit(3)
+    sink.abort()
+    assert bytes(await group.read(2, 0, 1)) == block(2)
+
+
+async def test_what_cannot_be_repeated_is_left_to_the_next_start(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def no_space() -> None:
+        raise OSError(*FULL)
+
+    group = Group(tmp_path, parts)
+    sink = await received(group)
+    monkeypatch.setattr(group.mine, "save_chunks", no_space)
+    with pytest.raises(DiskFailed):
+        await sink.commit(3)
