@@ -269,6 +269,7 @@ class CopysetSink:
                     return
                 handle = self._handles[piece.name] = Handle(path)
             except OSError as error:
+                self.abort()  # it may be a sync's: a second one would not tell that the pages are gone
                 raise disk_failed(error, path) from error
             self._head[:] = bytes(DATA_START)
             if _number(piece.name) in self._sent_partly():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 
 from curve_storage.consensus.disk import DiskFile
@@ -10,6 +11,8 @@ from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 
 log = logs.get("consensus.segments")
+_RETRY = 1.0
+"""Seconds. Each attempt takes for a moment what room is left, which checkpoints need."""
 
 
 class SegmentSupply:
@@ -33,6 +36,7 @@ class SegmentSupply:
             await host.in_background(host.engine.log.pool.prepare)
         except CurveError as error:
             log.warning("cannot prepare a log segment", error=str(error))
+            await asyncio.sleep(_RETRY)
         finally:
             self._preparing = False
         host.schedule()

@@ -10,8 +10,9 @@ from types import SimpleNamespace
 import pytest
 from replica_group import Group, block
 
+from curve_storage.chunkserver.chunk_file import DATA_START
 from curve_storage.consensus.api import Piece, SnapshotSink
-from curve_storage.errors import DiskFailed, StoreReadOnly
+from curve_storage.errors import Aborted, DiskFailed, StoreReadOnly
 
 FULL = (errno.ENOSPC, "No space left on device")
 
@@ -80,3 +81,29 @@ async def test_what_cannot_be_repeated_is_left_to_the_next_start(
     monkeypatch.setattr(group.mine, "save_chunks", no_space)
     with pytest.raises(DiskFailed):
         await sink.commit(3)
+
+
+async def test_a_chunk_whose_sync_found_no_space_never_takes_the_place_of_the_old_one(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The kernel has dropped its pages, and tells so once."""
+
+    def drop_pages(descriptor: int) -> None:
+        if "/chunk_" in os.readlink(f"/proc/self/fd/{descriptor}"):
+            monkeypatch.undo()
+            os.pwrite(descriptor, bytes(DATA_START), 0)
+            raise OSError(*FULL)
+
+    group = Group(tmp_path, parts, files=3)
+    for chunk in (1, 2):
+        group.write(chunk, 0, chunk)
+    for chunk in (1, 2):
+        group.write(chunk, 1, 22, nodes=(2, 3))
+    source, sink = await group.machines[2].snapshot(), await group.mine.restore()
+    monkeypatch.setattr(os, "fsync", drop_pages)
+    with pytest.raises(StoreReadOnly):
+        async for piece in source.pieces():
+            await sink.piece(piece)
+    with pytest.raises(Aborted):
+        await sink.piece(piece)  # the sender repeats it
+    assert bytes(await group.read(1, 0, 1)) == block(1)
