@@ -254,6 +254,8 @@ class StorageMachine:
         """ChunkServer of its release."""
         self.release = ""
         """That it runs from its next start on; empty: the present code."""
+        self._runs = ""
+        self._inherited = 0
         name = process.name
         self._log_size = SEGMENT * world.rng.choice(world.log_segments)
         self._scrub = world.rng.choice((4.0, 20.0))
@@ -275,6 +277,9 @@ class StorageMachine:
         self.disk.capacity = files * FILE_SIZE + self._log_size + 4 * MiB
 
     def _boot(self, process: Process) -> Coroutine[Any, Any, None]:
+        if self._runs:
+            self._inherited = self._log_bytes()
+        self._runs = self.release
         model = module(self.release, "chunkserver.config")
         config = model.ChunkServerConfig(
             data=Path("/unused"),
@@ -326,11 +331,14 @@ class StorageMachine:
         """The newest stamp of the metadata that this disk knows."""
         return int(getattr(self.server, "daemon", self.server).mark.shown.stamp)
 
-    def log_excess(self) -> int:
-        """Bytes of the log beyond its limit and the margin."""
+    def _log_bytes(self) -> int:
         log = self.disk.find(SimPath(f"/{self.process.name}/data/log"))
-        size = sum(file.size for _, file in self.disk.files(log)) if isinstance(log, Directory) else 0
-        return max(0, size - self._log_size - LOG_MARGIN)
+        files = self.disk.files(log) if isinstance(log, Directory) else ()
+        return sum(file.size for _, file in files)
+
+    def log_excess(self) -> int:
+        """Bytes of the log beyond its limit and the margin. 0.1.0 has no bound: then beyond what that has left."""
+        return 0 if self._runs else max(0, self._log_bytes() - max(self._log_size, self._inherited) - LOG_MARGIN)
 
     def format(self) -> None:
         """A new, empty disk with the mount point's directory."""

@@ -16,7 +16,7 @@ from curve_storage.consensus.host_relocation import Relocation
 from curve_storage.consensus.log import SharedLog
 from curve_storage.consensus.raft import Raft
 from curve_storage.consensus.raft_pace import OwnDisk
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, StoreReadOnly
 from curve_storage.mds import lineage
 
 
@@ -76,6 +76,19 @@ def older_metadata_are_served(patch: pytest.MonkeyPatch) -> None:
 def entries_are_never_written_anew(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SharedLog, "relocate", lambda self, log, entries: False)
     patch.setattr(Relocation, "_pays", lambda self, slow, total: False)
+
+
+@mutation("A checkpoint that finds the file system full counts all the same", CLUSTERS, "full file system")
+def checkpoints_without_space_count(patch: pytest.MonkeyPatch) -> None:
+    original = Copyset.checkpoint
+
+    async def checkpoint(self: Any) -> int:
+        try:
+            return await original(self)
+        except StoreReadOnly:
+            return int(self.applied)
+
+    patch.setattr(Copyset, "checkpoint", checkpoint)
 
 
 @mutation("A client that does not reach a leader tells nobody", LASTING, "link")

@@ -32,7 +32,7 @@ def test_lives(seed: int) -> None:
 KINDS = (
     "crash", "crash in the middle", "power", "pause", "partition", "one-way", "reset", "slow disk", "wall clock",
     "duplicates", "attached", "extended", "deleted", "rot", "disks lost", "floods", "writes without space", "hang",
-    "ended by disk errors",
+    "ended by disk errors", "full file system",
 )  # fmt: skip
 RARE = (*(kind for kind in LASTING if drawn(kind)), "etcd set back", "releases")
 
