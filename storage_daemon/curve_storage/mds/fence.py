@@ -13,6 +13,7 @@ import msgspec
 
 from curve_storage.clock import Clock
 from curve_storage.errors import (
+    Corruption,
     CurveError,
     DeadlineExceeded,
     DiskFailed,
@@ -33,7 +34,7 @@ CUT_AFTER = 3.0
 """Seconds. A leader that others still name after so long without an answer lives, and the link to it is broken."""
 SILENCE_COUNTS = 10.0
 """Seconds after an unanswered request in which the next one still belongs to the same silence."""
-_OWN_TROUBLE = (NotFound, Unauthenticated, PermissionDenied, DiskFailed)
+_OWN_TROUBLE = (NotFound, Unauthenticated, PermissionDenied, DiskFailed, Corruption)
 
 
 class Transport(Protocol):
@@ -123,8 +124,8 @@ class CopysetCaller:
                         hint = named
                         break
                 except CurveError as error:
-                    # A member that refuses the token (its clock is wrong, its keyring is old), or whose disk
-                    # has failed, leads no longer for long.
+                    # A member that refuses the token (its clock is wrong, its keyring is old), whose disk has
+                    # failed or whose replica is damaged, leads no longer for long.
                     if not error.retryable and not isinstance(error, _OWN_TROUBLE):
                         raise
                     last = error

@@ -6,7 +6,15 @@ import msgspec
 import pytest
 
 from curve_storage.clock import ManualClock, SystemClock
-from curve_storage.errors import DeadlineExceeded, DiskFailed, NotLeader, PermissionDenied, Unauthenticated, Unavailable
+from curve_storage.errors import (
+    Corruption,
+    DeadlineExceeded,
+    DiskFailed,
+    NotLeader,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
 from curve_storage.mds.fence import CopysetCaller, Target
 from curve_storage.wire.messages import MessageType, group_id
 
@@ -27,7 +35,12 @@ class _Wire:
 
 @pytest.mark.parametrize(
     "refusal",
-    [Unauthenticated("the token has expired"), PermissionDenied("an old keyring"), DiskFailed("input/output error")],
+    [
+        Unauthenticated("the token has expired"),
+        PermissionDenied("an old keyring"),
+        DiskFailed("input/output error"),
+        Corruption("its log has rotted"),
+    ],
 )
 async def test_a_member_that_refuses_for_itself_is_passed_over(refusal: Exception) -> None:
     """Its clock jumped, say, or its disk has failed: the others elect a leader among themselves, and the attachment
