@@ -59,8 +59,9 @@ build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator 
 	@python -m e2e.box.wheel build/compiled
 	@touch $@
 
-sim: setup ## Simulations and crash sweeps as in CI; SEEDS=100000 [KIND=consensus]: so many seeds, resumable
-	$(if $(SEEDS),python tests/sim/run_seeds.py --seeds $(SEEDS) $(if $(KIND),--kind $(KIND)),$(SUITE) sim)
+CLUSTERS := $(and $(SEEDS),$(filter cluster,$(KIND)))
+sim: setup $(if $(CLUSTERS),compiled) ## Simulations and crash sweeps as in CI; SEEDS=100000 [KIND=consensus]: so many seeds, resumable
+	$(if $(SEEDS),python tests/sim/run_seeds.py --seeds $(SEEDS) $(if $(KIND),--kind $(KIND)) $(if $(CLUSTERS),--compiled),$(SUITE) sim)
 
 real: tools ## Tests with real processes: etcd, FUSE, loop devices, playgrounds, csi-sanity
 	$(SUITE) services real

@@ -1,5 +1,5 @@
 """What goes wrong: one fault after the other until the simulation grows calm. At no time more is broken for good than
-what is promised to be survived: one lost disk at a time, or rotten blocks on one machine, never both in one life."""
+what is promised to be survived: one lost disk at a time, or rotten bits on one machine, never both in one life."""
 
 from __future__ import annotations
 
@@ -54,6 +54,7 @@ class Faults:
             "full file system": (0 if world.releases else 2, self.fill),
             "older metadata": (1, self.older_metadata),
             "rot": (6 if self.rot else 0, self.flip),
+            "damage": (2 if self.rot and not world.releases else 0, self.damage),
             "lose a disk": (0 if self.rot else 3, self.lose_disk),
         }
         self.names = [name for name in everything if drawn(name)]
@@ -321,6 +322,21 @@ class Faults:
             position = self.rng.randrange(DATA_START)
         file.flip(position, self.rng.randrange(8))
         self.world.note("fault", f"a bit of {machine.process.name} {name} at {position} flips")
+
+    def damage(self) -> None:
+        """One bit of a checkpoint or of the log, by which replicas are lost. Not in the log's last write: nothing tells
+        that from one that a crash has cut."""
+        machine = self.rotten
+        if not machine.serving or machine.host.syncing:
+            return
+        older = {segment.file.name for segment in machine.host.engine.log.segments[:-1]}
+        files = dict(machine.disk.files(machine.disk.root))
+        names = sorted(name for name in files if name.rpartition("/")[2] in {"meta", *older} and files[name].size)
+        if names:
+            name = self.rng.choice(names)
+            position = self.rng.randrange(files[name].size)
+            files[name].flip(position, self.rng.randrange(8))
+            self.world.note("fault", f"a bit of {machine.process.name} {name} at {position} flips")
 
     def lose_disk(self) -> None:
         """A chunkserver's disk is gone for good; a new, empty one takes its place after a while. Before that, other

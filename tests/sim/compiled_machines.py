@@ -1,6 +1,6 @@
 """Event loops, network and files of simulated clusters as C extensions, for runs of many seeds: the same lives, sooner.
 
-python tests/sim/compiled_machines.py makes them in build/sim, `run_seeds.py --compiled` takes them from there.
+`run_seeds.py --compiled` makes them in build/sim, and takes them from there; run as a program, this only makes them.
 """
 
 from __future__ import annotations
