@@ -137,8 +137,8 @@ class Replication:
         """The member holds everything up to `index`, or no snapshot came about (0): then it is probed again. Not before
         the log's base: a member that wants no snapshot has entries there, of which it does not know yet that they are
         committed."""
-        progress.active = self.clock.now
         if index:
+            progress.active = self.clock.now
             progress.acknowledged(index)
         if progress.match >= self.log.base:
             progress.replicate()
