@@ -16,7 +16,7 @@ from curve_storage.client.volume import BlockVolume
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import CHUNK_SIZE, GiB, KiB
 
-CHUNKS = 4
+CHUNKS = 16
 WRITE = 64 * KiB
 PAUSE = 0.5
 """Seconds between writes: the log is used up in less than half a minute."""

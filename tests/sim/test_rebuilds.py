@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster_world import StorageMachine
 from scripted_cluster import scripted
 
 
@@ -17,4 +18,15 @@ def test_a_rebuild_whose_target_dies_goes_to_another_one() -> None:
         assert script.within(30, learners)
         world.kill(script.machine(learners()[0]).process, power=True)
         assert script.within(120, lambda: lost not in script.members())
+        assert script.goes_on()
+
+
+def test_copies_for_a_dead_member_do_not_hold_up_those_that_replace_it() -> None:
+    with scripted(3, copysets=16) as script:
+        world, lost = script.world, min(script.members())
+        world.kill(script.machine(lost).process, power=True)
+        assert script.goes_on(60), "until the log lacks what it needs"
+        world.chunkservers.append(StorageMachine(world, 4))
+        world.chunkservers[-1].process.start()
+        assert script.within(80, lambda: lost not in script.members())
         assert script.goes_on()

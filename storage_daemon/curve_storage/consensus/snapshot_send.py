@@ -92,6 +92,8 @@ class SnapshotSender:
         if self._slots is None:
             self._slots = asyncio.Semaphore(host.config.snapshot_concurrency)
         try:
+            if not await self._answers(group, node):
+                return
             async with self._slots:
                 if group.raft is not None and group.leading:
                     reached = await self._transfer(group, node)
@@ -109,6 +111,16 @@ class SnapshotSender:
                 raft.snapshot_done(node, reached, host.clock.monotonic())
                 host.engine.mark(group)
                 host.schedule()
+
+    async def _answers(self, group: Group, node: int) -> bool:
+        """Waits while the member is silent: attempts at a dead one would take all slots from those that replace it.
+        False: it is no member any more, or this one does not lead."""
+        timeout = self._host.config.raft.election_timeout
+        while group.raft is not None and (progress := group.raft.progress.get(node)) is not None:
+            if self._host.clock.monotonic() - progress.active < timeout:
+                return True
+            await asyncio.sleep(timeout / 2)
+        return False
 
     async def _transfer(self, group: Group, node: int) -> int:
         """The index that the receiver has reached. Raises CurveError."""
