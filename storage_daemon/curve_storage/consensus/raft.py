@@ -497,4 +497,4 @@ class Raft:
 
     def snapshot_progress(self, node: int, now: float) -> None:
         if progress := self.leadership.replication.progress.get(node):
-            progress.active = now
+            progress.active = progress.advanced = now

@@ -12,7 +12,7 @@ from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.raft_clock import RaftClock
 from curve_storage.consensus.raft_log import RaftLog
-from curve_storage.consensus.raft_progress import REPLICATE
+from curve_storage.consensus.raft_progress import REPLICATE, Progress
 from curve_storage.consensus.raft_replication import Replication
 from curve_storage.errors import FailedPrecondition, InvalidArgument
 
@@ -20,6 +20,8 @@ NONE: Final = "none"
 RUNNING: Final = "running"
 DONE: Final = "done"
 FAILED: Final = "failed"
+_STUCK: Final = 10
+"""So many times `change_timeout` a learner may answer without storing anything: its copy may wait behind others."""
 
 
 class MembershipChange:
@@ -70,7 +72,7 @@ class MembershipChange:
         self.state = RUNNING
         self._abandoning = False
         for progress in self.replication.progress.values():
-            progress.active = self.clock.now
+            progress.active = progress.advanced = self.clock.now
         return True
 
     def next_step(self) -> Membership | None:
@@ -111,17 +113,28 @@ class MembershipChange:
         return progress.state == REPLICATE and self.log.last - progress.match <= self.config.learner_lag
 
     def watch(self) -> bool:
-        """Gives up when a new member does not answer for long; what has been joined is completed anyway. True when the
+        """Gives up when a new member stays silent or stuck; what has been joined is completed anyway. True when the
         next step may be due: a learner may have caught up with nothing left to acknowledge."""
         if self.state != RUNNING or self._abandoning or self.log.membership.outgoing:
             return False
         for node in self.log.membership.learners:
             progress = self.replication.progress.get(node)
-            if progress is not None and self.clock.now - progress.active > self.config.change_timeout:
+            if progress is not None and (trouble := self._trouble(progress)):
                 self._abandoning = True
-                self.error = f"node {node} has not answered for {self.config.change_timeout:.0f} s and was not added"
+                self.error = f"node {node} {trouble} and was not added"
                 break
         return True
+
+    def _trouble(self, progress: Progress) -> str:
+        """Why this learner is not waited for any longer; empty while it is."""
+        now, timeout = self.clock.now, self.config.change_timeout
+        if progress.match > progress.watched or progress.match == self.log.last:
+            progress.watched, progress.advanced = progress.match, now
+        if now - progress.active > timeout:
+            return f"has not answered for {timeout:.0f} s"
+        if now - progress.advanced > _STUCK * timeout:
+            return f"has stored nothing for {_STUCK * timeout:.0f} s"
+        return ""
 
     def committed_since(self, commit: int) -> bool:
         """Whether the plain membership in force was committed after `commit`."""

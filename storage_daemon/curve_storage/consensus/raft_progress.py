@@ -15,8 +15,8 @@ SNAPSHOT: Final = 2
 
 class Progress:
     __slots__ = (
-        "active", "born", "hibernated", "inflight", "inflight_bytes", "lease", "match", "next", "probing", "stamp",
-        "state",
+        "active", "advanced", "born", "hibernated", "inflight", "inflight_bytes", "lease", "match", "next", "probing",
+        "stamp", "state", "watched",
     )  # fmt: skip
 
     def __init__(self, next_index: int, born: int = 0) -> None:
@@ -32,6 +32,9 @@ class Progress:
         """How long it refuses to elect another leader after that message (ns); 0: as this member would."""
         self.active = 0.0
         """When it was last heard, or last made progress with a snapshot."""
+        self.advanced = 0.0
+        self.watched = 0
+        """Of a learner: when it last stored entries or a piece of a snapshot, and `match` at the last look."""
         self.inflight: deque[tuple[int, int]] = deque()
         self.inflight_bytes = 0
         self.hibernated = 0

@@ -47,7 +47,7 @@ class Replication:
         for node in members:
             if node not in self.progress and node != self.out.node:
                 progress = self.progress[node] = Progress(self.log.last + 1, self.clock.later_stamp())
-                progress.active = self.clock.now
+                progress.active = progress.advanced = self.clock.now
         for node in [node for node in self.progress if node not in members]:
             del self.progress[node]
 

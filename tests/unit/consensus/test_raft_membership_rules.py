@@ -56,6 +56,23 @@ def test_change_to_a_dead_member_is_given_up_and_leaves_no_learner() -> None:
     assert leader.membership == Membership(voters=(1, 2, 3))
 
 
+def test_change_to_a_member_that_answers_but_stores_nothing_is_given_up() -> None:
+    lab = Lab(1, 2, 3, spares=(4,), config=RaftConfig(hibernate_after=0.0, change_timeout=1.0))
+    leader = lab.elect(1)
+    leader.change_members((1, 2, 4), lab.now)
+    for message in lab.members[1].work():
+        lab.raft(message.dst).step(message, lab.now)
+    lab.members[4].work()  # its disk takes the term, and then hangs
+    lab.members[4].persist = False
+    for _ in range(3):
+        lab.advance(8)
+        assert leader.membership.learners == (4,), "a copy that gets on may take any time"
+        leader.snapshot_progress(4, lab.now)
+    lab.advance(11)
+    assert leader.leadership.change.state == "failed"
+    assert leader.membership == Membership(voters=(1, 2, 3))
+
+
 def test_removed_leader_finishes_the_change_and_steps_down() -> None:
     lab = Lab(1, 2, 3, spares=(4,))
     leader = lab.elect(1)
