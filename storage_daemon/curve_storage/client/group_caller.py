@@ -15,9 +15,18 @@ from typing import Final, Protocol
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.retry import Backoff, Verdict, judge
-from curve_storage.client.routing import Route
+from curve_storage.client.routing import REFRESH_INTERVAL, Route
 from curve_storage.client.stall import StallMonitor
-from curve_storage.errors import Corruption, CurveError, DeadlineExceeded, Fenced, NotLeader, Unavailable
+from curve_storage.errors import (
+    Corruption,
+    CurveError,
+    DeadlineExceeded,
+    Fenced,
+    NoSpace,
+    NotLeader,
+    StoreReadOnly,
+    Unavailable,
+)
 from curve_storage.wire.channel import Answer, Channel, ChannelPool, Outcome, Reply
 
 Buffer = bytes | bytearray | memoryview
@@ -29,6 +38,7 @@ WATCH_INTERVAL = 0.25
 STALLED_AFTER: Final = 1.0
 MAX_REDIRECTS: Final = 3
 CORRUPT_ATTEMPTS: Final = 5
+DOUBT_AFTER: Final = 3
 ANY_LENGTH: Final = -1
 
 Pack = Callable[[int, CurveError | None], bytes]
@@ -304,9 +314,17 @@ class GroupCaller:
                     flight.route.refreshed = float("-inf")
                 await self._find_leader(flight, error)
             case Verdict.AUTHENTICATE:
+                self._doubt_leader(flight)
                 await self._authenticate(flight, generation, error)
             case Verdict.WAIT:
+                if not isinstance(error, (NoSpace, StoreReadOnly)):  # what leaders say
+                    self._doubt_leader(flight)
                 await self._wait(flight, error, str(error))
+
+    def _doubt_leader(self, flight: Flight) -> None:
+        """Who refuses a request before looking at it would never say that another one leads by now."""
+        if flight.attempts >= DOUBT_AFTER and self._monotonic() - flight.route.refreshed >= REFRESH_INTERVAL:
+            self._router.search(flight.route, self._pool)
 
     async def _redirected(self, flight: Flight, error: CurveError) -> None:
         leader = int(error.leader) if isinstance(error, NotLeader) and error.leader.isdigit() else 0

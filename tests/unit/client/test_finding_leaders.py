@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 import time
 
+import pytest
 from client_fake_cluster import FakeCluster, Fault, fail_first, once_per_seq, opened, until
 
 from curve_storage import errors
 from curve_storage.units import SEGMENT_SIZE
+from curve_storage.wire.token import Keyring, TokenVerifier
 
 
 async def test_redirects_are_followed(fake: FakeCluster) -> None:
@@ -107,4 +109,25 @@ async def test_no_mds_does_not_disturb_known_segments(fake: FakeCluster) -> None
     fake.mds_error = None
     await asyncio.wait_for(job, 20)
     assert volume.stalled() is None
+    await volume.close()
+
+
+@pytest.mark.parametrize("trouble", ["keyring", "overloaded", "defect"])
+async def test_a_former_leader_that_refuses_everything_is_left(fake: FakeCluster, trouble: str) -> None:
+    """It answers at once, and never gets as far as to say who leads."""
+    if trouble == "keyring":
+        await fake.stop_node(1)
+        fake.verifier = TokenVerifier(Keyring.generate())
+        await fake.start_node(1)
+    elif trouble == "overloaded":
+        fake.nodes[1].max_inflight = 0
+    else:
+        fake.script = lambda node, _kind, _meta: errors.Internal("a defect") if node == 1 else None
+    volume = await opened(fake)
+    job = asyncio.ensure_future(volume.write(0, b"a" * 4096))
+    await asyncio.sleep(0.2)
+    assert not job.done()
+    fake.lead(2)
+    await asyncio.wait_for(job, 10)
+    assert once_per_seq(fake)
     await volume.close()
