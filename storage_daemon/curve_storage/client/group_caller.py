@@ -71,6 +71,7 @@ class Flight:
         "address",
         "attempts",
         "backoff",
+        "corrupt",
         "deadline",
         "future",
         "key",
@@ -91,6 +92,7 @@ class Flight:
         self.future: Outcome | None = None
         self.key = 0
         self.attempts = 0
+        self.corrupt = 0
         self.redirects = 0
         self.backoff: Backoff | None = None
 
@@ -291,7 +293,8 @@ class GroupCaller:
         flight.attempts += 1
         self.retries += 1
         verdict = judge(error)
-        if isinstance(error, Corruption) and flight.attempts < CORRUPT_ATTEMPTS:
+        flight.corrupt += isinstance(error, Corruption)
+        if isinstance(error, Corruption) and flight.corrupt < CORRUPT_ATTEMPTS:
             verdict = Verdict.WAIT  # a damaged block is repaired from another replica meanwhile
         match verdict:
             case _ if isinstance(error, _Moved):

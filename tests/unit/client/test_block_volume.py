@@ -373,3 +373,12 @@ async def test_random_operations_under_random_faults(
     assert fake.content(base, area) == bytes(shadow)
     assert once_per_seq(fake)
     await volume.close()
+
+
+async def test_an_election_does_not_use_up_the_chances_of_repair(fake: FakeCluster) -> None:
+    volume = await opened(fake)
+    await volume.write(0, b"a" * 4096)
+    answers = iter([*[errors.NotLeader("in an election")] * 4, errors.Corruption("this replica's log has rotted")])
+    fake.script = lambda _node, _kind, _meta: next(answers, None)
+    assert bytes(await volume.read(0, 4096)) == b"a" * 4096
+    await volume.close()
