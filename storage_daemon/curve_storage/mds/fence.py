@@ -17,6 +17,7 @@ from curve_storage.errors import (
     CurveError,
     DeadlineExceeded,
     DiskFailed,
+    Internal,
     NotFound,
     NotLeader,
     PermissionDenied,
@@ -34,7 +35,7 @@ CUT_AFTER = 3.0
 """Seconds. A leader that others still name after so long without an answer lives, and the link to it is broken."""
 SILENCE_COUNTS = 10.0
 """Seconds after an unanswered request in which the next one still belongs to the same silence."""
-_OWN_TROUBLE = (NotFound, Unauthenticated, PermissionDenied, DiskFailed, Corruption)
+_OWN_TROUBLE = (NotFound, Unauthenticated, PermissionDenied, DiskFailed, Corruption, Internal)
 
 
 class Transport(Protocol):
@@ -125,7 +126,7 @@ class CopysetCaller:
                         break
                 except CurveError as error:
                     # A member that refuses the token (its clock is wrong, its keyring is old), whose disk has
-                    # failed or whose replica is damaged, leads no longer for long.
+                    # failed, whose replica is damaged or who ends by a defect, leads no longer for long.
                     if not error.retryable and not isinstance(error, _OWN_TROUBLE):
                         raise
                     last = error

@@ -10,6 +10,7 @@ from curve_storage.errors import (
     Corruption,
     DeadlineExceeded,
     DiskFailed,
+    Internal,
     NotLeader,
     PermissionDenied,
     Unauthenticated,
@@ -40,6 +41,7 @@ class _Wire:
         PermissionDenied("an old keyring"),
         DiskFailed("input/output error"),
         Corruption("its log has rotted"),
+        Internal("checkpoint failed: MemoryError"),
     ],
 )
 async def test_a_member_that_refuses_for_itself_is_passed_over(refusal: Exception) -> None:
