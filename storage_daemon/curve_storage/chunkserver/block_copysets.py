@@ -49,6 +49,9 @@ class BlockCopysets(Copysets[Copyset]):
         self._around = around
         self.crowded = around.crowded
 
+    def _make_room(self) -> None:
+        self._around.pool.give_up_one()
+
     def count_chunk_files(self) -> int:
         """Chunk files outside the pool. Raises OSError."""
         return sum(

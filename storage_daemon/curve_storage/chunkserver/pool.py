@@ -122,7 +122,7 @@ class ChunkPool:
             for entry in sorted(os.listdir(directory)):
                 highest = max(highest, int(entry) if entry.isdigit() else 0)
                 if name == "ready":
-                    os.rename(directory / entry, self._directories["dirty"] / entry)
+                    self._to_dirty(directory / entry, entry)
                 else:
                     queue.append(entry)
         self._numbers = itertools.count(highest + 1)
@@ -262,6 +262,16 @@ class ChunkPool:
             self._total -= 1
             return
         name = self._new_name()
+        kept = self._to_dirty(path, name)
+        self._used -= 1
+        if not kept:
+            self._total -= 1
+            return
+        self._dirty.append(name)
+        self._wake.set()
+
+    def _to_dirty(self, path: Path, name: str) -> bool:
+        """False: the file is gone instead. Raises OSError."""
         try:
             os.rename(path, self._directories["dirty"] / name)
         except OSError as error:
@@ -269,12 +279,16 @@ class ChunkPool:
                 raise
             # Not even a name fits any more: the space itself is worth more than the file made ahead.
             os.unlink(path)
-            self._used -= 1
-            self._total -= 1
-            return
-        self._used -= 1
-        self._dirty.append(name)
-        self._wake.set()
+            return False
+        return True
+
+    def give_up_one(self) -> None:
+        """A free file's space, if there is one, goes to the file system; it is made again later. Raises OSError."""
+        for name, queue in (("new", self._new), ("dirty", self._dirty), ("clean", self._clean), ("ready", self._ready)):
+            with suppress(IndexError):
+                os.unlink(self._directories[name] / queue.pop())
+                self._total -= 1
+                return
 
     # ---- the worker
 

@@ -13,6 +13,7 @@ What a newer version has written is not damaged: it stays as it is, and its repl
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from collections.abc import Callable
@@ -23,7 +24,7 @@ from curve_storage.consensus.api import ConsensusHost, Membership, StateMachine
 from curve_storage.consensus.halt import Sealed
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.replica.atomic_file import TEMPORARY, fsync_directory, write_atomic
-from curve_storage.replica.disk_error import disk_failed
+from curve_storage.replica.disk_error import NO_SPACE, disk_failed
 from curve_storage.replica.exchange import INCOMING, OLD, READY, complete
 from curve_storage.telemetry import logs
 
@@ -31,6 +32,9 @@ DAMAGED = "damaged"
 _LONG_AGO = 1_000_000
 """Seconds since 1970. What has a smaller number in its name nobody wants back: it was on its way to the pool when the
 process ended."""
+_ATTEMPTS = 8
+_PAUSE = 0.25
+"""Seconds: the space of a deleted file is not free at once."""
 
 log = logs.get("copysets")
 
@@ -80,7 +84,7 @@ class Copysets(Generic[MachineT]):
 
     async def load(self, host: ConsensusHost) -> None:
         """Brings every replica the log knows to life. Raises OSError."""
-        self._finish_installs()
+        await self._with_room(self._finish_installs)
         known = set(host.known_groups())
         for group in sorted(known):
             path = self.path(group)
@@ -128,14 +132,26 @@ class Copysets(Generic[MachineT]):
     async def _damage(self, group: int, reason: str, host: ConsensusHost | None) -> None:
         """Out of service for good, durably; the shared log need not keep its entries any longer."""
         self.damaged[group] = reason
-        path = self.path(group)
-        path.mkdir(exist_ok=True)
-        if not (path / DAMAGED).exists():
-            write_atomic(path / DAMAGED, reason.encode())
-            fsync_directory(self.root)
+        await self._with_room(lambda: _mark(self.path(group), reason))
         log.error("replica damaged, to be rebuilt from its peers", group=group, reason=reason)
         if host is not None:
             await host.remove_group(group)
+
+    async def _with_room(self, step: Callable[[], None]) -> None:
+        """A repeatable step of the start: one replica's want of a few blocks must not keep all others down. Raises
+        OSError."""
+        for _ in range(_ATTEMPTS):
+            try:
+                return step()
+            except OSError as error:
+                if error.errno not in NO_SPACE:
+                    raise
+            self._make_room()
+            await asyncio.sleep(_PAUSE)
+        return step()
+
+    def _make_room(self) -> None:
+        """For kinds that hold space which they can do without. Raises OSError."""
 
     def _finish_installs(self) -> None:
         for directory in sorted(self.root.iterdir()):
@@ -226,6 +242,13 @@ def _group_of(directory: Path) -> int | None:
     except ValueError:
         return None
     return group if directory.name == f"{group:016x}" and directory.is_dir() else None
+
+
+def _mark(directory: Path, reason: str) -> None:
+    directory.mkdir(exist_ok=True)
+    if not (directory / DAMAGED).exists():
+        write_atomic(directory / DAMAGED, reason.encode())
+        fsync_directory(directory.parent)
 
 
 def _refuse_marked(directory: Path) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 from curve_storage import twin_file
 from curve_storage.errors import Corruption, FailedPrecondition, InUse
 from curve_storage.replica.atomic_file import write_atomic
+from curve_storage.replica.disk_error import NO_SPACE
 from curve_storage.telemetry import logs
 
 FILE = "identity"
@@ -86,6 +87,12 @@ def load(directory: Path) -> Identity:
         body, repaired = twin_file.load(path, write_atomic)
     except FileNotFoundError:
         return _new(directory)
+    except OSError as error:
+        intact = peek(directory)
+        if error.errno not in NO_SPACE or not intact.uuid:
+            raise
+        log.warning("no space to write a damaged identity file anew: left to the scrub", path=str(path))
+        return intact
     except ValueError as error:
         raise _damaged(path) from error
     for sentence in repaired:
