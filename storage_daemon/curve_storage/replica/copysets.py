@@ -132,7 +132,11 @@ class Copysets(Generic[MachineT]):
     async def _damage(self, group: int, reason: str, host: ConsensusHost | None) -> None:
         """Out of service for good, durably; the shared log need not keep its entries any longer."""
         self.damaged[group] = reason
-        await self._with_room(lambda: _mark(self.path(group), reason))
+        try:
+            await self._with_room(lambda: _mark(self.path(group), reason))
+        except OSError as error:
+            if error.errno not in NO_SPACE:  # else only the reason is lost: what the log does not know never serves
+                raise
         log.error("replica damaged, to be rebuilt from its peers", group=group, reason=reason)
         if host is not None:
             await host.remove_group(group)

@@ -59,6 +59,20 @@ async def test_with_a_damaged_replica(disk: Any, parts: SimpleNamespace, monkeyp
     assert disk.pool.free == disk.pool.status().total == 7
 
 
+async def test_with_a_damaged_replica_and_no_file_to_give_up(
+    disk: Any, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = parts.FakeHost()
+    for group in (1, 2):
+        host.add_group(group, disk.create(group))
+    (disk.path(1) / "meta").write_bytes(b"rotten")
+    while disk.pool.free:
+        disk.pool.give_up_one()
+    fill(monkeypatch)
+    await disk.copysets.load(host)
+    assert list(disk.copysets.by_group) == [2] and list(disk.copysets.damaged) == [1]
+
+
 async def test_with_a_copy_that_counts(tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch) -> None:
     replica, host = Replica(parts, tmp_path, files=3), parts.FakeHost()
     host.add_group(parts.GROUP, replica.machine)

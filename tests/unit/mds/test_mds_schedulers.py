@@ -212,6 +212,14 @@ def test_nowhere_to_go_is_said() -> None:
     assert len(stuck(cluster.view())) == 6
 
 
+def test_a_lost_replica_makes_room_on_a_full_disk() -> None:
+    cluster = Simulated([1, 1, 1], 3, 7)
+    cluster.nodes[2] = replace(cluster.nodes[2], writable=False)
+    cluster.groups[1, 1] = replace(cluster.groups[1, 1], leader=1, lost=frozenset({2}))
+    (step,) = recover(cluster.view())
+    assert (step.kind, step.target) == (StepKind.REMOVE_PEER, 2)
+
+
 def test_a_lost_replica_leaves_and_comes_back() -> None:
     cluster = Simulated([1, 1, 1], 3, 7)
     key = (1, 1)

@@ -26,8 +26,9 @@ def recover(view: View) -> list[Step]:
             steps.append(
                 view.take(Step(group.key, StepKind.CHANGE_PEER, target, old, NAME, "its chunkserver is offline"))
             )
-        elif old in group.lost and view.nodes[old].takes_replicas and len(remaining) > 1:
+        elif old in group.lost and view.nodes[old].online and not view.nodes[old].draining and len(remaining) > 1:
             # Nowhere else to go: the replica leaves the group, is deleted, and the replica scheduler adds it anew.
+            # On a full disk too: it may be this replica that fills it.
             steps.append(view.take(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="replica is lost")))
     return steps
 
