@@ -50,7 +50,7 @@ class Replica:
 class Beat:
     """The rest of a heartbeat. Bytes, operations and bytes per second. failed_ms: when the disk failed last, in
     milliseconds since 1970, 0: never, also in an earlier life of the process; failure: what it said. now_ms: its
-    machine's time of day, 0: not told; kept_ms: that on the disk."""
+    machine's time of day, 0: not told; kept_ms: see `set_back`."""
 
     disk: Disk = Disk.NORMAL
     disk_message: str = ""

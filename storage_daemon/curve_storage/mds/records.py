@@ -148,7 +148,7 @@ class ChunkServerRecord(Record, frozen=True, kw_only=True):
     """secret: what the disk's identity file must present. confirmed: it has presented it once, so that a registration
     without the secret is refused from then on. admin: proto AdminState. level: the feature level it knows.
     disk_failures: when the disk failed lately, in milliseconds since 1970, and what it last said; forgiven_ms: failures
-    up to then do not count any more. kind: proto PoolKind, of the pools it can serve. kept_ms: a time of day that was
+    up to then do not count any more. kind: proto PoolKind, of the pools it can serve. kept_ms: an age that was
     on the disk, see `set_back`."""
 
     id: int

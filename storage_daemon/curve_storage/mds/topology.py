@@ -50,7 +50,7 @@ class Registration:
     """Its cluster is the one that the disk belongs to, empty for a new disk."""
     kind: int = BLOCK
     kept_ms: int = 0
-    """The newest time of day on the disk; 0: none."""
+    """The age of what is on the disk, see `set_back`; 0: none."""
     id: int = 0
     """What the disk says it is called."""
 
@@ -181,7 +181,7 @@ class Topology:
                 where=wish.address,
                 todo="Empty its data directory to use the disk anew",
             )
-        refuse_set_back(record, wish.kept_ms, self._core.now_ms())
+        refuse_set_back(record, wish.kept_ms)
         if wish.kind != record.kind:
             raise FailedPrecondition(
                 f"the disk of {record.id} was registered for pools of kind {record.kind}, not {wish.kind}",
@@ -200,6 +200,7 @@ class Topology:
             capacity=wish.capacity or record.capacity,
             version=wish.version,
             level=wish.level,
+            kept_ms=record.kept_ms if wish.kept_ms else 0,  # it has lost count, and begins anew
         )
         moved = (changed.physical_pool, changed.poolset) != (record.physical_pool, record.poolset)
         if moved and self._core.tables.copysets_of.get(record.id):
@@ -247,7 +248,7 @@ class Topology:
         """Keeps what a heartbeat says and a later leader needs before the first heartbeat reaches it."""
         grown = abs(capacity - record.capacity) * 50 > record.capacity if capacity else False
         same = version in ("", record.version) and level == record.level
-        kept_ms = remembered(record, kept_ms, self._core.now_ms()).kept_ms
+        kept_ms = remembered(record, kept_ms).kept_ms
         same = same and kept_ms == record.kept_ms
         if record.confirmed and not grown and address in ("", record.address) and same:
             return record

@@ -1215,7 +1215,7 @@ class RegisterChunkServerRequest(_message.Message):
     kind: Global___PoolKind.ValueType
     level: _builtins.int
     kept_ms: _builtins.int
-    """the newest time of day that is on the disk, 0: none"""
+    """the age of what is on the disk: it grows with the time of day, 0: none"""
     chunkserver_id: _builtins.int
     """what it was called at the first registration"""
     @_builtins.property
@@ -1802,7 +1802,7 @@ class HeartbeatRequest(_message.Message):
     now_ms: _builtins.int
     """this machine's own time of day"""
     kept_ms: _builtins.int
-    """the newest time of day that is on the disk, 0: none"""
+    """the age of what is on the disk: it grows with the time of day, 0: none"""
     @_builtins.property
     def copysets(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopysetReport]: ...
     @_builtins.property

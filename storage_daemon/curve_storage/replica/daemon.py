@@ -224,7 +224,7 @@ class Daemon:
     async def _register(self) -> identity_file.Identity:
         return await register(
             self.mds, self.config, self.identity, self.mark.shown,
-            address=self.address, capacity=self._capacity(), kind=self.kind, kept_ms=self.mark.now_ms,
+            address=self.address, capacity=self._capacity(), kind=self.kind, kept_ms=self.mark.kept_ms,
             patience=None,
         )  # fmt: skip
 

@@ -187,7 +187,7 @@ class Heartbeat:
             level=LEVEL,
             mark=self._mark.shown,
             failure=self.failure,
-            kept_ms=self._mark.now_ms,
+            kept_ms=self._mark.kept_ms,
         )
         return request, signatures
 

@@ -31,8 +31,11 @@ class MetadataMark:
         self.shown = mds_pb2.MetadataMark()
         self.now_ms = 0
         """0: not known."""
+        self.kept_ms = 0
+        """The age of what is on this disk (`curve_storage.mds.set_back`): it begins as `now_ms`, and goes forward with
+        that, but never back."""
         self.unjudged = 0
-        """Registrations that show this time and are not answered yet. It stays until then: a newer one in heartbeats
+        """Registrations that show this age and are not answered yet. It stays until then: a newer one in heartbeats
         would hide that the disk was set back, or make a sound one look so when its registration comes late."""
         self.election_timeout_ms = 0
         """To be kept; at first what the last start has left, 0: not known."""
@@ -41,6 +44,7 @@ class MetadataMark:
             body = twin_file.decode(path.read_bytes())
             self.shown = mds_pb2.MetadataMark(cluster_id=body["cluster"], term=body["term"], stamp=body["stamp"])
             self.now_ms = int(body.get("now_ms", 0))
+            self.kept_ms = int(body.get("kept_ms", self.now_ms))
             self.election_timeout_ms = int(body.get("election_timeout_ms", 0))
         except FileNotFoundError:
             pass
@@ -58,11 +62,12 @@ class MetadataMark:
         """Durable when it returns, but for a full file system. Raises DiskFailed."""
         self._writing = True
         now_ms = self.now_ms if self.unjudged or not now_ms else now_ms
+        kept_ms = self.kept_ms + max(0, now_ms - self.now_ms)
         timeout_ms = self.election_timeout_ms
         data = twin_file.encode(
             {
                 "cluster": told.cluster_id, "term": told.term, "stamp": told.stamp, "now_ms": now_ms,
-                "election_timeout_ms": timeout_ms,
+                "kept_ms": kept_ms, "election_timeout_ms": timeout_ms,
             }
         )  # fmt: skip
         try:
@@ -74,4 +79,4 @@ class MetadataMark:
             return
         finally:
             self._writing = False
-        self.shown, self.now_ms, self._kept_timeout_ms = told, now_ms, timeout_ms
+        self.shown, self.now_ms, self.kept_ms, self._kept_timeout_ms = told, now_ms, kept_ms, timeout_ms

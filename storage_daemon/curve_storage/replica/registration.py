@@ -34,7 +34,7 @@ async def register(
     patience: float | None,
 ) -> Identity:
     """Registers and stores what the MDS assigned. mark: the one this disk was told last. kind: of the pools it can
-    serve. kept_ms: the newest time of day on the disk. patience: seconds of retrying while no MDS answers, None = for
+    serve. kept_ms: `MetadataMark.kept_ms` of the disk. patience: seconds of retrying while no MDS answers, None = for
     ever.
 
     Raises FailedPrecondition (disk of another cluster), or what the MDS refuses with."""

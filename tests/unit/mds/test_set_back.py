@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.picture import READWRITE
+from curve_storage.proto import mds_pb2
+from curve_storage.replica.metadata_mark import MetadataMark
 
 Cluster = Any
 HOUR = 3_600_000
@@ -45,12 +49,24 @@ async def test_a_disk_that_is_as_it_was_comes_back_whenever_it_likes(pooled: Clu
         await disk.beat()
 
 
-async def test_clocks_that_are_set_right_are_no_disk_that_was_set_back(pooled: Cluster) -> None:
-    disk = pooled.disks[0]
-    await at(pooled, 3 * DAY, 3 * DAY)
-    await disk.beat()
-    await at(pooled, DAY, DAY)
+@pytest.mark.parametrize("days", [(3, 1, 4), (3, 1, 3), (3, 900, 4), (3, 900, 4, 0, 5)])
+async def test_wrong_clocks_are_no_disk_that_was_set_back_and_hide_none(
+    days: tuple[int, ...], pooled: Cluster, tmp_path: Path
+) -> None:
+    """The cluster's time at each start of a chunkserver; 0: the file with the disk's age has rotted."""
+    disk, file = pooled.disks[0], tmp_path / "metadata.json"
+    with ThreadPoolExecutor(1) as io:
+        for day in days:
+            if not day:
+                file.write_bytes(b"rotten")
+                continue
+            mark = MetadataMark(file, io)
+            await at(pooled, day * DAY, mark.kept_ms)
+            await disk.register()
+            await mark.keep(mds_pb2.MetadataMark(term=1), day * DAY)
+            await at(pooled, day * DAY, mark.kept_ms)
+            await disk.beat()
     await disk.register()
-    await disk.beat()
-    await at(pooled, 4 * DAY, DAY)
-    await disk.register()
+    await at(pooled, days[-1] * DAY, mark.kept_ms - 2 * HOUR)
+    with pytest.raises(FailedPrecondition, match="hours older"):
+        await disk.register()
