@@ -126,7 +126,7 @@ def scan(files: list[DiskFile], segment_file: SegmentFile) -> Scanned:
         record = reader.header(0, None)
         if record is not None and record.type == SEGMENT:
             live.append(((record.segment, record.salt), file, record.position))
-        elif not bytes(reader.view(0, _WINDOW)).strip(b"\0"):  # more than a page: a disk may have lost a write
+        elif (start := bytes(reader.view(0, _WINDOW))) == bytes(len(start)):  # more than a page: a write may be lost
             result.free.append(file)
         else:
             doubtful.append(file)

@@ -202,8 +202,26 @@ def _copysets(core: Core, now: float) -> Iterable[Reason]:
             f"{len(crowded)} copysets have two replicas in one zone: {_names(crowded)}. They are moved to chunkservers "
             "in other zones; add one if there is none",
         )
+    yield from _behind(core, picture)
     yield from _drains(core, picture)
     yield from _switched_off(core, picture)
+
+
+def _behind(core: Core, picture: View) -> Iterable[Reason]:
+    """Where nothing else that is said explains it."""
+    found: dict[int, list[Group]] = {}
+    for group in picture.noticed():
+        record = core.tables.copysets[group.key]
+        for member in core.monitor.behind(record) - group.lost - core.monitor.halted(record):
+            if member in picture.nodes and picture.nodes[member].online:
+                found.setdefault(member, []).append(group)
+    for number, groups in sorted(found.items()):
+        yield Reason(
+            "replica_behind",
+            f"{name(core.tables.chunkservers[number])} runs, but lacks the latest writes of {len(groups)} copysets: "
+            f"{_names(groups)}. Stop no other chunkserver. Unless it is catching up after an absence, look at its disk "
+            f"and its network, or have it emptied: curve chunkserver drain {number}",
+        )
 
 
 def _drains(core: Core, picture: View) -> Iterable[Reason]:

@@ -213,6 +213,7 @@ def replicas(request: pb.HeartbeatRequest, tables: Tables) -> list[tuple[Copyset
             report.corrupt,
             tuple(report.unreached),
             (report.halted, report.halted_ms) if report.halted else None,
+            tuple(report.behind),
         )
         found.append((key, replica))
     return found

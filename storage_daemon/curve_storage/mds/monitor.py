@@ -44,6 +44,7 @@ class Replica:
     unreached: tuple[int, ...] = ()
     halted: tuple[str, int] | None = None
     """Why it applies nothing until a newer version runs there, and since when, ms since 1970."""
+    behind: tuple[int, ...] = ()
 
 
 @dataclass(slots=True)
@@ -101,7 +102,7 @@ class Monitor:
         self.leaders: dict[CopysetKey, LeaderReport] = {}
         self.holders: dict[CopysetKey, tuple[int, ...]] = {}
         self.unled: set[CopysetKey] = set()  # reported by somebody, led by nobody
-        self.learning: set[CopysetKey] = set()  # with learners
+        self.learning: set[CopysetKey] = set()  # with learners, or voters that are behind
         self.leadership_version = 0  # grows when a copyset gets another leader or loses its own
         self._leaderless: dict[CopysetKey, float] = {}  # since when the last leader is known to lead no more
 
@@ -174,8 +175,9 @@ class Monitor:
                     replica.change,
                     replica.change_error,
                     replica.unreached,
+                    replica.behind,
                 )
-                if replica.learners:
+                if replica.learners or replica.behind:
                     self.learning.add(key)
                 else:
                     self.learning.discard(key)
@@ -242,6 +244,11 @@ class Monitor:
         key = (record.pool, record.id)
         return frozenset(m for m in record.members if (state := self.servers.get(m)) and key in state.halted)
 
+    def behind(self, record: CopysetRecord) -> frozenset[int]:
+        """Members that store nothing, as the leader says, whatever they say themselves."""
+        report = self.leaders.get((record.pool, record.id))
+        return frozenset(report.behind if report is not None else ())
+
     def available(self, record: CopysetRecord, now: float, *, patient: bool = False) -> bool:
         """A leader that is online, and a quorum of members that are. patient: a copyset whose new leader has not been
         heard of yet still counts for a while, since a handover is reported by the old leader first."""
@@ -263,4 +270,5 @@ class Monitor:
             and all(self.heard(m) and self.online(m, now) is Online.ONLINE for m in record.members)
             and not self.lost(record, now)
             and not self.halted(record)
+            and not self.behind(record)
         )

@@ -41,6 +41,8 @@ class LeaderReport:
     change_error: str = ""
     unreached: tuple[int, ...] = ()
     """Members that some client does not reach."""
+    behind: tuple[int, ...] = ()
+    """Voters that have stored nothing of what is committed for a while."""
 
 
 @dataclass(slots=True)

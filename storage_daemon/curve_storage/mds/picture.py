@@ -67,7 +67,8 @@ class Groups(Mapping[CopysetKey, Group]):
             lost=monitor.lost(record, self._now),
             ghosts=frozenset(monitor.holders.get(key, ())) - learners - frozenset(record.members),
             learners=learners - frozenset(record.members),
-            unreached=monitor.halted(record) | frozenset(report.unreached if report is not None else ()),
+            unreached=monitor.halted(record)
+            | frozenset(report.unreached + report.behind if report is not None else ()),
         )
 
 

@@ -1712,6 +1712,7 @@ class CopysetReport(_message.Message):
     UNREACHED_FIELD_NUMBER: _builtins.int
     HALTED_FIELD_NUMBER: _builtins.int
     HALTED_MS_FIELD_NUMBER: _builtins.int
+    BEHIND_FIELD_NUMBER: _builtins.int
     pool_id: _builtins.int
     copyset_id: _builtins.int
     leader: _builtins.bool
@@ -1734,6 +1735,10 @@ class CopysetReport(_message.Message):
     def unreached(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """from the leader: members that some client does not reach, and should not lead"""
 
+    @_builtins.property
+    def behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """from the leader: voters that lack committed entries, and have got none for a while"""
+
     def __init__(
         self,
         *,
@@ -1751,10 +1756,11 @@ class CopysetReport(_message.Message):
         unreached: _abc.Iterable[_builtins.int] | None = ...,
         halted: _builtins.str = ...,
         halted_ms: _builtins.int = ...,
+        behind: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "change", b"change", "change_error", b"change_error", "copyset_id", b"copyset_id", "corrupt", b"corrupt", "epoch", b"epoch", "halted", b"halted", "halted_ms", b"halted_ms", "leader", b"leader", "learners", b"learners", "pool_id", b"pool_id", "term", b"term", "unreached", b"unreached", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "behind", b"behind", "change", b"change", "change_error", b"change_error", "copyset_id", b"copyset_id", "corrupt", b"corrupt", "epoch", b"epoch", "halted", b"halted", "halted_ms", b"halted_ms", "leader", b"leader", "learners", b"learners", "pool_id", b"pool_id", "term", b"term", "unreached", b"unreached", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

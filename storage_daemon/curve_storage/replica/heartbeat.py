@@ -22,6 +22,7 @@ from curve_storage.replica.addresses import AddressBook
 from curve_storage.replica.copysets import Copysets
 from curve_storage.replica.identity import Identity
 from curve_storage.replica.metadata_mark import MetadataMark
+from curve_storage.replica.stragglers import Stragglers
 from curve_storage.replica.usage import Store
 from curve_storage.rpc.leader import MdsClient
 from curve_storage.telemetry import logs
@@ -75,6 +76,7 @@ class Heartbeat:
         self.last_success: float | None = None
         self.problem = ""
         self.retired = False
+        self._stragglers = Stragglers()
         self._level = level or FeatureLevel()
 
     async def run(self) -> None:
@@ -158,14 +160,15 @@ class Heartbeat:
         known = {} if full else self._sent
         statuses = self._host.statuses() if full else changed
         signatures = dict(known)
-        unreached = {status.group: self.unreached(status) for status in statuses}
-        signatures.update((one.group, reports.signature(one, unreached[one.group])) for one in statuses)
+        self._stragglers.forget(gone)
+        news, now = [], self._clock.monotonic()
+        for one in statuses:
+            unreached, behind = self.unreached(one), self._stragglers.look(one, now)
+            signatures[one.group] = reports.signature(one, unreached, behind)
+            if known.get(one.group) != signatures[one.group]:
+                halted_ms = self._time_of_day(one.halted_since) if one.halted else 0
+                news.append(reports.report(one, unreached, halted_ms, behind))
         signatures.update(dict.fromkeys(copysets.damaged, reports.DAMAGED))
-        news = [
-            reports.report(one, unreached[one.group], self._time_of_day(one.halted_since) if one.halted else 0)
-            for one in statuses
-            if known.get(one.group) != signatures[one.group]
-        ]
         news += [reports.damaged(group) for group in copysets.damaged if known.get(group) != reports.DAMAGED]
         usage = self._store.usage()
         request = mds_pb2.HeartbeatRequest(

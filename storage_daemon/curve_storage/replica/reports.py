@@ -17,8 +17,11 @@ _CHANGES = {
 }
 
 
-def report(status: GroupStatus, unreached: Collection[int] = (), halted_ms: int = 0) -> mds_pb2.CopysetReport:
-    """unreached: members that some client does not reach. halted_ms: `status.halted_since` as time of day."""
+def report(
+    status: GroupStatus, unreached: Collection[int] = (), halted_ms: int = 0, behind: tuple[int, ...] = ()
+) -> mds_pb2.CopysetReport:
+    """unreached: members that some client does not reach. halted_ms: `status.halted_since` as time of day. behind:
+    see `Stragglers`."""
     pool, copyset = split_group(status.group)
     return mds_pb2.CopysetReport(
         pool_id=pool,
@@ -35,6 +38,7 @@ def report(status: GroupStatus, unreached: Collection[int] = (), halted_ms: int 
         unreached=sorted(unreached),
         halted=status.halted,
         halted_ms=halted_ms,
+        behind=behind,
     )
 
 
@@ -43,13 +47,13 @@ def damaged(group: int) -> mds_pb2.CopysetReport:
     return mds_pb2.CopysetReport(pool_id=pool, copyset_id=copyset, corrupt=True)
 
 
-def signature(status: GroupStatus, unreached: Collection[int] = ()) -> tuple[object, ...]:
+def signature(status: GroupStatus, unreached: Collection[int] = (), behind: tuple[int, ...] = ()) -> tuple[object, ...]:
     """What makes a report worth sending: everything but the applied index. Cheap: made of every copyset at every
     beat."""
     membership = status.membership
     return (
         status.role is Role.LEADER, status.term, membership.epoch, membership.voters, membership.learners,
-        status.change, status.change_error, status.corrupt, unreached, status.halted,
+        status.change, status.change_error, status.corrupt, unreached, status.halted, behind,
     )  # fmt: skip
 
 

@@ -1,0 +1,68 @@
+"""A member whose heartbeats go on while it stores nothing is named, and can be got rid of."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+from cluster_world import StorageMachine
+from scripted_cluster import Script, scripted
+
+from curve_storage.mds import health
+from curve_storage.proto import mds_pb2 as pb
+
+
+def leader_and_follower(script: Script) -> tuple[int, int]:
+    leader = script.world.term().core.monitor.leaders[1, 1].leader
+    return leader, min(script.members() - {leader})
+
+
+def named(script: Script) -> list[str]:
+    return [reason.message for reason in health.judge(script.world.term().core) if reason.code == "replica_behind"]
+
+
+def drain(script: Script, node: int) -> None:
+    request = pb.SetChunkServerStateRequest(chunkserver_id=node, admin=pb.ADMIN_STATE_PENDING)
+    script.orders.append(lambda cluster: cluster.mds.topology.SetChunkServerState(request, timeout=5))
+
+
+@pytest.mark.parametrize("fault", ["hung disk", "broken link"])
+def test_its_copyset_is_not_healthy_until_it_stores_again(fault: str) -> None:
+    with scripted(3) as script:
+        world, (leader, follower) = script.world, leader_and_follower(script)
+        process = script.machine(follower).process
+        if fault == "hung disk":
+            process.hang(True)
+        else:
+            world.network.set_cut({(script.machine(leader).process.name, process.name)})
+        assert script.within(20, lambda: not world.copysets().healthy)
+        (message,) = named(script)
+        assert message.startswith(f"chunkserver {follower} ")
+        process.hang(False)
+        world.network.set_cut(set())
+        assert script.within(10, lambda: world.copysets().healthy) and not named(script)
+
+
+def test_a_leader_that_is_drained_hands_over_to_the_other_one() -> None:
+    with scripted(4) as script:
+        leader, follower = leader_and_follower(script)
+        script.machine(follower).process.hang(True)
+        drain(script, leader)
+        assert script.within(60, lambda: leader not in script.members())
+        assert script.goes_on()
+
+
+def test_a_disk_whose_clone_has_run_for_a_moment() -> None:
+    """The others do not listen to it any more: it lacks what the clone has acknowledged."""
+    with scripted(4) as script:
+        world, (_, follower) = script.world, leader_and_follower(script)
+        clone = StorageMachine(world, 9)
+        clone.disk.root = copy.deepcopy(script.machine(follower).disk.root)
+        world.chunkservers.append(clone)
+        clone.process.start()
+        assert script.goes_on(10)
+        world.kill(clone.process, power=False)
+        assert script.within(20, lambda: named(script))
+        drain(script, follower)
+        assert script.within(30, lambda: follower not in script.members())
+        assert script.goes_on()
