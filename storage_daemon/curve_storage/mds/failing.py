@@ -31,7 +31,7 @@ def failed(
     if not at_ms or at_ms <= record.forgiven_ms or at_ms in record.disk_failures:
         return record
     lately = tuple(sorted(at for at in (*record.disk_failures, at_ms) if now_ms - at < _WITHIN_MS))
-    if not lately:
+    if at_ms not in lately[-FAILURES:]:
         return record
     changed = msgspec.structs.replace(record, disk_failures=lately[-FAILURES:], disk_failure=message)
     if failing(changed) and record.admin == READWRITE and not _shared(changed, every):

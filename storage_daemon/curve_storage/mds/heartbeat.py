@@ -16,7 +16,7 @@ from curve_storage.mds.core import Core
 from curve_storage.mds.levels import check_chunkserver
 from curve_storage.mds.lineage import NO_MARK, Lineage, Mark
 from curve_storage.mds.monitor import Beat, Disk, Replica
-from curve_storage.mds.operators import Change, Finished, Operator
+from curve_storage.mds.operators import Change, Finished, LeaderReport, Operator
 from curve_storage.mds.picture import RETIRED
 from curve_storage.mds.records import CopysetRecord
 from curve_storage.mds.state import CopysetKey
@@ -65,6 +65,13 @@ class Answer:
     """The time of day, milliseconds since 1970; 0: not sure yet, the chunkserver goes by what it was told last."""
     level: int = 0
     """The cluster's feature level."""
+
+
+def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
+    """A leader reports a membership before it is committed. The end of a joint one comes again under any leader; the
+    removal of learners does not, when that entry was lost."""
+    undone = bool(report.learners) and report.epoch + 1 == record.epoch and set(report.voters) == set(record.members)
+    return report.epoch > record.epoch or undone
 
 
 class Heartbeats:
@@ -146,7 +153,7 @@ class Heartbeats:
             return None
         changed = record
         known = self._core.monitor.leaders.get(key)
-        if known is not None and known.leader == chunkserver and known.epoch > record.epoch and known.voters:
+        if known is not None and known.leader == chunkserver and known.voters and _supersedes(known, record):
             changed = msgspec.structs.replace(
                 changed, members=tuple(sorted(known.voters)), epoch=known.epoch, established=True
             )

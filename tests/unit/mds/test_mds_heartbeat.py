@@ -10,7 +10,7 @@ import pytest
 
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unauthenticated
 from curve_storage.feature_level import LEVEL
-from curve_storage.mds import health
+from curve_storage.mds import failing, health
 from curve_storage.mds.heartbeat import OrderKind
 from curve_storage.mds.monitor import Beat, Disk, Replica
 from curve_storage.mds.operators import Change
@@ -165,6 +165,26 @@ async def test_membership_is_believed_only_from_a_newer_epoch(pooled: Cluster) -
     disk.replicas[key] = Replica(leader=True, term=9, epoch=2, voters=(1, 2, 4))
     await disk.beat(obey=False)
     assert pooled.term.core.tables.copysets[key].members == (1, 2, 4)
+
+
+async def test_an_epoch_that_was_never_committed_is_taken_back(pooled: Cluster) -> None:
+    """Or no order would fit that copyset any more, and a lost member never be replaced."""
+    await pooled.add_disks(1)
+    key = min(pooled.groups)
+    first, second = pooled.disks[:2]
+    first.replicas[key] = Replica(leader=True, term=8, epoch=2, voters=(1, 2, 3))  # it has dropped a learner
+    await first.beat(obey=False)
+    second.replicas[key] = Replica(leader=True, term=9, epoch=1, voters=(1, 2, 3), learners=(4,))
+    await second.beat(obey=False)
+    assert pooled.term.core.tables.copysets[key].epoch == 1
+    second.replicas[key] = Replica(leader=True, term=9, epoch=2, voters=(1, 2, 4))
+    await second.beat(obey=False)
+    assert pooled.term.core.tables.copysets[key].members == (1, 2, 4)
+
+
+async def test_a_failure_before_those_that_are_kept_is_not_stored_with_each_heartbeat(pooled: Cluster) -> None:
+    record = msgspec.structs.replace(pooled.term.core.tables.chunkservers[1], disk_failures=(20, 30, 40))
+    assert failing.failed(record, 10, "by a clock that was behind", 50) is record
 
 
 async def test_the_higher_term_is_the_leader(pooled: Cluster) -> None:
