@@ -60,6 +60,9 @@ class Etcd:
     def backup(self) -> tuple[Any, ...]:
         return self.revision, dict(self.pairs), dict(self._leases)
 
+    def volumes(self) -> dict[bytes, bytes]:
+        return {key: pair.value for key, pair in self.pairs.items() if b"state/entry/" in key}
+
     def restore(self, state: tuple[Any, ...]) -> None:
         """While it does not run."""
         assert not self.process.alive

@@ -181,11 +181,11 @@ class Faults:
         world.kill(etcd.process, power=False)
         etcd.restore(backup)
         etcd.process.start()
-        before = self.director.attachments
+        before = etcd.volumes()
 
         def take_away() -> None:
-            if self.director.attachments != before:
-                world.fail("a volume was attached by an MDS on older metadata")
+            if etcd.volumes() != before:
+                world.fail("a volume was made, attached or changed by an MDS on older metadata")
             world.kill(etcd.process, power=False)
             etcd.restore(newest)
             world.scheduler.later(_EXCHANGE, put_back)

@@ -259,7 +259,6 @@ class Director(ClientMachine):
         self.volumes = [Volume("/a", (0, 1, 2)), Volume("/b", (0, 5))]
         self.nodes = [Node(world, f"node{number}", history, self.volumes) for number in (1, 2, 3)]
         self.ready = False
-        self.attachments = 0
         self.attaching: float | None = None
         """Since when a volume is being attached."""
         self.longest_attachment = 0.0
@@ -311,7 +310,7 @@ class Director(ClientMachine):
         await self._verify(cluster)
 
     async def _change(self, cluster: Cluster, rng: random.Random) -> None:
-        if self._floods and rng.random() < self._floods:
+        if self._floods and self.world.storm and rng.random() < self._floods:  # a rebuild needs space
             await self._flood(cluster, rng)
             return
         if self.world.counts["ended by disk errors"] and rng.random() < 0.2:
@@ -356,7 +355,6 @@ class Director(ClientMachine):
         if reply.epoch < volume.epoch:
             self.world.fail(f"{volume.path} was at epoch {volume.epoch}, is attached at {reply.epoch}")
         self.world.counts["attached"] += 1
-        self.attachments += 1
         self.history.fence(volume.name, reply.epoch)
         volume.epoch, volume.holder = reply.epoch, node
         node.tell()
