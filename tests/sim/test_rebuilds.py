@@ -2,8 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from cluster_world import StorageMachine
-from scripted_cluster import scripted
+from scripted_cluster import Script, scripted
+
+from curve_storage.units import KiB, MiB
+
+
+def impatient(script: Script) -> None:
+    """New members have 2 seconds to answer and 20 to store something."""
+    for each in script.world.chunkservers:
+        object.__setattr__(each.host.config.raft, "change_timeout", 2.0)
+
+
+def lose_a_follower(script: Script) -> tuple[StorageMachine, int]:
+    """The leader, and who is lost."""
+    leader = script.world.term().core.monitor.leaders[1, 1].leader
+    lost = min(script.members() - {leader})
+    script.world.kill(script.machine(lost).process, power=True)
+    return script.machine(leader), lost
 
 
 def test_a_rebuild_whose_target_dies_goes_to_another_one() -> None:
@@ -30,3 +48,24 @@ def test_copies_for_a_dead_member_do_not_hold_up_those_that_replace_it() -> None
         world.chunkservers[-1].process.start()
         assert script.within(80, lambda: lost not in script.members())
         assert script.goes_on()
+
+
+def test_a_whole_copy_is_not_thrown_away_while_the_rest_waits_behind_other_copies() -> None:
+    with scripted(4) as script:
+        impatient(script)
+        leader, lost = lose_a_follower(script)
+        host = leader.host
+        slots = host._sender._slots = asyncio.Semaphore(1)
+        object.__setattr__(host.config, "snapshot_bytes_per_second", 32 * KiB)
+        assert script.within(30, slots.locked)
+        (new,) = host.statuses()[0].membership.learners
+
+        async def another_copy() -> None:
+            async with slots:
+                object.__setattr__(host.config, "snapshot_bytes_per_second", 200 * MiB)
+                await asyncio.sleep(30)
+
+        leader.server.daemon.start(another_copy())
+        assert script.within(60, lambda: host.statuses()[0].match[new])
+        assert not script.within(25, lambda: new not in host.statuses()[0].membership.learners)
+        assert script.within(15, lambda: lost not in script.members())

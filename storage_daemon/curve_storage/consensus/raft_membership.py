@@ -21,7 +21,7 @@ RUNNING: Final = "running"
 DONE: Final = "done"
 FAILED: Final = "failed"
 _STUCK: Final = 10
-"""So many times `change_timeout` a learner may answer without storing anything: its copy may wait behind others."""
+"""So many times `change_timeout` a learner may answer without storing anything, once it is its turn."""
 
 
 class MembershipChange:
@@ -119,20 +119,20 @@ class MembershipChange:
             return False
         for node in self.log.membership.learners:
             progress = self.replication.progress.get(node)
-            if progress is not None and (trouble := self._trouble(progress)):
+            if progress is not None and (trouble := self._trouble(node, progress)):
                 self._abandoning = True
                 self.error = f"node {node} {trouble} and was not added"
                 break
         return True
 
-    def _trouble(self, progress: Progress) -> str:
+    def _trouble(self, node: int, progress: Progress) -> str:
         """Why this learner is not waited for any longer; empty while it is."""
         now, timeout = self.clock.now, self.config.change_timeout
         if progress.match > progress.watched or progress.match == self.log.last:
             progress.watched, progress.advanced = progress.match, now
         if now - progress.active > timeout:
             return f"has not answered for {timeout:.0f} s"
-        if now - progress.advanced > _STUCK * timeout:
+        if now - progress.advanced > _STUCK * timeout and node not in self.replication.queued:
             return f"has stored nothing for {_STUCK * timeout:.0f} s"
         return ""
 

@@ -22,7 +22,7 @@ ALWAYS: Final = 1 << 62
 
 
 class Replication:
-    __slots__ = ("clock", "config", "log", "out", "progress", "snapshots", "term_start")
+    __slots__ = ("clock", "config", "log", "out", "progress", "queued", "snapshots", "term_start")
 
     def __init__(self, config: RaftConfig, clock: RaftClock, log: RaftLog, out: Outbox) -> None:
         self.config = config
@@ -34,6 +34,8 @@ class Replication:
         self.term_start = 0
         """Index of this leader's first entry."""
         self.snapshots: list[SnapshotNeed] = []
+        self.queued: set[int] = set()
+        """Members whose snapshot waits behind others of this process, as the host says."""
 
     def begin(self) -> None:
         """This member leads from now on; its first entry is the next one."""

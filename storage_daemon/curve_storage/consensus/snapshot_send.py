@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import msgspec
@@ -17,6 +19,7 @@ from curve_storage.consensus.api import Buffer, Piece
 from curve_storage.consensus.entry import pack_membership
 from curve_storage.consensus.group import Group
 from curve_storage.consensus.host_state import HostParts
+from curve_storage.consensus.raft_replication import Replication
 from curve_storage.errors import Aborted, CurveError, Unavailable
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType
@@ -89,12 +92,10 @@ class SnapshotSender:
     async def _run(self, group: Group, node: int) -> None:
         host = self._host
         reached = 0
-        if self._slots is None:
-            self._slots = asyncio.Semaphore(host.config.snapshot_concurrency)
         try:
-            if not await self._answers(group, node):
+            if not await self._answers(group, node) or group.raft is None:
                 return
-            async with self._slots:
+            async with self._turn(group.raft.leadership.replication, node):
                 if group.raft is not None and group.leading:
                     reached = await self._transfer(group, node)
             host.metrics.snapshots.labels("sent", "done").inc()
@@ -111,6 +112,24 @@ class SnapshotSender:
                 raft.snapshot_done(node, reached, host.clock.monotonic())
                 host.engine.mark(group)
                 host.schedule()
+
+    @asynccontextmanager
+    async def _turn(self, replication: Replication, node: int) -> AsyncIterator[None]:
+        """One of the slots. The wait is not held against a learner: other copies may take hours."""
+        if self._slots is None:
+            self._slots = asyncio.Semaphore(self._host.config.snapshot_concurrency)
+        since = self._host.clock.monotonic()
+        replication.queued.add(node)
+        try:
+            await self._slots.acquire()
+        finally:
+            replication.queued.discard(node)
+        try:
+            if (progress := replication.progress.get(node)) is not None:
+                progress.advanced += self._host.clock.monotonic() - max(since, progress.advanced)
+            yield
+        finally:
+            self._slots.release()
 
     async def _answers(self, group: Group, node: int) -> bool:
         """Waits while the member is silent: attempts at a dead one would take all slots from those that replace it.
