@@ -69,3 +69,12 @@ def test_a_whole_copy_is_not_thrown_away_while_the_rest_waits_behind_other_copie
         assert script.within(60, lambda: host.statuses()[0].match[new])
         assert not script.within(25, lambda: new not in host.statuses()[0].membership.learners)
         assert script.within(15, lambda: lost not in script.members())
+
+
+def test_a_target_that_the_leader_does_not_reach_is_not_chosen_again_and_again() -> None:
+    with scripted(5) as script:
+        impatient(script)
+        first = script.machine(min({1, 2, 3, 4, 5} - script.members()))
+        leader, lost = lose_a_follower(script)
+        script.world.network.set_cut({(leader.process.name, first.process.name)})
+        assert script.within(90, lambda: lost not in script.members())

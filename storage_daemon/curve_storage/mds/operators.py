@@ -6,6 +6,7 @@ in its leader's report, and its result is learned from the epoch.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
@@ -107,13 +108,15 @@ class Finished:
 
 @dataclass(slots=True)
 class Operators:
-    """transfer_timeout, change_timeout: seconds."""
+    """transfer_timeout, change_timeout: seconds. tried: how often chunkservers did not become members of a copyset,
+    since one last did."""
 
     transfer_timeout: float
     change_timeout: float
     running: dict[CopysetKey, Operator] = field(default_factory=dict)
     cooling: dict[CopysetKey, float] = field(default_factory=dict)
     by_target: dict[int, set[CopysetKey]] = field(default_factory=dict)
+    tried: dict[CopysetKey, Counter[int]] = field(default_factory=dict)
 
     def add(self, step: Step, epoch: int, *, now: float, wall: float) -> bool:
         """False when the copyset has one already or is cooling down."""
@@ -152,6 +155,11 @@ class Operators:
             del self.by_target[step.target]
         if outcome != "done":
             self.cooling[step.copyset] = now + COOL_DOWN
+        if step.kind in (StepKind.ADD_PEER, StepKind.CHANGE_PEER):
+            if outcome == "done":
+                self.tried.pop(step.copyset, None)
+            else:
+                self.tried.setdefault(step.copyset, Counter())[step.target] += 1
         return Finished(operator, outcome, why)
 
     def steps(self) -> dict[CopysetKey, Step]:

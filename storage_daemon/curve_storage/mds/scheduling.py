@@ -48,6 +48,7 @@ class Scheduling:
         if not core.tables.copysets or core.monitor.in_grace(known, now):
             return []
         picture = self._view()
+        picture.tried = core.operators.tried
         config = core.config.schedulers
         wanted: list[Step] = []
         if self.enabled(recover.NAME):

@@ -105,6 +105,7 @@ class View:
     attention: Keys | None = None
     load: dict[int, int] = field(default_factory=dict)  # copysets per node, as if all steps were done
     copying: dict[int, int] = field(default_factory=dict)
+    tried: Mapping[CopysetKey, Mapping[int, int]] = field(default_factory=dict)  # see `Operators`
     _places: dict[Place, Places] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -199,13 +200,15 @@ class View:
         copysets.
 
         Zones: the copyset must reach its number of zones; a zone that is used already is taken only when the others
-        suffice. Then a server not used yet, then one that has most of the data as a learner, then the fewest copysets.
+        suffice. Then a server not used yet, then one that has most of the data as a learner, then the fewest attempts
+        in vain, then the fewest copysets.
         """
         keep = [self.nodes[m] for m in remaining if m in self.nodes]
         used_zones = {node.zone for node in keep}
         used_servers = {node.server for node in keep if node.server}
         strict = group.zones - len(used_zones) >= group.replicas - len(keep)
-        best: tuple[bool, bool, bool, int, int] | None = None
+        best: tuple[bool, bool, bool, int, int, int] | None = None
+        tried = self.tried.get(group.key, {})
         learners = group.learners if below is None else ()
         for zone, ranked in self.places(group.place).zones.items():
             used = zone in used_zones
@@ -216,12 +219,13 @@ class View:
                     break
                 if number in group.members or number in group.ghosts:
                     continue
-                rank = (used, self.nodes[number].server in used_servers, number not in learners, load, number)
+                shared = self.nodes[number].server in used_servers
+                rank = (used, shared, number not in learners, tried.get(number, 0), load, number)
                 if best is None or rank < best:
                     best = rank
-                if not rank[1] and not learners:
+                if not shared and not learners and number not in tried:
                     break  # the best of its zone
-        return best[4] if best else 0
+        return best[-1] if best else 0
 
 
 @dataclass(slots=True)
