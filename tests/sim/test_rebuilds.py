@@ -78,3 +78,19 @@ def test_a_target_that_the_leader_does_not_reach_is_not_chosen_again_and_again()
         leader, lost = lose_a_follower(script)
         script.world.network.set_cut({(leader.process.name, first.process.name)})
         assert script.within(90, lambda: lost not in script.members())
+
+
+def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one() -> None:
+    with scripted(3) as script:
+        world = script.world
+        for number, files in ((4, 8), (5, 40)):
+            world.pool_files, world.spare_files = files, (0,)
+            world.chunkservers.append(StorageMachine(world, number))
+            world.chunkservers[-1].process.start()
+            assert script.goes_on(4)
+        impatient(script)
+        world.term().core.operators.change_timeout = 1800.0
+        leader, lost = lose_a_follower(script)
+        object.__setattr__(leader.host.config, "snapshot_timeout", 3.0)
+        assert script.within(90, lambda: lost not in script.members())
+        assert script.goes_on()

@@ -95,7 +95,8 @@ class SnapshotSender:
         try:
             if not await self._answers(group, node) or group.raft is None:
                 return
-            async with self._turn(group.raft.leadership.replication, node):
+            again = (group.id, node) in self._failures
+            async with self._turn(group.raft.leadership.replication, node, again=again):
                 if group.raft is not None and group.leading:
                     reached = await self._transfer(group, node)
             host.metrics.snapshots.labels("sent", "done").inc()
@@ -114,8 +115,10 @@ class SnapshotSender:
                 host.schedule()
 
     @asynccontextmanager
-    async def _turn(self, replication: Replication, node: int) -> AsyncIterator[None]:
-        """One of the slots. The wait is not held against a learner: other copies may take hours."""
+    async def _turn(self, replication: Replication, node: int, *, again: bool) -> AsyncIterator[None]:
+        """One of the slots. The wait is not held against a learner: other copies may take hours. again: the last
+        copy has failed. If this one does too, its pieces were no progress: too small a disk takes some for ever.
+        """
         if self._slots is None:
             self._slots = asyncio.Semaphore(self._host.config.snapshot_concurrency)
         since = self._host.clock.monotonic()
@@ -124,10 +127,16 @@ class SnapshotSender:
             await self._slots.acquire()
         finally:
             replication.queued.discard(node)
+        before = 0.0
+        if (progress := replication.progress.get(node)) is not None:
+            progress.advanced += self._host.clock.monotonic() - max(since, progress.advanced)
+            before = progress.advanced
         try:
-            if (progress := replication.progress.get(node)) is not None:
-                progress.advanced += self._host.clock.monotonic() - max(since, progress.advanced)
             yield
+        except CurveError:
+            if again and progress is not None:
+                progress.advanced = before
+            raise
         finally:
             self._slots.release()
 
