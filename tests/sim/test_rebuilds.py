@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from cluster_world import StorageMachine
 from scripted_cluster import Script, scripted
 
+from curve_storage.chunkserver import change_index
 from curve_storage.units import KiB, MiB
 
 
@@ -50,7 +52,8 @@ def test_copies_for_a_dead_member_do_not_hold_up_those_that_replace_it() -> None
         assert script.goes_on()
 
 
-def test_a_whole_copy_is_not_thrown_away_while_the_rest_waits_behind_other_copies() -> None:
+def test_a_whole_copy_is_not_thrown_away_while_the_rest_waits_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(change_index, "_FORGOTTEN", 1)
     with scripted(4) as script:
         impatient(script)
         leader, lost = lose_a_follower(script)
@@ -68,6 +71,8 @@ def test_a_whole_copy_is_not_thrown_away_while_the_rest_waits_behind_other_copie
         leader.server.daemon.start(another_copy())
         assert script.within(60, lambda: host.statuses()[0].match[new])
         assert not script.within(25, lambda: new not in host.statuses()[0].membership.learners)
+        (copyset,) = leader.server.copysets.by_group.values()
+        assert copyset.changes.recent is not None, "or every chunk that was written to is sent whole again"
         assert script.within(15, lambda: lost not in script.members())
 
 

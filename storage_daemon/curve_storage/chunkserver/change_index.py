@@ -108,8 +108,9 @@ class ChangeIndex:
         self.recent.begin(applied)
         self.recent.copies += 1
 
-    def checkpointed(self) -> None:
-        if self.recent is not None and not self.recent.copies:
+    def checkpointed(self, *, learners: bool = False) -> None:
+        """learners: there are some, and their next copy may wait for hours behind others."""
+        if self.recent is not None and not self.recent.copies and not learners:
             self.recent.age += 1
             if self.recent.age > _FORGOTTEN:
                 self.recent = None

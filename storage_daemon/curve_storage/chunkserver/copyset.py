@@ -413,7 +413,7 @@ class Copyset:
             emptied = self._still_empty() - set(meta.chunks)
             self.chunks.delete(emptied)
             self.changes.forget(emptied)
-            self.changes.checkpointed()
+            self.changes.checkpointed(learners=bool(self.membership.learners))
             self._emptied = self._still_empty()
             self.around.files.trim()
             return meta.index
