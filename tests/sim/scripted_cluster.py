@@ -25,15 +25,16 @@ PAUSE = 0.5
 class Script(ClientMachine):
     """Reads what it has written before it writes there again. orders: carried out between two writes."""
 
-    def __init__(self, world: World, copysets: int) -> None:
+    def __init__(self, world: World, copysets: int, replicas: int = 3) -> None:
         super().__init__(world, "program")
         self._copysets = copysets
+        self._replicas = replicas
         self.writes = 0
         self.orders: list[Callable[[Cluster], Awaitable[object]]] = []
 
     async def work(self, cluster: Cluster) -> None:
         mds = cluster.mds
-        pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=self._copysets, zones=3)
+        pool = pb.CreatePoolRequest(name="pool", replicas=self._replicas, copysets=self._copysets)
         await patiently(lambda: mds.topology.CreatePool(pool, timeout=10))
         await patiently(lambda: mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/v", size=GiB), timeout=5))
         device = await BlockVolume.open(cluster, path="/v", patience=None)
@@ -72,12 +73,12 @@ class Script(ClientMachine):
 
 
 @contextmanager
-def scripted(servers: int, copysets: int = 1) -> Iterator[Script]:
+def scripted(servers: int, copysets: int = 1, replicas: int = 3) -> Iterator[Script]:
     """The first writes have left the log: a new member needs a copy."""
     world = World(5)
     world.log_segments = (6,)
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(servers)]
-    script = Script(world, copysets)
+    script = Script(world, copysets, replicas)
     with simulated(world):
         try:
             for process in [*world.processes(), script.process]:

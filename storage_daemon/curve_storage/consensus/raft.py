@@ -50,7 +50,6 @@ from curve_storage.consensus.raft_messages import (
 from curve_storage.consensus.raft_outbox import Outbox
 from curve_storage.consensus.raft_output import Output
 from curve_storage.consensus.raft_progress import Progress
-from curve_storage.consensus.raft_quorum import is_voter
 from curve_storage.errors import NotLeader
 
 
@@ -82,7 +81,7 @@ class Raft:
         self.hibernation = Hibernation(clock, log, out, self.leadership.replication)
         self.output = Output(config, log, out, self.leadership)
 
-        self.voter = is_voter(log.membership, node)
+        self.voter = self.election.may_stand()
         self.role = Role.FOLLOWER if self.voter else Role.LEARNER
         self.leader = 0
         """Node id, 0 unknown."""
@@ -287,7 +286,8 @@ class Raft:
 
     def campaign(self, *, forced: int = 0) -> None:
         """Pre-vote first; a transferred leadership (`forced`: its stamp) goes straight to the vote."""
-        if not self.voter:
+        if not self.election.may_stand():
+            self._on_membership()  # its removal may have been committed meanwhile
             return
         self.hibernating = False
         self.leader = 0
@@ -322,7 +322,7 @@ class Raft:
             self.follower.forget_leader()
         if self.role is Role.LEADER:
             self.leadership.end()
-            self.voter = is_voter(self.log.membership, self.node)  # it may have removed itself
+            self.voter = self.election.may_stand()  # it may have removed itself
         self.role = Role.FOLLOWER if self.voter else Role.LEARNER
         self.hibernating = False
         self._await_election()
@@ -333,7 +333,7 @@ class Raft:
 
     def _on_membership(self) -> None:
         """The membership in force was changed by others."""
-        self.voter = is_voter(self.log.membership, self.node)
+        self.voter = self.election.may_stand()
         if self.role is Role.LEADER:
             self.leadership.replication.sync_members()
         elif self.role is Role.LEARNER or not self.voter:

@@ -9,7 +9,7 @@ from curve_storage.consensus.raft_clock import NEVER, RaftClock
 from curve_storage.consensus.raft_log import RaftLog
 from curve_storage.consensus.raft_messages import PREVOTE, PREVOTE_REPLY, VOTE_REPLY, Message
 from curve_storage.consensus.raft_outbox import Outbox
-from curve_storage.consensus.raft_quorum import has_quorum, lost_quorum
+from curve_storage.consensus.raft_quorum import has_quorum, is_voter, lost_quorum
 
 
 class Election:
@@ -78,6 +78,13 @@ class Election:
         return self.due
 
     # --- asking for votes --------------------------------------------------------------------------------------------
+
+    def may_stand(self) -> bool:
+        """Voters, and one whose removal is not committed: the others may need its vote, and lack its last entries."""
+        log, node = self.log, self.out.node
+        if is_voter(log.membership, node):
+            return True
+        return log.config_index > log.commit and is_voter(log.membership_at(log.config_index - 1), node)
 
     def ask(self, kind: int) -> float:
         """PREVOTE changes nobody's term; VOTE is for the present one. Returns when to try again: soon."""

@@ -40,11 +40,12 @@ class MembershipChange:
         self._abandoning = False
 
     def lead(self) -> None:
-        """A new leader completes a joint membership, and knows nothing of other changes."""
+        """A new leader completes a joint membership or its own removal, and knows nothing of other changes."""
         present = self.log.membership
-        self.state = RUNNING if present.outgoing else NONE
+        unfinished = bool(present.outgoing) or self.replication.out.node not in present.voters
+        self.state = RUNNING if unfinished else NONE
         self.error = ""
-        self._target = present.voters if present.outgoing else ()
+        self._target = present.voters if unfinished else ()
         self._abandoning = False
 
     def lost(self) -> None:

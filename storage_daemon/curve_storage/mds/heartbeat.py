@@ -69,7 +69,10 @@ class Answer:
 
 def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
     """A leader reports a membership before it is committed. The end of a joint one comes again under any leader; the
-    removal of learners does not, when that entry was lost."""
+    removal of learners does not, when that entry was lost. Who leaves may be needed for an election until the change
+    has ended, and must not be retired before."""
+    if report.change is Change.RUNNING and report.epoch == record.epoch + 1 and not report.learners:
+        return False
     undone = bool(report.learners) and report.epoch + 1 == record.epoch and set(report.voters) == set(record.members)
     return report.epoch > record.epoch or undone
 

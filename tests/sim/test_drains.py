@@ -1,0 +1,45 @@
+"""Drains end, and no chunkserver is retired while a copyset needs it."""
+
+from __future__ import annotations
+
+import pytest
+from cluster_world import StorageMachine
+from scripted_cluster import Script, scripted
+from test_members_that_store_nothing import drain
+
+from curve_storage.consensus.api import Membership
+from curve_storage.consensus.raft_membership import MembershipChange
+
+
+def added(script: Script) -> StorageMachine:
+    machine = StorageMachine(script.world, 9)
+    script.world.chunkservers.append(machine)
+    machine.process.start()
+    return machine
+
+
+@pytest.mark.parametrize("both", [False, True])
+def test_the_only_replica_moves_and_its_target_misses_the_last_step(
+    both: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with scripted(1, replicas=1) as script:
+        world, old, new = script.world, script.machine(1).process, added(script).process
+        next_step = MembershipChange.next_step
+
+        def fatal(change: MembershipChange) -> Membership | None:
+            step = next_step(change)
+            if step is not None and change.log.membership.outgoing:
+                world.scheduler.later(0, lambda: world.kill(new, power=True))
+            return step
+
+        with monkeypatch.context() as patch:
+            patch.setattr(MembershipChange, "next_step", fatal)
+            drain(script, 1)
+            assert script.within(30, lambda: not new.alive)
+        script.within(10, lambda: False)
+        if both:
+            world.kill(old, power=True)
+            old.start()
+        new.start()
+        assert script.goes_on()
+        assert script.members() == {2}
