@@ -7,8 +7,11 @@ from cluster_world import StorageMachine
 from scripted_cluster import Script, scripted
 from test_members_that_store_nothing import drain
 
+from curve_storage.client.cluster import Cluster
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.raft_membership import MembershipChange
+from curve_storage.errors import FailedPrecondition
+from curve_storage.proto import mds_pb2 as pb
 
 
 def added(script: Script) -> StorageMachine:
@@ -43,3 +46,22 @@ def test_the_only_replica_moves_and_its_target_misses_the_last_step(
         new.start()
         assert script.goes_on()
         assert script.members() == {2}
+
+
+def test_a_chunkserver_that_is_being_given_a_replica_is_not_retired() -> None:
+    with scripted(1, replicas=1) as script:
+        new, refused = added(script), []
+
+        async def retire(cluster: Cluster) -> None:
+            request = pb.SetChunkServerStateRequest(chunkserver_id=2, admin=pb.ADMIN_STATE_RETIRED)
+            try:
+                await cluster.mds.topology.SetChunkServerState(request, timeout=5)
+            except FailedPrecondition as error:
+                refused.append(error)
+
+        drain(script, 1)
+        assert script.within(30, lambda: new.serving and new.host.statuses())
+        drain(script, 2)
+        script.orders.append(retire)
+        assert script.within(30, lambda: script.members() == {2})
+        assert refused

@@ -20,6 +20,7 @@ from curve_storage.mds.core import DEFAULT_POOLSET, Core
 from curve_storage.mds.levels import check_chunkserver
 from curve_storage.mds.lineage import NO_MARK, Lineage, Mark
 from curve_storage.mds.monitor import Beat, Disk, Online
+from curve_storage.mds.operators import Change
 from curve_storage.mds.picture import PENDING, READWRITE, RETIRED
 from curve_storage.mds.records import BLOCK, ChunkServerRecord, CopysetRecord, Place, PoolRecord
 from curve_storage.mds.set_back import refuse_set_back, remembered
@@ -312,12 +313,25 @@ class Topology:
                     where=record.address,
                     todo="Drain it first (state pending) and wait until it is empty",
                 )
+            if admin == RETIRED and self._receives(chunkserver):
+                raise FailedPrecondition(
+                    f"a copyset is being moved to chunkserver {chunkserver}",
+                    where=record.address,
+                    todo="Drain it first (state pending): it is retired when it is empty",
+                )
             if admin not in (READWRITE, PENDING, RETIRED):
                 raise InvalidArgument(f"state {admin} is not known", where=record.address, todo="")
             if admin == READWRITE:
                 record = msgspec.structs.replace(failing.forgiven(record), kept_ms=0)
             await self._core.state.commit(msgspec.structs.replace(record, admin=admin))
             self._core.on_event("chunkserver_state", {"chunkserver": chunkserver, "admin": admin})
+
+    def _receives(self, chunkserver: int) -> bool:
+        """It may be about to become a member. A change outlasts its operator when that times out or the MDS changes."""
+        return chunkserver in self._core.operators.by_target or any(
+            report.change is Change.RUNNING and chunkserver in report.voters + report.learners
+            for report in self._core.monitor.leaders.values()
+        )
 
     async def retire_drained(self) -> list[int]:
         """A drained chunkserver that holds nothing any more is retired: for good, so only where a person wanted it
@@ -326,7 +340,7 @@ class Topology:
         for record in list(self._core.tables.chunkservers.values()):
             if record.admin != PENDING or failing.failing(record) or self._core.tables.copysets_of.get(record.id):
                 continue
-            if any(step.target == record.id for step in self._core.operators.steps().values()):
+            if self._receives(record.id):
                 continue
             await self.set_state(record.id, RETIRED)
             retired.append(record.id)
