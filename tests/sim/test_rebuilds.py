@@ -24,6 +24,8 @@ def lose_a_follower(script: Script) -> tuple[StorageMachine, int]:
     lost = min(script.members() - {leader})
     script.world.kill(script.machine(lost).process, power=True)
     return script.machine(leader), lost
+from scripted_cluster import scripted
+from test_members_that_store_nothing import drain
 
 
 def test_a_rebuild_whose_target_dies_goes_to_another_one() -> None:
@@ -99,3 +101,24 @@ def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one() -> None
         object.__setattr__(leader.host.config, "snapshot_timeout", 3.0)
         assert script.within(90, lambda: lost not in script.members())
         assert script.goes_on()
+def test_a_lost_member_without_a_successor_does_not_hold_up_another_one() -> None:
+    with scripted(5, replicas=5) as script:
+        first, second, *_ = script.world.term().core.tables.copysets[1, 1].members
+        gone, replaced = script.machine(first), script.machine(second)
+        for machine in (gone, replaced):
+            script.world.kill(machine.process, power=True)
+        assert script.goes_on(), "until both count as lost"
+        replaced.format()
+        replaced.process.start()
+        assert script.within(40, lambda: second not in script.members())
+
+
+def test_a_drain_without_a_successor_does_not_hold_up_another_one() -> None:
+    with scripted(3) as script:
+        new = StorageMachine(script.world, 4)
+        new._settings["zone"] = script.machine(2)._settings["zone"]
+        script.world.chunkservers.append(new)
+        new.process.start()
+        drain(script, 1)
+        drain(script, 2)
+        assert script.within(40, lambda: 2 not in script.members())

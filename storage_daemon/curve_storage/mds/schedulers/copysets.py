@@ -20,7 +20,7 @@ def drain(view: View) -> list[Step]:
                 target = view.target_for(group, [m for m in group.members if m != member])
                 if target:
                     steps.append(view.take(_replace(view, group, member, target, "its chunkserver is being drained")))
-                break
+                    break
     return steps
 
 

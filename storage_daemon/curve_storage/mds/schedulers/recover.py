@@ -16,7 +16,8 @@ def recover(view: View) -> list[Step]:
         dead = [m for m in group.members if _dead(view, group, m)]
         if not view.has_quorum(group):
             continue  # only its members coming back can help
-        old = dead[0]
+        replaceable = (m for m in dead if view.target_for(group, set(group.members) - {m}))
+        old = dead[0] if len(dead) == 1 else next(replaceable, dead[0])
         remaining = [m for m in group.members if m != old]
         if len(group.members) > group.replicas:
             steps.append(view.take(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="surplus, offline")))
