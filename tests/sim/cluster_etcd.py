@@ -15,6 +15,8 @@ from aetcd import rpc as pb
 from cluster_loop import Process
 from cluster_rpc import Answer, SimStream
 
+from curve_storage.mds.records import decode
+
 ADDRESS = "etcd:2379"
 _OPERATORS = {0: lambda a, b: a == b, 1: lambda a, b: a > b, 2: lambda a, b: a < b, 3: lambda a, b: a != b}
 
@@ -59,6 +61,11 @@ class Etcd:
 
     def backup(self) -> tuple[Any, ...]:
         return self.revision, dict(self.pairs), dict(self._leases)
+
+    def stamp(self) -> int:
+        key = "state/counter/stamp"
+        found = self.pairs.get(key.encode())
+        return decode(key, found.value).reserved if found else 0
 
     def volumes(self) -> dict[bytes, bytes]:
         return {key: pair.value for key, pair in self.pairs.items() if b"state/entry/" in key}

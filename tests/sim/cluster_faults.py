@@ -167,7 +167,7 @@ class Faults:
         if self._backup is None:
             if term is not None:
                 self._backup = etcd.backup()
-                self._backup_stamp = term.core.tables.counters.get("stamp", 0)
+                self._backup_stamp = etcd.stamp()
                 world.note("fault", f"a backup of etcd is made, at stamp {self._backup_stamp}")
             return
         marks = [machine.mark for machine in world.chunkservers if machine.serving]

@@ -72,6 +72,11 @@ class Script(ClientMachine):
         return next(each for each in self.world.chunkservers if each.host is not None and each.host.node_id == node)
 
 
+def drain(script: Script, node: int) -> None:
+    request = pb.SetChunkServerStateRequest(chunkserver_id=node, admin=pb.ADMIN_STATE_PENDING)
+    script.orders.append(lambda cluster: cluster.mds.topology.SetChunkServerState(request, timeout=5))
+
+
 @contextmanager
 def scripted(servers: int, copysets: int = 1, replicas: int = 3) -> Iterator[Script]:
     """The first writes have left the log: a new member needs a copy."""

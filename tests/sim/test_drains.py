@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 from cluster_world import StorageMachine
-from scripted_cluster import Script, scripted
-from test_members_that_store_nothing import drain
+from scripted_cluster import Script, drain, scripted
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.consensus.api import Membership

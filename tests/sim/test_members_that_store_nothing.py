@@ -6,10 +6,9 @@ import copy
 
 import pytest
 from cluster_world import StorageMachine
-from scripted_cluster import Script, scripted
+from scripted_cluster import Script, drain, scripted
 
 from curve_storage.mds import health
-from curve_storage.proto import mds_pb2 as pb
 
 
 def leader_and_follower(script: Script) -> tuple[int, int]:
@@ -19,11 +18,6 @@ def leader_and_follower(script: Script) -> tuple[int, int]:
 
 def named(script: Script) -> list[str]:
     return [reason.message for reason in health.judge(script.world.term().core) if reason.code == "replica_behind"]
-
-
-def drain(script: Script, node: int) -> None:
-    request = pb.SetChunkServerStateRequest(chunkserver_id=node, admin=pb.ADMIN_STATE_PENDING)
-    script.orders.append(lambda cluster: cluster.mds.topology.SetChunkServerState(request, timeout=5))
 
 
 @pytest.mark.parametrize("fault", ["hung disk", "broken link"])

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from cluster_world import StorageMachine
-from scripted_cluster import Script, scripted
+from scripted_cluster import Script, drain, scripted
 
 from curve_storage.chunkserver import change_index
 from curve_storage.units import KiB, MiB
@@ -24,8 +24,6 @@ def lose_a_follower(script: Script) -> tuple[StorageMachine, int]:
     lost = min(script.members() - {leader})
     script.world.kill(script.machine(lost).process, power=True)
     return script.machine(leader), lost
-from scripted_cluster import scripted
-from test_members_that_store_nothing import drain
 
 
 def test_a_rebuild_whose_target_dies_goes_to_another_one() -> None:
@@ -101,6 +99,8 @@ def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one() -> None
         object.__setattr__(leader.host.config, "snapshot_timeout", 3.0)
         assert script.within(90, lambda: lost not in script.members())
         assert script.goes_on()
+
+
 def test_a_lost_member_without_a_successor_does_not_hold_up_another_one() -> None:
     with scripted(5, replicas=5) as script:
         first, second, *_ = script.world.term().core.tables.copysets[1, 1].members
