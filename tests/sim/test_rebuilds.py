@@ -85,18 +85,42 @@ def test_a_target_that_the_leader_does_not_reach_is_not_chosen_again_and_again()
         assert script.within(90, lambda: lost not in script.members())
 
 
+def add_disk(script: Script, files: int) -> StorageMachine:
+    world = script.world
+    world.pool_files, world.spare_files = files, (0,)
+    machine = StorageMachine(world, len(world.chunkservers) + 1)
+    world.chunkservers.append(machine)
+    machine.process.start()
+    assert script.goes_on(4)
+    return machine
+
+
+def test_a_rebuild_goes_where_it_fits() -> None:
+    with scripted(3) as script:
+        add_disk(script, 8)
+        add_disk(script, 40)
+        _, lost = lose_a_follower(script)
+        assert script.within(20, lambda: lost not in script.members())
+
+
+def test_a_small_disk_is_not_filled_to_even_out_the_copysets() -> None:
+    with scripted(3, copysets=2) as script:
+        small = add_disk(script, 6)
+        assert not script.within(15, lambda: small.server.copysets.by_group)
+        large = add_disk(script, 40)
+        assert script.within(15, lambda: large.host.node_id in script.members())
+
+
 def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one() -> None:
     with scripted(3) as script:
         world = script.world
-        for number, files in ((4, 8), (5, 40)):
-            world.pool_files, world.spare_files = files, (0,)
-            world.chunkservers.append(StorageMachine(world, number))
-            world.chunkservers[-1].process.start()
-            assert script.goes_on(4)
+        small = add_disk(script, 8)
         impatient(script)
         world.term().core.operators.change_timeout = 1800.0
         leader, lost = lose_a_follower(script)
         object.__setattr__(leader.host.config, "snapshot_timeout", 3.0)
+        assert script.within(20, lambda: small.server.copysets.by_group)
+        add_disk(script, 40)
         assert script.within(90, lambda: lost not in script.members())
         assert script.goes_on()
 

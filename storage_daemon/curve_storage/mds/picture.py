@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from curve_storage.feature_level import known
-from curve_storage.mds.monitor import Disk, Monitor, Online
+from curve_storage.mds.monitor import Beat, Disk, Monitor, Online
 from curve_storage.mds.operators import Change
 from curve_storage.mds.state import CopysetKey, Tables
 from curve_storage.mds.view import Group, Node, Step, View
@@ -17,7 +17,8 @@ def node(tables: Tables, monitor: Monitor, chunkserver: int, now: float) -> Node
     record = tables.chunkservers[chunkserver]
     online = monitor.online(chunkserver, now)
     state = monitor.servers.get(chunkserver)
-    disk = state.beat.disk if state is not None else Disk.NORMAL
+    beat = state.beat if state is not None else Beat()
+    disk = beat.disk
     return Node(
         id=chunkserver,
         zone=record.zone,
@@ -29,6 +30,8 @@ def node(tables: Tables, monitor: Monitor, chunkserver: int, now: float) -> Node
         writable=disk in (Disk.NORMAL, Disk.FORMATTING),
         settled=monitor.settled(chunkserver, now),
         level=known(record.level),
+        free=beat.capacity - beat.used if beat.capacity else None,
+        per_copyset=beat.used // len(state.replicas) if state is not None and state.replicas else 0,
     )
 
 

@@ -46,7 +46,8 @@ class Step:
 @dataclass(frozen=True, slots=True)
 class Node:
     """A chunkserver. online: heard of lately. offline: given up. draining: to be emptied. writable: its disk takes
-    new data. settled: online for long enough to be given leaders. level: the feature level that its version knows."""
+    new data. settled: online for long enough to be given leaders. level: the feature level that its version knows.
+    free: bytes, None when not known; per_copyset: bytes that its replicas have on average."""
 
     id: int
     zone: str
@@ -58,6 +59,8 @@ class Node:
     writable: bool = True
     settled: bool = True
     level: int = LEVEL
+    free: int | None = None
+    per_copyset: int = 0
 
     @property
     def takes_replicas(self) -> bool:
@@ -195,19 +198,26 @@ class View:
                 ranked.sort()
         return found
 
+    def _has_room(self, number: int, size: int, replicas: int) -> bool:
+        """For so many of `size` bytes, beside those on their way to it."""
+        free = self.nodes[number].free
+        return free is None or free >= size * (replicas + self.copying.get(number, 0))
+
     def target_for(self, group: Group, remaining: Iterable[int], *, below: int | None = None) -> int:
         """The node to get a new replica beside `remaining`; 0 when there is none. below: only nodes with fewer
         copysets.
 
         Zones: the copyset must reach its number of zones; a zone that is used already is taken only when the others
         suffice. Then a server not used yet, then one that has most of the data as a learner, then the fewest attempts
-        in vain, then the fewest copysets.
+        in vain, then one with room for it, then the fewest copysets. With `below`, for a move that need not be, only
+        one with room for it twice: a full member makes writes wait.
         """
         keep = [self.nodes[m] for m in remaining if m in self.nodes]
         used_zones = {node.zone for node in keep}
         used_servers = {node.server for node in keep if node.server}
         strict = group.zones - len(used_zones) >= group.replicas - len(keep)
-        best: tuple[bool, bool, bool, int, int, int] | None = None
+        best: tuple[bool, bool, bool, int, bool, int, int] | None = None
+        size = max((node.per_copyset for node in keep), default=0)
         tried = self.tried.get(group.key, {})
         learners = group.learners if below is None else ()
         for zone, ranked in self.places(group.place).zones.items():
@@ -219,11 +229,14 @@ class View:
                     break
                 if number in group.members or number in group.ghosts:
                     continue
+                tight = not self._has_room(number, size, 1 if below is None else 2)
+                if tight and below is not None:
+                    continue
                 shared = self.nodes[number].server in used_servers
-                rank = (used, shared, number not in learners, tried.get(number, 0), load, number)
+                rank = (used, shared, number not in learners, tried.get(number, 0), tight, load, number)
                 if best is None or rank < best:
                     best = rank
-                if not shared and not learners and number not in tried:
+                if not shared and not learners and number not in tried and not tight:
                     break  # the best of its zone
         return best[-1] if best else 0
 
