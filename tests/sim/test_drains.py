@@ -20,25 +20,31 @@ def added(script: Script) -> StorageMachine:
     return machine
 
 
+def miss_the_last_step(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The only replica moves to the newest chunkserver, which loses power when the joint membership ends."""
+    world, new = script.world, script.world.chunkservers[-1].process
+    next_step = MembershipChange.next_step
+
+    def fatal(change: MembershipChange) -> Membership | None:
+        step = next_step(change)
+        if step is not None and change.log.membership.outgoing:
+            world.scheduler.later(0, lambda: world.kill(new, power=True))
+        return step
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MembershipChange, "next_step", fatal)
+        drain(script, 1)
+        assert script.within(30, lambda: not new.alive)
+    script.within(10, lambda: False)
+
+
 @pytest.mark.parametrize("both", [False, True])
 def test_the_only_replica_moves_and_its_target_misses_the_last_step(
     both: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with scripted(1, replicas=1) as script:
         world, old, new = script.world, script.machine(1).process, added(script).process
-        next_step = MembershipChange.next_step
-
-        def fatal(change: MembershipChange) -> Membership | None:
-            step = next_step(change)
-            if step is not None and change.log.membership.outgoing:
-                world.scheduler.later(0, lambda: world.kill(new, power=True))
-            return step
-
-        with monkeypatch.context() as patch:
-            patch.setattr(MembershipChange, "next_step", fatal)
-            drain(script, 1)
-            assert script.within(30, lambda: not new.alive)
-        script.within(10, lambda: False)
+        miss_the_last_step(script, monkeypatch)
         if both:
             world.kill(old, power=True)
             old.start()
@@ -64,3 +70,12 @@ def test_a_chunkserver_that_is_being_given_a_replica_is_not_retired() -> None:
         script.orders.append(retire)
         assert script.within(30, lambda: script.members() == {2})
         assert refused
+
+
+def test_a_target_that_missed_the_last_step_is_found_at_another_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(1, replicas=1) as script:
+        new = added(script)
+        miss_the_last_step(script, monkeypatch)
+        new._settings["listen"] = new._settings["advertise"] = f"{new.process.name}:8300"
+        new.process.start()
+        assert script.goes_on()

@@ -258,6 +258,8 @@ class Heartbeats:
             record = core.tables.copysets.get(key)
             if record is not None:
                 peers.update(record.members)
+        for replica in state.replicas.values():  # a change outlasts its operator, and is recorded only at its end
+            peers.update(replica.voters, replica.learners)
         for key in changing:
             peers.update(core.tables.copysets[key].members)
             peers.add(core.operators.running[key].step.target)
