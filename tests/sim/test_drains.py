@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from cluster_world import StorageMachine
 from scripted_cluster import Script, drain, scripted
@@ -10,6 +11,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.raft_membership import MembershipChange
 from curve_storage.errors import FailedPrecondition
+from curve_storage.mds.picture import PENDING
 from curve_storage.proto import mds_pb2 as pb
 
 
@@ -77,5 +79,18 @@ def test_a_target_that_missed_the_last_step_is_found_at_another_address(monkeypa
         new = added(script)
         miss_the_last_step(script, monkeypatch)
         new._settings["listen"] = new._settings["advertise"] = f"{new.process.name}:8300"
+        new.process.start()
+        assert script.goes_on()
+
+
+def test_the_target_of_a_move_without_a_leader_is_not_retired(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(1, replicas=1) as script:
+        new = added(script)
+        miss_the_last_step(script, monkeypatch)
+        term = script.world.term()
+        records = term.core.tables.chunkservers
+        records[2] = msgspec.structs.replace(records[2], admin=PENDING)  # the script's own orders wait for a write
+        script.within(5, lambda: False)
+        assert records[2].admin == PENDING
         new.process.start()
         assert script.goes_on()

@@ -328,9 +328,21 @@ class Topology:
 
     def _receives(self, chunkserver: int) -> bool:
         """It may be about to become a member. A change outlasts its operator when that times out or the MDS changes."""
-        return chunkserver in self._core.operators.by_target or any(
+        if chunkserver in self._core.operators.by_target or self._awaited(chunkserver):
+            return True
+        return any(
             report.change is Change.RUNNING and chunkserver in report.voters + report.learners
             for report in self._core.monitor.leaders.values()
+        )
+
+    def _awaited(self, chunkserver: int) -> bool:
+        """A copyset has lost its leader in the middle of a change, and may need this one's vote."""
+        monitor, records = self._core.monitor, self._core.tables.copysets
+        return any(
+            chunkserver in replica.voters and replica.epoch >= records[key].epoch
+            for key in monitor.unled & records.keys()
+            for holder in monitor.holders.get(key, ())
+            if (replica := monitor.servers[holder].replicas.get(key)) is not None
         )
 
     async def retire_drained(self) -> list[int]:
