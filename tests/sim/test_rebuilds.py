@@ -146,3 +146,13 @@ def test_a_drain_without_a_successor_does_not_hold_up_another_one() -> None:
         drain(script, 1)
         drain(script, 2)
         assert script.within(40, lambda: 2 not in script.members())
+
+
+def test_a_rebuild_waits_for_the_disk_with_room_while_that_is_busy() -> None:
+    with scripted(3, copysets=2) as script:
+        script.world.term().scheduling.enabled = lambda name: name == "recover"
+        small = add_disk(script, 4)
+        add_disk(script, 40)
+        _, lost = lose_a_follower(script)
+        assert script.within(30, lambda: lost not in script.members())
+        assert not small.server.copysets.by_group

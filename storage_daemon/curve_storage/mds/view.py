@@ -238,6 +238,14 @@ class View:
                     best = rank
                 if not shared and not learners and number not in tried and not tight:
                     break  # the best of its zone
+        if best is not None and best[2] and best[4]:  # no room there: a better one may only be busy
+            for number in self.copying.keys() - group.members - group.ghosts:
+                node = self.nodes.get(number)
+                if node is None or node.place != group.place or not node.takes_replicas:
+                    continue
+                busy = (node.zone in used_zones, node.server in used_servers, True, tried.get(number, 0))
+                if busy <= best[:4] and self._has_room(number, size, 1):
+                    return 0
         return best[-1] if best else 0
 
 
