@@ -41,8 +41,9 @@ class Election:
         # After a restart: as soon as no lease from before can run. Where there is a leader, it is heard earlier.
         lease = max(config.lease, config.former_lease)
         self.due = now + lease + config.election_timeout * config.election_spread * self.rng.random()
-        if self.log.membership.voters == (self.out.node,) or not self.out.term:
-            # Nobody can hold a lease: the only voter, or a group that never had a leader.
+        log = self.log
+        if (log.membership.voters == (self.out.node,) and log.config_index <= log.commit) or not self.out.term:
+            # Nobody can hold a lease: the only voter, once the leader before it has left; or there never was a leader.
             self.due = now + config.heartbeat * self.rng.random()
         return self.due
 

@@ -337,3 +337,24 @@ def test_member_that_a_snapshot_made_equal_is_replicated_to_at_once() -> None:
     leader.snapshot_done(3, leader.log.last, lab.now)
     lab.advance(0.3)
     assert leader.progress[3].state == REPLICATE
+
+
+def test_new_only_voter_keeps_the_lease_of_the_leader_that_leaves_through_a_restart() -> None:
+    lab = Lab(1, spares=(2,))
+    old, new = lab.elect(1), lab.members[2]
+    lab.advance(0.2)
+    old.change_members((2,), lab.now)
+    for _ in range(50):
+        for member in lab.members.values():
+            for message in member.work():
+                if new.raft.membership.epoch == 1:  # the answer to the last step is lost
+                    lab.raft(message.dst).step(message, lab.now)
+    log = new.raft.log
+    assert log.membership == Membership(voters=(2,), epoch=2)
+    restored = Restored(term=old.term, last_index=log.last, runs=[(1, old.term)], configs=log.configs)
+    new.raft = Raft(2, 1, lab.config, random.Random(2), new.storage, restored, lab.now)
+    lab.cut = {1}
+    for _ in range(50):
+        lab.advance(0.04)
+        assert not (old.lease_valid(lab.now) and new.raft.role is Role.LEADER)
+    assert lab.leaders() == [2]
