@@ -9,6 +9,8 @@ from cluster_world import StorageMachine
 from scripted_cluster import Script, drain, scripted
 
 from curve_storage.chunkserver import change_index
+from curve_storage.consensus.group import Group
+from curve_storage.errors import Aborted
 from curve_storage.units import KiB, MiB
 
 
@@ -156,3 +158,18 @@ def test_a_rebuild_waits_for_the_disk_with_room_while_that_is_busy() -> None:
         _, lost = lose_a_follower(script)
         assert script.within(30, lambda: lost not in script.members())
         assert not small.server.copysets.by_group
+
+
+def test_copies_that_have_failed_for_hours_still_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(4) as script:
+        leader, _ = lose_a_follower(script)
+        sender, attempts = leader.host._sender, []
+
+        async def failing(group: Group, node: int) -> int:
+            sender._failures[group.id, node] = 2000
+            attempts.append(node)
+            raise Aborted("it does not fit")
+
+        monkeypatch.setattr(sender, "_transfer", failing)
+        assert script.within(30, lambda: attempts)
+        assert not script.within(2, lambda: len(attempts) > 1)

@@ -105,7 +105,7 @@ class SnapshotSender:
             host.metrics.snapshots.labels("sent", "failed").inc()
             log.warning("snapshot not sent", group=group.id, node=node, error=str(error))
             failures = self._failures[(group.id, node)] = self._failures.get((group.id, node), 0) + 1
-            await asyncio.sleep(min(_RETRY_AFTER * 2**failures, _RETRY_AT_MOST) * (0.5 + random.random()))
+            await asyncio.sleep(min(_RETRY_AFTER * 2 ** min(failures, 10), _RETRY_AT_MOST) * (0.5 + random.random()))
         finally:
             self._running.pop((group.id, node), None)
             raft = group.raft
