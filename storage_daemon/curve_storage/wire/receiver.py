@@ -48,7 +48,7 @@ class FrameConnection(asyncio.BufferedProtocol):
     def __init__(self, loop: asyncio.AbstractEventLoop, pool: BufferPool = SHARED_POOL) -> None:
         self._loop = loop
         self._pool = pool
-        self._buffer = bytearray()  # made with the first bytes: attempts to reach a dead peer need none
+        self._buffer = bytearray()  # made with the connection: attempts to reach a dead peer need none
         self._view = memoryview(self._buffer)
         self._start = 0
         self._end = 0
@@ -91,6 +91,8 @@ class FrameConnection(asyncio.BufferedProtocol):
     # ---- asyncio
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._buffer = bytearray(RECEIVE_BUFFER)
+        self._view = memoryview(self._buffer)
         self.transport = cast(asyncio.Transport, transport)
         self.transport.set_write_buffer_limits(high=WRITE_HIGH)
         if self._out:
@@ -118,9 +120,6 @@ class FrameConnection(asyncio.BufferedProtocol):
             return rest
         if self._start == self._end:
             self._start = self._end = 0
-            if not self._buffer:
-                self._buffer = bytearray(RECEIVE_BUFFER)
-                self._view = memoryview(self._buffer)
         elif RECEIVE_BUFFER - self._end < _LEAST_ROOM:
             held = self._end - self._start
             self._view[:held] = self._view[self._start : self._end]
