@@ -13,7 +13,14 @@ from dataclasses import dataclass
 
 import msgspec
 
-from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unauthenticated
+from curve_storage.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    Unauthenticated,
+    Unavailable,
+)
 from curve_storage.feature_level import Feature, FeatureLevel
 from curve_storage.mds import failing, placement
 from curve_storage.mds.core import DEFAULT_POOLSET, Core
@@ -313,6 +320,12 @@ class Topology:
                     where=record.address,
                     todo="Drain it first (state pending) and wait until it is empty",
                 )
+            if admin == RETIRED and self._reports_missing(chunkserver):
+                raise Unavailable(
+                    f"this MDS has just taken over: a copyset may be on its way to chunkserver {chunkserver}",
+                    where=record.address,
+                    todo="Repeat the request in a few seconds",
+                )
             if admin == RETIRED and self._receives(chunkserver):
                 raise FailedPrecondition(
                     f"a copyset is being moved to chunkserver {chunkserver}",
@@ -325,6 +338,11 @@ class Topology:
                 record = msgspec.structs.replace(failing.forgiven(record), kept_ms=0)
             await self._core.state.commit(msgspec.structs.replace(record, admin=admin))
             self._core.on_event("chunkserver_state", {"chunkserver": chunkserver, "admin": admin})
+
+    def _reports_missing(self, chunkserver: int) -> bool:
+        """Those of the others, which tell what is being moved."""
+        others = [r.id for r in self._core.tables.chunkservers.values() if r.admin != RETIRED and r.id != chunkserver]
+        return self._core.monitor.in_grace(others, self._core.clock.monotonic())
 
     def _receives(self, chunkserver: int) -> bool:
         """It may be about to become a member. A change outlasts its operator when that times out or the MDS changes."""
@@ -352,7 +370,7 @@ class Topology:
         for record in list(self._core.tables.chunkservers.values()):
             if record.admin != PENDING or failing.failing(record) or self._core.tables.copysets_of.get(record.id):
                 continue
-            if self._receives(record.id):
+            if self._reports_missing(record.id) or self._receives(record.id):
                 continue
             await self.set_state(record.id, RETIRED)
             retired.append(record.id)

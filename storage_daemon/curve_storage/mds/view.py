@@ -6,6 +6,7 @@ from bisect import bisect_left, insort
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
+from typing import NamedTuple
 
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds.records import BLOCK, Place
@@ -207,46 +208,62 @@ class View:
         """The node to get a new replica beside `remaining`; 0 when there is none. below: only nodes with fewer
         copysets.
 
-        Zones: the copyset must reach its number of zones; a zone that is used already is taken only when the others
-        suffice. Then a server not used yet, then one that has most of the data as a learner, then the fewest attempts
-        in vain, then one with room for it, then the fewest copysets. With `below`, for a move that need not be, only
-        one with room for it twice: a full member makes writes wait.
+        The copyset must reach its number of zones; a zone that is used already is taken only when the others suffice.
+        Among the rest `Rank` decides. With `below`, for a move that need not be, only a node with room for the replica
+        twice: a full member makes writes wait.
         """
         keep = [self.nodes[m] for m in remaining if m in self.nodes]
         used_zones = {node.zone for node in keep}
         used_servers = {node.server for node in keep if node.server}
         strict = group.zones - len(used_zones) >= group.replicas - len(keep)
-        best: tuple[bool, bool, bool, int, bool, int, int] | None = None
         size = max((node.per_copyset for node in keep), default=0)
         tried = self.tried.get(group.key, {})
         learners = group.learners if below is None else ()
+
+        def rank(node: Node) -> Rank:
+            tight = not self._has_room(node.id, size, 1 if below is None else 2)
+            return Rank(
+                node.zone in used_zones, node.server in used_servers, node.id not in learners,
+                tried.get(node.id, 0) + tight, tight, self.load.get(node.id, 0), node.id,
+            )  # fmt: skip
+
+        best: Rank | None = None
         for zone, ranked in self.places(group.place).zones.items():
-            used = zone in used_zones
-            if used and strict:
+            if zone in used_zones and strict:
                 continue
             for load, number in ranked:
                 if below is not None and load >= below:
                     break
                 if number in group.members or number in group.ghosts:
                     continue
-                tight = not self._has_room(number, size, 1 if below is None else 2)
-                if tight and below is not None:
+                found = rank(self.nodes[number])
+                if found.tight and below is not None:
                     continue
-                shared = self.nodes[number].server in used_servers
-                rank = (used, shared, number not in learners, tried.get(number, 0), tight, load, number)
-                if best is None or rank < best:
-                    best = rank
-                if not shared and not learners and number not in tried and not tight:
+                if best is None or found < best:
+                    best = found
+                if not (found.server_used or learners or found.doubts):
                     break  # the best of its zone
-        if best is not None and best[2] and best[4]:  # no room there: a better one may only be busy
-            for number in self.copying.keys() - group.members - group.ghosts:
-                node = self.nodes.get(number)
-                if node is None or node.place != group.place or not node.takes_replicas:
-                    continue
-                busy = (node.zone in used_zones, node.server in used_servers, True, tried.get(number, 0))
-                if busy <= best[:4] and self._has_room(number, size, 1):
-                    return 0
-        return best[-1] if best else 0
+        if best is None:
+            return 0
+        if best.blank and best.tight:  # one with room may only be busy
+            busy = [self.nodes[n] for n in (self.copying.keys() & self.nodes.keys()) - {*group.members, *group.ghosts}]
+            ranks = [rank(node) for node in busy if node.place == group.place and node.takes_replicas]
+            if any(other < best and not other.tight for other in ranks):
+                return 0
+        return best.node
+
+
+class Rank(NamedTuple):
+    """Of a node as the place of a new replica; the least is the best. blank: it is no learner, which would have most of
+    the data. tight: it seems to lack the room. doubts: that, and each attempt in vain. load: copysets."""
+
+    zone_used: bool
+    server_used: bool
+    blank: bool
+    doubts: int
+    tight: bool
+    load: int
+    node: int
 
 
 @dataclass(slots=True)

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unauthenticated
+from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unauthenticated, Unavailable
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds import failing, health
 from curve_storage.mds.heartbeat import OrderKind
@@ -378,6 +378,18 @@ async def test_a_disk_that_failed_and_stays_away_is_replaced_at_once(cluster: Cl
     await cluster.drive()
     assert not cluster.term.core.tables.copysets_of.get(bad.id)
     assert cluster.words() == ("degraded", ["disk_error"])
+
+
+async def test_a_new_mds_retires_nobody_before_it_has_heard_what_is_being_moved(pooled: Cluster) -> None:
+    await pooled.add_disks(1)
+    await pooled.term.topology.set_state(4, PENDING)
+    await pooled.lead()
+    assert await pooled.term.topology.retire_drained() == []
+    with pytest.raises(Unavailable, match="just taken over"):
+        await pooled.term.topology.set_state(4, RETIRED)
+    for disk in pooled.disks[:3]:
+        await disk.beat()
+    assert await pooled.term.topology.retire_drained() == [4]
 
 
 async def test_draining_empties_and_retires(cluster: Cluster) -> None:
