@@ -428,7 +428,7 @@ class Host:
         if (
             self._inflight_requests >= self.config.max_queued_requests
             or self._inflight_bytes + size > self.config.max_queued_bytes
-            or engine.log.stalled
+            or (engine.log.stalled and found.waiting_bytes > 0)  # one gets in: by it a hung disk is noticed
             or found.waiting_bytes > engine.log.max_entry
         ):
             raise self._overloaded()
