@@ -22,12 +22,11 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.feature_level import Feature, FeatureLevel
-from curve_storage.mds import failing, placement
+from curve_storage.mds import failing, moves, placement
 from curve_storage.mds.core import DEFAULT_POOLSET, Core
 from curve_storage.mds.levels import check_chunkserver
 from curve_storage.mds.lineage import NO_MARK, Lineage, Mark
 from curve_storage.mds.monitor import Beat, Disk, Online
-from curve_storage.mds.operators import Change
 from curve_storage.mds.picture import PENDING, READWRITE, RETIRED
 from curve_storage.mds.records import BLOCK, ChunkServerRecord, CopysetRecord, Place, PoolRecord
 from curve_storage.mds.set_back import refuse_set_back, remembered
@@ -320,13 +319,13 @@ class Topology:
                     where=record.address,
                     todo="Drain it first (state pending) and wait until it is empty",
                 )
-            if admin == RETIRED and self._reports_missing(chunkserver):
+            if admin == RETIRED and moves.reports_missing(self._core, chunkserver):
                 raise Unavailable(
                     f"this MDS has just taken over: a copyset may be on its way to chunkserver {chunkserver}",
                     where=record.address,
                     todo="Repeat the request in a few seconds",
                 )
-            if admin == RETIRED and self._receives(chunkserver):
+            if admin == RETIRED and moves.receives(self._core, chunkserver):
                 raise FailedPrecondition(
                     f"a copyset is being moved to chunkserver {chunkserver}",
                     where=record.address,
@@ -339,30 +338,6 @@ class Topology:
             await self._core.state.commit(msgspec.structs.replace(record, admin=admin))
             self._core.on_event("chunkserver_state", {"chunkserver": chunkserver, "admin": admin})
 
-    def _reports_missing(self, chunkserver: int) -> bool:
-        """Those of the others, which tell what is being moved."""
-        others = [r.id for r in self._core.tables.chunkservers.values() if r.admin != RETIRED and r.id != chunkserver]
-        return self._core.monitor.in_grace(others, self._core.clock.monotonic())
-
-    def _receives(self, chunkserver: int) -> bool:
-        """It may be about to become a member. A change outlasts its operator when that times out or the MDS changes."""
-        if chunkserver in self._core.operators.by_target or self._awaited(chunkserver):
-            return True
-        return any(
-            report.change is Change.RUNNING and chunkserver in report.voters + report.learners
-            for report in self._core.monitor.leaders.values()
-        )
-
-    def _awaited(self, chunkserver: int) -> bool:
-        """A copyset has lost its leader in the middle of a change, and may need this one's vote."""
-        monitor, records = self._core.monitor, self._core.tables.copysets
-        return any(
-            chunkserver in replica.voters and replica.epoch >= records[key].epoch
-            for key in monitor.unled & records.keys()
-            for holder in monitor.holders.get(key, ())
-            if (replica := monitor.servers[holder].replicas.get(key)) is not None
-        )
-
     async def retire_drained(self) -> list[int]:
         """A drained chunkserver that holds nothing any more is retired: for good, so only where a person wanted it
         empty. One that failed again and again may be good after all, and its process must be able to start again."""
@@ -370,7 +345,7 @@ class Topology:
         for record in list(self._core.tables.chunkservers.values()):
             if record.admin != PENDING or failing.failing(record) or self._core.tables.copysets_of.get(record.id):
                 continue
-            if self._reports_missing(record.id) or self._receives(record.id):
+            if moves.reports_missing(self._core, record.id) or moves.receives(self._core, record.id):
                 continue
             await self.set_state(record.id, RETIRED)
             retired.append(record.id)

@@ -1,0 +1,34 @@
+"""Whether a copyset may be on its way to a chunkserver, which no record says yet: then it must not be retired."""
+
+from __future__ import annotations
+
+from curve_storage.mds.core import Core
+from curve_storage.mds.operators import Change
+from curve_storage.mds.picture import RETIRED
+
+
+def reports_missing(core: Core, chunkserver: int) -> bool:
+    """Those of the others, which tell what is being moved."""
+    others = [r.id for r in core.tables.chunkservers.values() if r.admin != RETIRED and r.id != chunkserver]
+    return core.monitor.in_grace(others, core.clock.monotonic())
+
+
+def receives(core: Core, chunkserver: int) -> bool:
+    """It may be about to become a member. A change outlasts its operator when that times out or the MDS changes."""
+    if chunkserver in core.operators.by_target or _awaited(core, chunkserver):
+        return True
+    return any(
+        report.change is Change.RUNNING and chunkserver in report.voters + report.learners
+        for report in core.monitor.leaders.values()
+    )
+
+
+def _awaited(core: Core, chunkserver: int) -> bool:
+    """A copyset has lost its leader in the middle of a change, and may need this one's vote."""
+    monitor, records = core.monitor, core.tables.copysets
+    return any(
+        chunkserver in replica.voters and replica.epoch >= records[key].epoch
+        for key in monitor.unled & records.keys()
+        for holder in monitor.holders.get(key, ())
+        if (replica := monitor.servers[holder].replicas.get(key)) is not None
+    )
