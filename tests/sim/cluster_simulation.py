@@ -106,7 +106,7 @@ class Life:
         """Without faults everything must come to rest, whole and equal."""
         world, faults = self.world, self.faults
         world.note("-", "no more faults")
-        world.storm = False
+        world.storm, self.director.mending = False, True
         world.network.set_cut(set())
         world.network.jitter = world.network.duplicates = 0.0
         for machine in world.chunkservers:

@@ -263,6 +263,8 @@ class Director(ClientMachine):
         """Since when a volume is being attached."""
         self.longest_attachment = 0.0
         """Seconds."""
+        self.mending = False
+        """The faults have ended."""
         self.idle = False
         self.verified = False
         self._serial = 0
@@ -298,6 +300,7 @@ class Director(ClientMachine):
             await self._attach(cluster, volume, rng.choice(self.nodes))
         self.ready = True
         self.world.note("director", "the cluster is ready")
+        asyncio.get_running_loop().create_task(self._administer(cluster))
         while not self.world.calm:
             await asyncio.sleep(rng.expovariate(1 / 2.5))
             if not self.world.calm:
@@ -330,6 +333,13 @@ class Director(ClientMachine):
             await self.persist(lambda: cluster.mds.schedule.RapidLeader(pb.RapidLeaderRequest(), timeout=5))
         else:
             await self._short_lived(cluster, rng)
+
+    async def _administer(self, cluster: Cluster) -> None:
+        """Beside the changes, which may be waiting for just that disk."""
+        while True:
+            await asyncio.sleep(10.0)
+            if self.mending and self.world.counts["ended by disk errors"]:
+                await self._activate_disks(cluster)
 
     async def _activate_disks(self, cluster: Cluster) -> None:
         """A disk that has failed several times is drained until somebody says that it is good."""
