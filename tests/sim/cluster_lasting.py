@@ -8,7 +8,7 @@ from collections.abc import Callable
 from cluster_checker import History
 from cluster_draw import LASTING, drawn
 from cluster_workload import Director
-from cluster_world import SMALL_FILES, World
+from cluster_world import SMALL_FILES, StorageMachine, World
 
 LONGEST = 10.0
 """Seconds that a read or write may wait."""
@@ -123,7 +123,11 @@ class LastingFault:
 
     def lost_majority(self) -> None:
         """Two machines are away: some copysets wait for them, and must not be in the way of the others."""
-        for machine in self.rng.sample(self.world.chunkservers, 2):
+        awaited = self._awaited()
+        if not awaited and self.world.scheduler.time < self.began + 5.0:
+            self.world.scheduler.later(0.002, self.lost_majority)
+            return
+        for machine in awaited or self.rng.sample(self.world.chunkservers, 2):
             self._note(f"{machine.process.name} is away")
             self.world.kill(machine.process, power=True)
         if self.rng.random() < 0.5:
@@ -131,6 +135,18 @@ class LastingFault:
             for machine in self.world.chunkservers:
                 machine.disk.room = SMALL_FILES
         self._watch_logs({})
+
+    def _awaited(self) -> list[StorageMachine]:
+        """Two followers that both lack the last entry of their leader: it will never be committed."""
+        machines = {each.host.node_id: each for each in self.world.chunkservers if each.serving}
+        for machine in machines.values():
+            for status in machine.host.statuses():
+                if status.match and status.commit < status.last_index:
+                    voters = [machines[node] for node in status.membership.voters]
+                    lacking = [each for each in voters if each.host.status(status.group).last_index < status.last_index]
+                    if len(lacking) == 2:
+                        return lacking
+        return []
 
     def _watch_logs(self, full_since: dict[str, float]) -> None:
         if self.over:

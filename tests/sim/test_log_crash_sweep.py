@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import pytest
 from cluster_disk import SimPath
-from cluster_loop import Process
+from cluster_loop import RUNNING
 from consensus_disk import SimDisk, SimFile
 from copyset_crash_sweep import Machine, SweepOs, mounted, on_simulated_disks
 
@@ -388,7 +388,7 @@ def test_a_segment_named_by_a_killed_process_keeps_its_name_without_power(monkey
         with on_simulated_disks(os):
             machine = Machine("m")
             disk = mounted(machine)
-            monkeypatch.setattr(Process, "running", machine)
+            monkeypatch.setattr(RUNNING, "process", machine)
             path = SimPath("/m/log")
 
             def opened(path: SimPath = path) -> SharedLog:
