@@ -56,11 +56,13 @@ class Rot:
         return [number for number, entry in enumerate(table) if entry]
 
     def records(self) -> list[tuple[Path, int, Record]]:
+        """Also those behind a header that an earlier round has hit."""
         found = []
+        earlier = {(file, offset): record for file, offset, record in self._records}
         for file in sorted((self.data / "log").glob("segment-*.log")):
             data = file.read_bytes()
             offset = 0
-            while (record := unpack_header(data, offset)) is not None:
+            while (record := unpack_header(data, offset) or earlier.get((file, offset))) is not None:
                 found.append((file, offset, record))
                 offset += record.length
         return found
