@@ -405,8 +405,15 @@ async def test_what_came_with_a_copy_is_not_let_go_by_a_look_from_before_it(
     await group.run_out_of_space()
     group.mine.around.others, second = group.repairer, group.machines[2]
     later = group.write(3, 0, 33, nodes=(1,))
+    real = os.pwrite
+
+    def pwrite(descriptor: int, data: bytes, offset: int) -> int:
+        if Path(os.readlink(f"/proc/self/fd/{descriptor}")).parent == second.path:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return real(descriptor, data, offset)
+
     with monkeypatch.context() as full:
-        full.setattr(second.chunks, "for_write", lambda *_: None)
+        full.setattr(os, "pwrite", pwrite)
         last = group.write(1, 0, 31, nodes=(1,))
         taken, sink = await group.mine.snapshot(), await second.restore()
         async for piece in taken.pieces():

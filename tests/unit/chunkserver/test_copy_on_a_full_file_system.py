@@ -73,12 +73,13 @@ async def test_before_it_counts_the_old_replica_goes_on(
 async def test_what_cannot_be_repeated_is_left_to_the_next_start(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def no_space() -> None:
-        raise OSError(*FULL)
+    def fsync(descriptor: int) -> None:
+        if any(group.mine.path.parent.glob("*.ready")):
+            raise OSError(*FULL)
 
     group = Group(tmp_path, parts)
     sink = await received(group)
-    monkeypatch.setattr(group.mine, "save_chunks", no_space)
+    monkeypatch.setattr(os, "fsync", fsync)
     with pytest.raises(DiskFailed):
         await sink.commit(3)
 
