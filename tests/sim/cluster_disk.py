@@ -194,7 +194,7 @@ class SimOs:
         "urandom", "open", "close", "pread", "preadv", "pwrite", "write", "pwritev", "fsync", "fdatasync",
         "posix_fallocate", "posix_fadvise", "rename", "replace", "link", "unlink", "listdir", "statvfs",
     )  # fmt: skip
-    MISSING = ("_exit", "chmod", "ftruncate", "makedirs", "mkdir", "read", "remove", "rmdir", "symlink", "truncate")
+    MISSING = ("chmod", "ftruncate", "makedirs", "mkdir", "read", "remove", "rmdir", "symlink", "truncate")
     """What would reach the real machine."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -213,6 +213,8 @@ class SimOs:
             put(real_os, name, getattr(self, name))
         for name in self.MISSING:
             put(real_os, name, self.missing)
+        leave = real_os._exit
+        put(real_os, "_exit", lambda status: self.missing() if RUNNING.process else leave(status))
 
     def missing(self, *_: Any, **__: Any) -> Any:
         raise AssertionError("this function of `os` is not simulated")

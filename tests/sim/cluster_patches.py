@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from importlib import import_module
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -26,6 +27,8 @@ from cluster_disk import SimOs
 from cluster_loop import RUNNING, Process, ProcessLoop, SimExecutor
 from cluster_rpc import SimChannel, SimGrpcServer
 from grpc import aio
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # for scripts that know only this folder
 from releases.kept import package
 
 from curve_storage.consensus.log_end import Batch
