@@ -121,6 +121,7 @@ class Life:
             else:
                 # A machine that died in the middle of its work loses power like any other.
                 faults.restart(process)
+        world.scheduler.later(_CALM_WITHIN / 2, self._make_room_for_a_majority)
         if self.draw.load_while_mending:
             self._until(self._healthy, _CALM_WITHIN, "the copysets do not become healthy under load")
         world.note("-", "calm")
@@ -130,6 +131,17 @@ class Life:
         self._until(lambda: self.director.verified, _CALM_WITHIN, "not everything can be read")
         self._until(self._healthy, _CALM_WITHIN, "the copysets do not become healthy")
         self._until(self._equal, _CALM_WITHIN, "the replicas do not become equal")
+
+    def _make_room_for_a_majority(self) -> None:
+        """One replica is damaged, and the copy for another one does not fit on its disk: to go on would be to write
+        to a single disk. Only an administrator can help, as docs/troubleshooting.md says."""
+        serving = [machine for machine in self.world.chunkservers if machine.serving]
+        damaged = {group for machine in serving for group in machine.server.copysets.damaged}
+        for machine in serving:
+            copysets = machine.server.copysets.by_group
+            if any(_waits_for_room(copysets[group], serving) for group in damaged & set(copysets)):
+                machine.enlarge(self.world.pool_files)
+                return
 
     def _complete_upgrade(self) -> None:
         """Mistakes of an earlier release may keep a cluster from coming to rest as long as it runs somewhere."""
@@ -185,6 +197,16 @@ class Life:
             if len(set(states.values())) != 1:
                 return f"copyset {key} differs: {states}"
         return True
+
+
+def _waits_for_room(copyset: Any, machines: list[StorageMachine]) -> bool:
+    """It needs a copy, which has more new chunks than its pool has files."""
+    return any(
+        (other := machine.server.copysets.by_group.get(copyset.group)) is not None
+        and machine.host.engine.group(copyset.group).log.base_index > copyset.applied
+        and len({*other.chunks.ids()} - {*copyset.chunks.ids()}) > copyset.around.pool.free
+        for machine in machines
+    )
 
 
 @contextmanager

@@ -13,7 +13,15 @@ from cluster_world import ClientMachine, World
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.volume import BlockVolume
-from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound, OutOfRange, ResourceExhausted
+from curve_storage.errors import (
+    CurveError,
+    DiskFailed,
+    FailedPrecondition,
+    Fenced,
+    NotFound,
+    OutOfRange,
+    ResourceExhausted,
+)
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE, GiB
 
@@ -278,7 +286,9 @@ class Director(ClientMachine):
                 return await call()
             except CurveError as error:
                 early = isinstance(error, FailedPrecondition) and not self.ready
-                if not (error.retryable or early or isinstance(error, ResourceExhausted)):
+                # The MDS of 0.1.0 passes on what one member says of its disk.
+                of_old = isinstance(error, DiskFailed) and bool(self.world.releases)
+                if not (error.retryable or early or of_old or isinstance(error, ResourceExhausted)):
                     raise
                 if str(error) != said:
                     said = str(error)

@@ -24,6 +24,7 @@ from curve_storage.chunkserver.chunk_file import FILE_SIZE
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.errors import Corruption, CurveError, DiskFailed
+from curve_storage.feature_level import Feature
 from curve_storage.replica.disk_error import disk_failed
 from curve_storage.units import CHUNKS_PER_SEGMENT, KiB, MiB
 
@@ -256,6 +257,7 @@ class StorageMachine:
         """That it runs from its next start on; empty: the present code."""
         self._runs = ""
         self._inherited = 0
+        self._more_files = 0
         name = process.name
         self._log_size = SEGMENT * world.rng.choice(world.log_segments)
         self._scrub = world.rng.choice((4.0, 20.0))
@@ -281,9 +283,10 @@ class StorageMachine:
             self._inherited = self._log_bytes()
         self._runs = self.release
         model = module(self.release, "chunkserver.config")
+        files = self.world.pool_files + self._more_files
         config = model.ChunkServerConfig(
             data=Path("/unused"),
-            pool=model.PoolConfig(size=self.world.pool_files * FILE_SIZE, first_batch=2, ready=4, reserve=2),
+            pool=model.PoolConfig(size=files * FILE_SIZE, first_batch=2, ready=4, reserve=2),
             scrub=model.ScrubConfig(interval=self._scrub, bandwidth=1 << 30),
             **self._settings,
         )
@@ -337,8 +340,31 @@ class StorageMachine:
         return sum(file.size for _, file in files)
 
     def log_excess(self) -> int:
-        """Bytes of the log beyond its limit and the margin. 0.1.0 has no bound: then beyond what that has left."""
+        """Bytes of the log beyond its limit and the margin. There is no bound for 0.1.0, nor while its format keeps the
+        log from going on: then beyond what that has left."""
+        if not self._runs and self._held_by_its_format():
+            self._inherited = self._log_bytes()
         return 0 if self._runs else max(0, self._log_bytes() - max(self._log_size, self._inherited) - LOG_MARGIN)
+
+    def _held_by_its_format(self) -> bool:
+        """At feature level 1, what is not applied yet moves to the log's end only if it fits into one segment."""
+        if not self.serving or self.host.level.allows(Feature.LOG_COPIES):
+            return False
+        engine = self.host.engine
+        oldest = [engine.groups[number] for number in engine.log.needed()[1] if number in engine.groups]
+        return any(
+            group.log.needed_bytes() > SEGMENT * 2 // 3 and group.log.releasable() >= group.raft.log.applied
+            for group in oldest
+            if group.raft is not None
+        )
+
+    def enlarge(self, files: int) -> None:
+        """The disk and `pool.size`, by so many chunks."""
+        self.world.note("-", f"{self.process.name} gets room for {files} more chunks")
+        self.disk.capacity += files * FILE_SIZE
+        self._more_files += files
+        self.world.kill(self.process, power=False)
+        self.process.start()
 
     def format(self) -> None:
         """A new, empty disk with the mount point's directory."""

@@ -173,3 +173,13 @@ def test_copies_that_have_failed_for_hours_still_pause(monkeypatch: pytest.Monke
         monkeypatch.setattr(sender, "_transfer", failing)
         assert script.within(30, lambda: attempts)
         assert not script.within(2, lambda: len(attempts) > 1)
+
+
+def test_a_rebuild_ends_beside_more_writes_than_the_rate_of_copies_lets_through() -> None:
+    with scripted(4) as script:
+        script.world.term().core.operators.change_timeout = 1800.0
+        for each in script.world.chunkservers:
+            object.__setattr__(each.host.config, "snapshot_bytes_per_second", 32 * KiB)
+        _, lost = lose_a_follower(script)
+        assert script.within(150, lambda: lost not in script.members())
+        assert script.goes_on()

@@ -3,6 +3,9 @@
 A transfer is a sequence of numbered pieces, one on the way at a time (that is the back-pressure), all transfers of a
 process under one rate limit. When the connection breaks, the same source goes on with the piece that the receiver asks
 for. The log keeps the entries after the snapshot until the receiver has caught up, or a bound is passed.
+
+Where more is written than the limit lets through, each copy would be followed by another one for ever. So from the
+third copy in a row on, each may go twice as fast as the one before.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ _KEEP_FOR = 60.0
 _COMMIT_TIMEOUT = 120.0
 _RETRY_AFTER = 0.1
 _RETRY_AT_MOST = 5.0
+_DOUBLINGS = 10
 
 
 class Begin(msgspec.Struct, frozen=True):
@@ -75,6 +79,8 @@ class SnapshotSender:
         self._running: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._slots: asyncio.Semaphore | None = None
         self._failures: dict[tuple[int, int], int] = {}
+        self._in_a_row: dict[tuple[int, int], int] = {}
+        """Copies that a member has installed without catching up."""
         self._free_at = 0.0
         self._pins: dict[tuple[int, int], tuple[int, float]] = {}
 
@@ -169,6 +175,8 @@ class SnapshotSender:
                 group.id, host.node_id, node, random.getrandbits(62), source.index, term, pack_membership(membership)
             )
             log.info("sending a snapshot", group=group.id, node=node, index=source.index)
+            if (haste := self._haste(group.id, node)) > 1:
+                log.warning("writes outrun the copies: this one exceeds their rate", group=group.id, times=haste)
             reply = await self._begin(begin, node)
             if not reply.needed:
                 await asyncio.sleep(_RETRY_AFTER)  # its disk may still be at work
@@ -185,6 +193,7 @@ class SnapshotSender:
                 begin, node, MessageType.SNAPSHOT_COMMIT, msgspec.msgpack.encode(commit), patience=_COMMIT_TIMEOUT
             )
             log.info("snapshot sent", group=group.id, node=node, index=source.index, pieces=number)
+            self._in_a_row[group.id, node] = self._in_a_row.get((group.id, node), 0) + 1
             return msgspec.msgpack.decode(done.meta, type=Committed).index
         finally:
             source.close()
@@ -196,7 +205,7 @@ class SnapshotSender:
     async def _piece(self, group: Group, begin: Begin, held: bytes, node: int, number: int, piece: Piece) -> None:
         host = self._host
         size = len(piece.data)
-        await self._throttle(size)
+        await self._throttle(size / self._haste(group.id, node))
         head = msgspec.msgpack.encode(PieceHead(begin.group, begin.id, number, piece.name, piece.offset))
         await self._call(begin, node, MessageType.SNAPSHOT_PIECE, head, piece.data, held)
         host.metrics.snapshot_bytes.labels("sent").inc(size)
@@ -258,7 +267,11 @@ class SnapshotSender:
             return None
         return msgspec.msgpack.decode(reply.meta, type=BeginReply)
 
-    async def _throttle(self, size: int) -> None:
+    def _haste(self, group: int, node: int) -> int:
+        """How many times the rate limit the present copy for a member may have."""
+        return 1 << min(max(self._in_a_row.get((group, node), 0) - 1, 0), _DOUBLINGS)
+
+    async def _throttle(self, size: float) -> None:
         """One token bucket for all transfers: each reserves its time slot."""
         rate = self._host.config.snapshot_bytes_per_second
         now = self._host.clock.monotonic()
@@ -287,6 +300,7 @@ class SnapshotSender:
             caught_up = progress is not None and raft is not None and progress.match + 1 >= raft.log.last
             if progress is None or caught_up or now > until:
                 del self._pins[(number, node)]
+                self._in_a_row.pop((number, node), None)
                 self._apply_pins(number)
 
     def _apply_pins(self, number: int) -> None:
