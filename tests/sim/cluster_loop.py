@@ -35,8 +35,6 @@ class Scheduler:
 
     def __init__(self) -> None:
         self.time = 0.0
-        self.steps = 0
-        """Callbacks that processes have run."""
         self._queue: list[tuple[float, int, Callable[[], object]]] = []
         self._order = 0
 
@@ -291,7 +289,6 @@ class ProcessLoop:
                 if call.gone:
                     continue
                 most -= 1
-                self._scheduler.steps += 1
                 if process.crash_after:
                     process.step()
                 try:

@@ -102,7 +102,7 @@ class Monitor:
         self.leaders: dict[CopysetKey, LeaderReport] = {}
         self.holders: dict[CopysetKey, tuple[int, ...]] = {}
         self.unled: set[CopysetKey] = set()  # reported by somebody, led by nobody
-        self.learning: set[CopysetKey] = set()  # with learners, or voters that are behind
+        self.lagging: set[CopysetKey] = set()  # with learners, or voters that are behind
         self.leadership_version = 0  # grows when a copyset gets another leader or loses its own
         self._leaderless: dict[CopysetKey, float] = {}  # since when the last leader is known to lead no more
 
@@ -178,9 +178,9 @@ class Monitor:
                     replica.behind,
                 )
                 if replica.learners or replica.behind:
-                    self.learning.add(key)
+                    self.lagging.add(key)
                 else:
-                    self.learning.discard(key)
+                    self.lagging.discard(key)
                 if known is None or known.leader != chunkserver:
                     self.leadership_version += 1
                     state.leads.add(key)
@@ -209,7 +209,7 @@ class Monitor:
 
     def _no_leader(self, key: CopysetKey, former: ServerState) -> None:
         del self.leaders[key]
-        self.learning.discard(key)
+        self.lagging.discard(key)
         self.leadership_version += 1
         self.unled.add(key)
         former.leads.discard(key)

@@ -78,7 +78,7 @@ class Groups(Mapping[CopysetKey, Group]):
 def attention(tables: Tables, monitor: Monitor, now: float) -> set[CopysetKey]:
     """All copysets that may be anything but in order: a leader and as many members as there should be, all of them on
     chunkservers that are online, stay in use and have reported a sound replica. In a large cluster they are few."""
-    found = tables.unsized | tables.crowded | tables.fresh | monitor.unled | monitor.learning
+    found = tables.unsized | tables.crowded | tables.fresh | monitor.unled | monitor.lagging
     for number, record in tables.chunkservers.items():
         state = monitor.servers.get(number)
         if (
