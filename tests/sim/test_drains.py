@@ -94,3 +94,22 @@ def test_the_target_of_a_move_without_a_leader_is_not_retired(monkeypatch: pytes
         assert records[2].admin == PENDING
         new.process.start()
         assert script.goes_on()
+
+
+def test_the_target_of_a_move_is_not_retired_by_an_mds_that_is_back_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(1, replicas=1) as script:
+        world = script.world
+        added(script)
+        miss_the_last_step(script, monkeypatch)
+        term = world.term()
+        leading = next(each for each in world.mds if each.daemon._term is term)
+        leading.process.loop.create_task(term.topology.set_state(2, PENDING))
+        assert script.within(5, lambda: term.core.tables.chunkservers[2].admin == PENDING)
+        for process in world.daemons():
+            world.kill(process, power=True)
+        for mds in world.mds:
+            mds.process.start()
+        script.within(40, lambda: False)
+        for machine in world.chunkservers:
+            machine.process.start()
+        assert script.goes_on()

@@ -13,6 +13,19 @@ def reports_missing(core: Core, chunkserver: int) -> bool:
     return core.monitor.in_grace(others, core.clock.monotonic())
 
 
+def untold(core: Core, chunkserver: int) -> bool:
+    """A copyset that could move there has no leader, and a member that has not reported to this MDS: that one alone
+    may know of a move. It may be gone for good, so this does not bind a person."""
+    tables, monitor = core.tables, core.monitor
+    place = tables.chunkservers[chunkserver].place
+    return any(
+        key not in monitor.leaders
+        for other in tables.chunkservers.values()
+        if other.place == place and not (monitor.heard(other.id) and monitor.servers[other.id].full)
+        for key in tables.copysets_of.get(other.id, ())
+    )
+
+
 def receives(core: Core, chunkserver: int) -> bool:
     """It may be about to become a member. A change outlasts its operator when that times out or the MDS changes."""
     if chunkserver in core.operators.by_target or _awaited(core, chunkserver):

@@ -345,7 +345,7 @@ class Topology:
         for record in list(self._core.tables.chunkservers.values()):
             if record.admin != PENDING or failing.failing(record) or self._core.tables.copysets_of.get(record.id):
                 continue
-            if moves.reports_missing(self._core, record.id) or moves.receives(self._core, record.id):
+            if any(doubt(self._core, record.id) for doubt in (moves.reports_missing, moves.untold, moves.receives)):
                 continue
             await self.set_state(record.id, RETIRED)
             retired.append(record.id)
