@@ -183,3 +183,20 @@ def test_a_rebuild_ends_beside_more_writes_than_the_rate_of_copies_lets_through(
         _, lost = lose_a_follower(script)
         assert script.within(150, lambda: lost not in script.members())
         assert script.goes_on()
+
+
+def test_rebuilds_that_fail_again_and_again_let_the_others_have_their_turn() -> None:
+    with scripted(3, copysets=8) as script:
+        world, core = script.world, script.world.term().core
+        impatient(script)
+        core.operators.change_timeout = 1800.0
+        leader, lost = lose_a_follower(script)
+        assert script.goes_on()
+        world.network.set_cut({(leader.process.name, "cs4")})
+        add_disk(script, 40)
+
+        def waiting() -> set[tuple[int, int]]:
+            return core.tables.copysets_of.get(lost, set()) - core.monitor.servers[leader.host.node_id].leads
+
+        assert waiting()
+        assert script.within(120, lambda: not waiting())

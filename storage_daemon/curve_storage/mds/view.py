@@ -165,8 +165,12 @@ class View:
         return (self.groups[key] for key in sorted(self.led.get(node, ())))
 
     def noticed(self) -> list[Group]:
-        """All groups that may need another member, in order."""
-        return [self.groups[key] for key in sorted(self.groups if self.attention is None else self.attention)]
+        """All groups that may need another member, in order. Those with attempts in vain come last, or they would keep
+        the only target busy for ever."""
+        keys = sorted(self.groups if self.attention is None else self.attention)
+        if self.tried:
+            keys.sort(key=lambda key: sum(self.tried.get(key, {}).values()))
+        return [self.groups[key] for key in keys]
 
     def idle(self, group: Group) -> bool:
         """It can be changed now: a leader that is online, no change and no step under way."""

@@ -12,7 +12,7 @@ NAME = "recover"
 def recover(view: View) -> list[Step]:
     """Copysets with the fewest live members come first: they are nearest to losing data."""
     steps: list[Step] = []
-    for group in sorted(damaged(view), key=lambda g: (len(view.alive(g)) - len(g.members), g.key)):
+    for group in sorted(damaged(view), key=lambda g: len(view.alive(g)) - len(g.members)):
         dead = [m for m in group.members if _dead(view, group, m)]
         if not view.has_quorum(group):
             continue  # only its members coming back can help
