@@ -12,6 +12,8 @@ from curve_storage.feature_level import LEVEL
 from curve_storage.mds.records import BLOCK, Place
 from curve_storage.mds.state import CopysetKey
 
+_DOUBTS_PER_TURN = 4
+
 
 class StepKind(Enum):
     TRANSFER_LEADER = "transfer_leader"
@@ -227,6 +229,7 @@ class View:
         def rank(node: Node) -> Rank:
             tight = not self._has_room(node.id, size, 1 if below is None else 2)
             return Rank(
+                0 if node.id in learners else (tried.get(node.id, 0) + tight) // _DOUBTS_PER_TURN,
                 node.zone in used_zones, node.server in used_servers, node.id not in learners,
                 tried.get(node.id, 0) + tight, tight, self.load.get(node.id, 0), node.id,
             )  # fmt: skip
@@ -252,15 +255,17 @@ class View:
         if best.blank and best.tight:  # one with room may only be busy
             busy = [self.nodes[n] for n in (self.copying.keys() & self.nodes.keys()) - {*group.members, *group.ghosts}]
             ranks = [rank(node) for node in busy if node.place == group.place and node.takes_replicas]
-            if any(other < best and not other.tight for other in ranks):
+            if any(other < best and not other.tight and not (strict and other.zone_used) for other in ranks):
                 return 0
         return best.node
 
 
 class Rank(NamedTuple):
     """Of a node as the place of a new replica; the least is the best. blank: it is no learner, which would have most of
-    the data. tight: it seems to lack the room. doubts: that, and each attempt in vain. load: copysets."""
+    the data. tight: it seems to lack the room. doubts: that, and each attempt in vain. load: copysets.
+    turns: after a few doubts, a zone or server that is used already is better than no replica."""
 
+    turns: int
     zone_used: bool
     server_used: bool
     blank: bool

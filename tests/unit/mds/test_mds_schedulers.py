@@ -334,3 +334,11 @@ def test_leadership_is_not_given_to_a_member_that_some_client_does_not_reach() -
     groups = {(1, n): Group((1, n), (1, 2, 3), 2, unreached=frozenset({1})) for n in range(1, 7)}
     steps = leaders(View(nodes, groups), limit=10)
     assert steps and {step.target for step in steps} == {3}
+
+
+@pytest.mark.parametrize(("zones", "target"), [(2, 4), (3, 3)])
+def test_a_disk_that_has_proved_too_small_yields_to_a_used_zone_where_the_pool_allows(zones: int, target: int) -> None:
+    nodes = [Node(1, "a", per_copyset=10), Node(2, "b"), Node(3, "c", free=5), Node(4, "a", free=100)]
+    group = Group((1, 1), (1, 2, 9), 1, zones=zones)
+    view = View({node.id: node for node in nodes}, {group.key: group}, tried={group.key: {3: 1000}})
+    assert [step.target for step in recover(view)] == [target]
