@@ -3,7 +3,11 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 CURVE_CACHE ?= $(if $(XDG_CACHE_HOME),$(XDG_CACHE_HOME),$(HOME)/.cache)/curve
 export CURVE_CACHE
-PYTHON ?= python3
+# The distribution's Python where it is complete: it is built with optimisations that others on the PATH may lack.
+COMPLETE := import ensurepip, sys, sysconfig; assert sys.version_info[:2] == (3, 11); open(sysconfig.get_path("include") + "/Python.h")
+PYTHON ?= $(shell /usr/bin/python3 -c '$(COMPLETE)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
+# Tests start hundreds of processes, each of which would compile the product anew.
+unexport PYTHONDONTWRITEBYTECODE
 BIN := $(CURDIR)/.venv/bin
 export PATH := $(BIN):$(PATH)
 # `make test ALL=1`: also the slow tests whose turn it is not; so with unit, sim, real and box.
