@@ -134,8 +134,11 @@ class Topology:
         return self._core.config.serve_older_metadata and mine and wish.id > 0 and wish.id not in tables.chunkservers
 
     def _heard_of(self, record: ChunkServerRecord) -> None:
-        """A registration is a sign of life: a pool can be made at once, without waiting for the first heartbeat."""
+        """A registration is a sign of life: a pool can be made at once, without waiting for the first heartbeat.
+        It says nothing of replicas: a process that dies at every start, while it loads them, must count as lost."""
         state = self._core.monitor.servers.get(record.id)
+        if state is not None and self._core.tables.copysets_of.get(record.id):
+            return
         beat = state.beat if state is not None else Beat(capacity=record.capacity, version=record.version)
         self._core.monitor.beat(record.id, beat, self._core.clock.monotonic(), self._core.clock.wall())
 

@@ -1,0 +1,23 @@
+"""A chunkserver that sends no heartbeats is replaced, whatever else it does."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from scripted_cluster import scripted
+
+from curve_storage.replica.daemon import Daemon
+
+
+def test_one_that_registers_and_dies_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(4) as script:
+        world, lost = script.world, min(script.members())
+        machine = script.machine(lost)
+        monkeypatch.setattr(Daemon, "replay", lambda *_: asyncio.Event().wait())
+        for _ in range(5):
+            world.kill(machine.process, power=False)
+            machine.process.start()
+            script.within(5, lambda: lost not in script.members())
+        assert lost not in script.members()
+        assert script.goes_on()
