@@ -34,6 +34,8 @@ class Fencer(Protocol):
 
     async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None: ...
 
+    async def hand_over(self, key: CopysetKey, heirs: list[int]) -> None: ...
+
 
 class Signer(Protocol):
     """wire.token.Keyring."""

@@ -60,6 +60,7 @@ class CopysetCaller:
         self._locate = locate
         self._clock = clock
         self._slots = asyncio.Semaphore(PARALLEL)
+        self._handovers = asyncio.Semaphore(PARALLEL)  # no fence waits for them
         self._silent: dict[str, tuple[float, float]] = {}  # address → since when, and the last unanswered request
 
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
@@ -153,6 +154,15 @@ class CopysetCaller:
     async def _ask_to_lead(self, key: CopysetKey, target: Target) -> None:
         """As a client does whose link to the leader is broken; an older chunkserver refuses."""
         reached = sorted(member for member, address in target.members.items() if self._silent_since(address) is None)
+        await self._tell_reached(key, target, reached)
+
+    async def hand_over(self, key: CopysetKey, heirs: list[int]) -> None:
+        """Asks once that one of these members lead; failures are not told."""
+        async with self._handovers:
+            target = self._locate(key)
+            await self._tell_reached(key, target, [member for member in heirs if target.members.get(member)])
+
+    async def _tell_reached(self, key: CopysetKey, target: Target, reached: list[int]) -> None:
         meta = msgspec.msgpack.encode({"group": group_id(*key), "client": "mds", "reached": reached})
         for member in reached:
             with contextlib.suppress(CurveError):

@@ -13,7 +13,7 @@ import structlog
 
 from curve_storage.clock import Clock, to_next
 from curve_storage.errors import CurveError, FailedPrecondition, NotLeader
-from curve_storage.mds import levels
+from curve_storage.mds import levels, unheard_leaders
 from curve_storage.mds.attachment import Attachments
 from curve_storage.mds.cleaner import Cleaner
 from curve_storage.mds.config import MdsConfig
@@ -92,6 +92,7 @@ class Term:
             self._spawn(self._loop("sessions", EXPIRY_INTERVAL, self.sessions.expire))
             self._spawn(self._loop("cleaner", CLEANING_INTERVAL, self.cleaner.round))
             self._spawn(self._loop("levels", levels.INTERVAL, self.levels.round))
+            self._spawn(self._loop("leaders", unheard_leaders.INTERVAL, lambda: unheard_leaders.depose(self.core)))
         return count
 
     async def _identify(self) -> None:
