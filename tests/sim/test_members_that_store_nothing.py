@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from unittest import mock
 
 import pytest
 from cluster_world import StorageMachine
@@ -59,4 +60,21 @@ def test_a_disk_whose_clone_has_run_for_a_moment() -> None:
         assert script.within(20, lambda: named(script))
         drain(script, follower)
         assert script.within(30, lambda: follower not in script.members())
+        assert script.goes_on()
+
+
+def test_one_that_has_forgotten_entries_is_not_flooded_with_those_after_them() -> None:
+    with scripted(3) as script:
+        world, (_, follower) = script.world, leader_and_follower(script)
+        machine = script.machine(follower)
+        world.kill(machine.process, power=True)
+        older = copy.deepcopy(machine.disk.root)
+        machine.process.start()
+        assert script.goes_on(4)
+        world.kill(machine.process, power=True)
+        machine.disk.root = older
+        machine.process.start()
+        with mock.patch.object(world.network, "delay", wraps=world.network.delay) as packets:
+            assert script.goes_on(4)
+        assert packets.call_count < 600
         assert script.goes_on()

@@ -119,6 +119,8 @@ class Replication:
                 break
             index -= 1
         progress.probe(index + 1)
+        # One that has forgotten what it acknowledged would refuse the same append again: not before the next beat.
+        progress.probing = 0 < progress.match == message.index
         self.replicate(message.src, progress)
 
     def after_heartbeat(self, message: Message, progress: Progress) -> None:
