@@ -10,6 +10,7 @@ from cluster_world import StorageMachine
 from scripted_cluster import Script, drain, scripted
 
 from curve_storage.mds import health
+from curve_storage.replica import heartbeat
 
 
 def leader_and_follower(script: Script) -> tuple[int, int]:
@@ -36,6 +37,19 @@ def test_its_copyset_is_not_healthy_until_it_stores_again(fault: str) -> None:
         process.hang(False)
         world.network.set_cut(set())
         assert script.within(10, lambda: world.copysets().healthy) and not named(script)
+
+
+def test_a_disk_that_goes_on_hanging_is_replaced_and_may_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(heartbeat, "HUNG_AFTER", 20.0)
+    with scripted(4) as script:
+        core, (_, follower) = script.world.term().core, leader_and_follower(script)
+        script.machine(follower).process.hang(True)
+        assert not script.within(19, lambda: follower not in script.members())
+        assert script.within(20, lambda: follower not in script.members())
+        assert any("has not returned" in reason.message for reason in health.judge(core))
+        script.machine(follower).process.hang(False)
+        assert script.goes_on()
+        assert "disk_error" not in {reason.code for reason in health.judge(core)}
 
 
 def test_a_leader_that_is_drained_hands_over_to_the_other_one() -> None:

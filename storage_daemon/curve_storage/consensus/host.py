@@ -105,6 +105,7 @@ class Host:
         self._running = False
         self._flush_due = False
         self.syncing = False
+        self.sync_began = 0.0
         self._loop: asyncio.AbstractEventLoop
         self._peers: Peers
         self._peers_changed = True
@@ -255,6 +256,7 @@ class Host:
         batch = engine.take_batch()
         if batch is not None:
             self.syncing = True
+            self.sync_began = self.clock.monotonic()
             self._sync.submit(batch)
 
     def _batch_done(self, batch: Batch, error: CurveError | None, seconds: float) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from curve_storage import __version__
@@ -29,6 +30,8 @@ from curve_storage.telemetry import logs
 from curve_storage.wire.messages import group_id
 
 _Order = mds_pb2.CopysetOrder
+HUNG_AFTER = 600.0
+"""Seconds for one write of the log until the disk counts as failed: as long as the MDS waits for a silent one."""
 
 log = logs.get("heartbeat")
 
@@ -62,6 +65,8 @@ class Heartbeat:
         self._clock = clock
         self.unreached: Callable[[GroupStatus], frozenset[int]] = lambda _: frozenset()
         """Members of a copyset led here that some client does not reach."""
+        self.log_wait: Callable[[], float] = lambda: 0.0
+        """Seconds for which the log's present write has been on its way."""
         self.failure = mds_pb2.DiskFailure()
         """The disk's last one, of an earlier life."""
         self._interval = interval
@@ -171,6 +176,9 @@ class Heartbeat:
         signatures.update(dict.fromkeys(copysets.damaged, reports.DAMAGED))
         news += [reports.damaged(group) for group in copysets.damaged if known.get(group) != reports.DAMAGED]
         usage = self._store.usage()
+        if self.log_wait() >= HUNG_AFTER:
+            hangs = f"a write has not returned for more than {HUNG_AFTER:g} s"
+            usage = replace(usage, state=mds_pb2.DISK_STATE_ERROR, message=hangs)
         request = mds_pb2.HeartbeatRequest(
             chunkserver_id=self._identity.chunkserver_id,
             secret=self._identity.secret,
