@@ -120,6 +120,12 @@ def _chunkservers(core: Core, in_use: list[ChunkServerRecord], now: float) -> It
                 f"{record.disk_failure}. Replace it; {what}. If it is good after all: "
                 f"curve chunkserver activate {record.id}",
             )
+        elif online is not Online.ONLINE and record.admin == PENDING and holds:
+            yield Reason(
+                "chunkserver_offline" if online is Online.OFFLINE else "chunkserver_unstable",
+                f"{name(record)} has been silent for {silent:.0f} s and is being drained; {holds} copysets still lack "
+                "its replica. Start it again if its disk is good",
+            )
         elif online is Online.OFFLINE:
             if record.admin == PENDING and not holds:
                 continue

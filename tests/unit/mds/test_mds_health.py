@@ -65,6 +65,16 @@ async def test_a_machine_that_moves_to_another_zone_shares_no_copyset_with_it(cl
     assert all(len({zones[m] for m in members}) == 3 for _, members, _ in cluster.groups.values())
 
 
+async def test_a_lost_disk_that_is_drained_is_not_said_to_wait(cluster: Cluster) -> None:
+    await cluster.with_pool(disks=4, copysets=4)
+    cluster.disks[0].up = False
+    await cluster.beats(6)
+    await cluster.term.topology.set_state(1, PENDING)
+    (reason,) = health.judge(cluster.term.core)
+    assert reason.code == "chunkserver_unstable"
+    assert "is being drained" in reason.message and "begin to be copied" not in reason.message
+
+
 async def test_a_drain_that_gets_on_is_no_trouble(cluster: Cluster) -> None:
     await cluster.with_pool(disks=6, copysets=12)
     await cluster.term.topology.set_state(1, PENDING)
