@@ -141,26 +141,33 @@ class Segments:
         return best[1], [chosen[chunk % width] for chunk in range(CHUNKS_PER_SEGMENT)]
 
     def _weigh(self, keys: list[CopysetKey], now: float) -> tuple[dict[CopysetKey, float], int]:
-        """Weights of those that can take chunks, and how many cannot because of a full disk."""
+        """Weights of those that can take chunks, and how many cannot because of a full disk. Those that serve beside a
+        failed disk take chunks only when no others do: with three disks, that is all of them."""
         weights: dict[CopysetKey, float] = {}
+        degraded: dict[CopysetKey, float] = {}
         free: dict[int, int] = {}
         full = 0
         for key in keys:
             record = self._core.tables.copysets[key]
             if not self._core.monitor.available(record, now):
                 continue
-            if any(self._full(member) for member in record.members):
+            disks = [self._disk(member) for member in record.members]
+            if Disk.FULL in disks:
                 full += 1
+                continue
+            if failed := disks.count(Disk.ERROR):
+                if 2 * failed < len(disks):
+                    degraded[key] = 1.0
                 continue
             for member in record.members:
                 if member not in free:
                     free[member] = self._free(member)
             weights[key] = copyset_weight(free, record.members)
-        return weights, full
+        return weights or degraded, full
 
-    def _full(self, chunkserver: int) -> bool:
+    def _disk(self, chunkserver: int) -> Disk:
         state = self._core.monitor.servers.get(chunkserver)
-        return state is not None and state.beat.disk in (Disk.FULL, Disk.ERROR)
+        return state.beat.disk if state is not None else Disk.NORMAL
 
     def _free(self, chunkserver: int) -> int:
         """Bytes left; space given to volumes counts as used before it is written."""
