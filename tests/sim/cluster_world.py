@@ -344,6 +344,8 @@ class StorageMachine:
         log from going on: then beyond what that has left."""
         if not self._runs and self._held_by_its_format():
             self._inherited = self._log_bytes()
+        elif self._log_bytes() <= self._log_size:
+            self._inherited = 0
         return 0 if self._runs else max(0, self._log_bytes() - max(self._log_size, self._inherited) - LOG_MARGIN)
 
     def _held_by_its_format(self) -> bool:

@@ -1,11 +1,12 @@
-"""Parts of a volume that were never written get their place while one disk of three has failed."""
+"""Volumes are made, enlarged, attached and written for the first time while one disk of three is out for good."""
 
 from __future__ import annotations
 
 import errno
 
 import pytest
-from scripted_cluster import WRITE, Script, scripted
+from scripted_cluster import WRITE, Script, drain, scripted
+from steady_load import patiently
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.volume import BlockVolume
@@ -15,28 +16,60 @@ from curve_storage.replica import heartbeat
 from curve_storage.units import GiB
 
 
-def writes_a_new_volume(script: Script) -> bool:
-    async def write(cluster: Cluster) -> None:
-        await cluster.mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/new", size=GiB), timeout=5)
-        device = await BlockVolume.open(cluster, path="/new", patience=None)
-        await device.write(0, b"x" * WRITE)
+async def life_of_a_volume(cluster: Cluster) -> None:
+    namespace, volume = cluster.mds.namespace, pb.VolumeRef(path="/new")
+    await patiently(lambda: namespace.CreateVolume(pb.CreateVolumeRequest(path="/new", size=GiB), timeout=5))
+    await namespace.ExtendVolume(pb.ExtendVolumeRequest(volume=volume, size=2 * GiB), timeout=5)
+    for node, offset in (("a", 0), ("b", GiB)):
+        reply = await namespace.AttachVolume(pb.AttachVolumeRequest(volume=volume, node=node, force=True), timeout=10)
+        device = await BlockVolume.open(cluster, path="/new", epoch=reply.epoch, patience=None)
+        await device.write(offset, b"x" * WRITE)
+        assert bytes(await device.read(0, WRITE)) == b"x" * WRITE
+        await device.close()
 
-    script.orders.append(write)
-    return script.goes_on(4)
+
+def disk(script: Script, node: int) -> Disk:
+    return script.world.term().core.monitor.servers[node].beat.disk
 
 
-@pytest.mark.parametrize("fault", ["hangs", "dies"])
-def test_beside_a_failed_disk_that_nothing_can_replace(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def hangs(script: Script, node: int) -> None:
+    script.machine(node).process.hang(True)
+    assert script.within(15, lambda: disk(script, node) is Disk.ERROR)
+
+
+def dies(script: Script, node: int) -> None:
+    script.world.kill(script.machine(node).process, power=False)
+
+
+def fails(script: Script, node: int) -> None:
+    machine = script.machine(node)
+    machine.process.loop.call_soon(machine.say_last_word, OSError(errno.EIO, "Input/output error"))
+    assert script.within(1, lambda: disk(script, node) is Disk.ERROR)
+    dies(script, node)
+
+
+def said_full_last(script: Script, node: int) -> None:
+    assert script.goes_on(1), "until its last heartbeat has arrived"
+    script.world.term().core.monitor.servers[node].beat.disk = Disk.FULL
+
+
+def another_mds_leads(script: Script, _node: int) -> None:
+    for machine in script.world.mds:
+        script.world.kill(machine.process, power=False)
+        machine.process.start()
+
+
+@pytest.mark.parametrize(
+    "events",
+    [(hangs,), (fails,), (dies, said_full_last), (drain,), (fails, drain), (dies, another_mds_leads)],
+    ids=lambda events: "-".join(event.__name__ for event in events),
+)
+def test_beside_a_disk_that_nothing_can_replace(events: tuple, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(heartbeat, "HUNG_AFTER", 5.0)
     with scripted(3) as script:
-        monitor = script.world.term().core.monitor
-        follower = min(script.members() - {monitor.leaders[1, 1].leader})
-        process, state = script.machine(follower).process, monitor.servers[follower]
-        if fault == "hangs":
-            process.hang(True)
-        else:
-            process.loop.call_soon(script.machine(follower).say_last_word, OSError(errno.EIO, "Input/output error"))
-            assert script.within(1, lambda: state.beat.disk is Disk.ERROR)
-            script.world.kill(process, power=False)
-        assert script.within(15, lambda: state.beat.disk is Disk.ERROR)
-        assert writes_a_new_volume(script)
+        follower = min(script.members() - {script.world.term().core.monitor.leaders[1, 1].leader})
+        for event in events:
+            event(script, follower)
+        assert script.goes_on(), "until it counts as lost"
+        script.orders.append(life_of_a_volume)
+        assert script.goes_on(4)

@@ -46,6 +46,17 @@ def check_promise(*, poolset: str, capacity: int, promised: int, wanted: int, ov
     )
 
 
+def counted(
+    present: Mapping[int, tuple[str, int]], lost: Mapping[int, tuple[str, int]], zones: int
+) -> Mapping[int, tuple[str, int]]:
+    """The disks that make a pool's capacity; all are chunkserver → (zone, capacity). Lost ones count while nothing can
+    take their zone's place and the majority serves: else one node of three that is down would leave no room at all."""
+    serving = {zone for zone, _ in present.values()}
+    if not zones // 2 < len(serving) < zones:
+        return present
+    return {**present, **{number: disk for number, disk in lost.items() if disk[0] not in serving}}
+
+
 def by_zone(capacities: Mapping[int, tuple[str, int]]) -> list[int]:
     """chunkserver → (zone, capacity) summed up per zone."""
     zones: dict[str, int] = {}

@@ -126,13 +126,15 @@ class Core:
     def pool_capacity(self, pool: PoolRecord) -> int:
         """Usable bytes, after replication."""
         now = self.clock.monotonic()
-        zones: dict[int, tuple[str, int]] = {}
+        present: dict[int, tuple[str, int]] = {}
+        lost: dict[int, tuple[str, int]] = {}
         for member in self.members_of_pool(pool):
             record = self.tables.chunkservers.get(member)
-            if record is None or record.admin == RETIRED or self.monitor.online(member, now) is Online.OFFLINE:
+            if record is None or record.admin == RETIRED:
                 continue
-            zones[member] = (record.zone, self.reported(member)[0])
-        return capacity.usable(capacity.by_zone(zones), pool.replicas, pool.zones)
+            disks = lost if self.monitor.online(member, now) is Online.OFFLINE else present
+            disks[member] = (record.zone, self.reported(member)[0])
+        return capacity.usable(capacity.by_zone(capacity.counted(present, lost, pool.zones)), pool.replicas, pool.zones)
 
     def promised(self, poolset: str) -> int:
         """Bytes that volumes may come to use: the sizes of the live ones, what those in the recycle bin hold."""

@@ -152,4 +152,4 @@ class Levels:
 
     async def _raise(self, level: int) -> None:
         await self._core.state.commit(LevelRecord(level=level))
-        self._core.on_event("feature_level_raised", {"level": level})
+        self._core.on_event("feature_level_raised", {"feature_level": level})

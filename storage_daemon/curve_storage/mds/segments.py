@@ -8,7 +8,7 @@ from curve_storage.errors import Fenced, NoSpace, OutOfRange, PermissionDenied, 
 from curve_storage.mds.allocation import SegmentAllocator, copyset_weight
 from curve_storage.mds.attachment import Attachments
 from curve_storage.mds.core import Core
-from curve_storage.mds.monitor import Disk
+from curve_storage.mds.monitor import Disk, Online
 from curve_storage.mds.namespace import Namespace
 from curve_storage.mds.records import Entry, Freed, PoolRecord, Segment, pack_ids
 from curve_storage.mds.sessions import Sessions
@@ -151,7 +151,7 @@ class Segments:
             record = self._core.tables.copysets[key]
             if not self._core.monitor.available(record, now):
                 continue
-            disks = [self._disk(member) for member in record.members]
+            disks = [self._disk(member, now) for member in record.members]
             if Disk.FULL in disks:
                 full += 1
                 continue
@@ -165,7 +165,10 @@ class Segments:
             weights[key] = copyset_weight(free, record.members)
         return weights or degraded, full
 
-    def _disk(self, chunkserver: int) -> Disk:
+    def _disk(self, chunkserver: int, now: float) -> Disk:
+        """One that is lost is as good as failed, whatever it said last."""
+        if self._core.monitor.online(chunkserver, now) is Online.OFFLINE:
+            return Disk.ERROR
         state = self._core.monitor.servers.get(chunkserver)
         return state.beat.disk if state is not None else Disk.NORMAL
 

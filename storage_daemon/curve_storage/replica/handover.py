@@ -115,10 +115,12 @@ class Handover:
 
     def _hear(self, meta: ReachMeta, status: GroupStatus) -> None:
         now = self._clock.monotonic()
-        for group in [group for group, said in self._said.items() if not said.forget_old(now)]:
-            del self._said[group]
-            self._tried.pop(group, None)
-        self._said.setdefault(meta.group, Reached()).hear(meta.client[:256], meta.reached, now)
+        said = self._said[meta.group] = self._said.pop(meta.group, None) or Reached()  # the newest last
+        said.forget_old(now)
+        said.hear(meta.client[:256], meta.reached, now)
+        while not self._said[oldest := next(iter(self._said))].forget_old(now):
+            del self._said[oldest]
+            self._tried.pop(oldest, None)
 
     def _hand_over(self, status: GroupStatus) -> None:
         now, group = self._clock.monotonic(), status.group
