@@ -31,7 +31,7 @@ from curve_storage.consensus.incarnation import next_incarnation
 from curve_storage.consensus.log import SharedLog
 from curve_storage.consensus.log_end import Batch
 from curve_storage.consensus.log_sync import Finished, LogSync, LogWriter
-from curve_storage.consensus.peers import Peers
+from curve_storage.consensus.peers import REMEMBERED, Peers
 from curve_storage.consensus.snapshot_receive import SnapshotReceiver
 from curve_storage.consensus.snapshot_send import SnapshotSender
 from curve_storage.consensus.ticker import Ticker
@@ -284,7 +284,8 @@ class Host:
         channel = self.channel(node)
         if channel is None:
             return
-        head = BatchHead(self.node_id, node, self._incarnation, self.notice())
+        hung = self.syncing and now - self.sync_began > REMEMBERED  # its word would hold the others up for ever
+        head = BatchHead(self.node_id, node, self._incarnation, 0 if hung else self.notice())
         for meta, payload in encode(head, messages, self.config.max_frame_bytes):
             if channel.post(_RAFT_BATCH, meta, payload):
                 self.metrics.counted_sent += 1
