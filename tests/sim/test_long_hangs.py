@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from scripted_cluster import Script, scripted
 
 from curve_storage.consensus.peers import REMEMBERED
+from curve_storage.replica import heartbeat
 
 
 def a_follower(script: Script) -> int:
@@ -20,4 +22,18 @@ def test_a_full_disk_that_hangs_holds_new_chunks_up_no_longer_than_a_dead_one() 
         assert not script.goes_on()
         writes = script.writes
         assert script.within(REMEMBERED, lambda: script.writes > writes)
+        assert script.goes_on()
+
+
+def test_a_disk_that_hangs_while_its_log_is_full_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(4) as script:
+        node = a_follower(script)
+        machine = script.machine(node)
+        machine.process.hang(True)
+        assert script.goes_on(50), "more than its log takes"
+        machine.process.hang(False)
+        assert script.within(10, lambda: machine.host.engine.log.stalled and not machine.host.syncing)
+        machine.process.hang(True)
+        monkeypatch.setattr(heartbeat, "HUNG_AFTER", 5.0)
+        assert script.within(40, lambda: node not in script.members())
         assert script.goes_on()

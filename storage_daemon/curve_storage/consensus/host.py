@@ -118,6 +118,7 @@ class Host:
         self._inflight_bytes = 0
         self._looked = 0.0
         self._segments = SegmentSupply(self)
+        self.log_wait: Callable[[], float] = self._segments.log_wait
         self._checkpointer = Checkpointer(self, self._segments)
         self._sender = SnapshotSender(self)
         self._receiver = SnapshotReceiver(self)
@@ -284,7 +285,7 @@ class Host:
         channel = self.channel(node)
         if channel is None:
             return
-        hung = self.syncing and now - self.sync_began > REMEMBERED  # its word would hold the others up for ever
+        hung = now - self.sync_began > REMEMBERED and self.log_wait() > REMEMBERED  # it must not hold the others up
         head = BatchHead(self.node_id, node, self._incarnation, 0 if hung else self.notice())
         for meta, payload in encode(head, messages, self.config.max_frame_bytes):
             if channel.post(_RAFT_BATCH, meta, payload):

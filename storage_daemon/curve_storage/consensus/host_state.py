@@ -54,6 +54,7 @@ class HostParts(Protocol):
     clock: Clock
     config: ConsensusConfig
     metrics: HostMetrics
+    sync_began: float
     syncing: bool
     """A batch is on its way to the disk."""
     level: FeatureLevel

@@ -193,7 +193,7 @@ class Daemon:
             interval=self.config.heartbeat_interval, full_every=self.config.full_report_every, level=self.level,
         )  # fmt: skip
         self.heartbeat.unreached = self.handover.unreached
-        self.heartbeat.log_wait = lambda: host.clock.monotonic() - host.sync_began if host.syncing else 0.0
+        self.heartbeat.log_wait = host.log_wait
         if self._last_word is not None:
             self.heartbeat.failure = self._last_word.failure
         self.start(self.heartbeat.run())

@@ -66,7 +66,7 @@ class Heartbeat:
         self.unreached: Callable[[GroupStatus], frozenset[int]] = lambda _: frozenset()
         """Members of a copyset led here that some client does not reach."""
         self.log_wait: Callable[[], float] = lambda: 0.0
-        """Seconds for which the log's present write has been on its way."""
+        """Seconds for which the log has waited for the disk."""
         self.failure = mds_pb2.DiskFailure()
         """The disk's last one, of an earlier life."""
         self._interval = interval

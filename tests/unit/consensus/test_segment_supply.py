@@ -11,6 +11,7 @@ from typing import Any
 
 from log_lab import MEMBERS, SEGMENT, commit, opened
 
+from curve_storage.clock import ManualClock
 from curve_storage.consensus.config import LogConfig
 from curve_storage.consensus.entry import COMMAND, Entry
 from curve_storage.consensus.host_segments import SegmentSupply
@@ -25,6 +26,7 @@ class Host:
         self.path = path
         self.log = opened(path / "log", CONFIG)
         self.engine = SimpleNamespace(log=self.log)
+        self.clock = ManualClock()
         self.tasks: list[asyncio.Task[None]] = []
         self.lives = 0
         self.damage: list[str] = []
