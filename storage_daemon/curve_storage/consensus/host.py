@@ -205,7 +205,7 @@ class Host:
             log.error("background work failed", task=task.get_name(), error=f"{type(error).__name__}: {error}")
 
     async def in_background(self, action: Callable[[], Any]) -> Any:
-        return await asyncio.get_running_loop().run_in_executor(self._maintenance, action)
+        return await self._segments.watched(asyncio.get_running_loop().run_in_executor(self._maintenance, action))
 
     # --- the turn ----------------------------------------------------------------------------------------------------
 

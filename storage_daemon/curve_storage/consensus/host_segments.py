@@ -57,7 +57,7 @@ class SegmentSupply:
     async def _prepare(self) -> None:
         host = self._host
         try:
-            await self.watched(host.in_background(host.engine.log.pool.prepare))
+            await host.in_background(host.engine.log.pool.prepare)
         except CurveError as error:
             log.warning("cannot prepare a log segment", error=str(error))
             await asyncio.sleep(_RETRY)
@@ -75,7 +75,7 @@ class SegmentSupply:
         host, used = self._host, self._used
         try:
             while used:
-                await self.watched(host.in_background(partial(host.engine.log.pool.recycle, used.popleft())))
+                await host.in_background(partial(host.engine.log.pool.recycle, used.popleft()))
         except CurveError as error:
             host.fatal(error)
             return
