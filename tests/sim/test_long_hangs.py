@@ -6,7 +6,7 @@ import pytest
 from scripted_cluster import Script, scripted
 
 from curve_storage.consensus.peers import REMEMBERED
-from curve_storage.replica import heartbeat
+from curve_storage.replica import heartbeat, metadata_mark
 
 
 def a_follower(script: Script) -> int:
@@ -37,3 +37,43 @@ def test_a_disk_that_hangs_while_its_log_is_full_is_replaced(monkeypatch: pytest
         monkeypatch.setattr(heartbeat, "HUNG_AFTER", 5.0)
         assert script.within(40, lambda: node not in script.members())
         assert script.goes_on()
+
+
+def test_a_disk_that_hangs_while_it_installs_a_copy_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(4) as script:
+        node = a_follower(script)
+        machine = script.machine(node)
+        script.world.kill(machine.process, power=False)
+        with monkeypatch.context() as haste:
+            haste.setattr("scripted_cluster.PAUSE", 0.02)
+            assert script.goes_on(60), "more than the logs keep"
+        run = machine.process.on_disk
+
+        def on_disk(action, delay=None) -> None:
+            """The copy takes seconds to be synced, in which the log comes to rest."""
+            run(action, 10.0 if syncs_the_copy() and not machine.host.syncing else delay)
+
+        def syncs_the_copy() -> bool:
+            groups = machine.host.engine.groups.values() if machine.serving else ()
+            return any(group.installing and group.machine.exchange.locked() for group in groups)
+
+        monkeypatch.setattr(machine.process, "on_disk", on_disk)
+        machine.process.start()
+        assert script.within(10, syncs_the_copy)
+        assert not script.within(5, lambda: not syncs_the_copy())
+        machine.process.hang(True)
+        monkeypatch.setattr(heartbeat, "HUNG_AFTER", 5.0)
+        monkeypatch.setattr(metadata_mark, "_KEEP_TIME_EVERY", 5000)
+        assert script.within(40, lambda: node not in script.members())
+        assert script.goes_on()
+
+
+def test_a_full_disk_that_hangs_when_all_writes_wait_for_it_is_left_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(3) as script:
+        machine = script.machine(a_follower(script))
+        machine.server.pool._reserve = 1000
+        assert not script.goes_on()
+        machine.process.hang(True)
+        monkeypatch.setattr(metadata_mark, "_KEEP_TIME_EVERY", 5000)
+        writes = script.writes
+        assert script.within(3 * REMEMBERED, lambda: script.writes > writes + 32)

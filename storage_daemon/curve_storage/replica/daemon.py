@@ -194,6 +194,7 @@ class Daemon:
         )  # fmt: skip
         self.heartbeat.unreached = self.handover.unreached
         self.heartbeat.log_wait = host.log_wait
+        host.log_wait = self.heartbeat.disk_wait  # its notices go by the same measure
         if self._last_word is not None:
             self.heartbeat.failure = self._last_word.failure
         self.start(self.heartbeat.run())

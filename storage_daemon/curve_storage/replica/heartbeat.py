@@ -31,7 +31,7 @@ from curve_storage.wire.messages import group_id
 
 _Order = mds_pb2.CopysetOrder
 HUNG_AFTER = 600.0
-"""Seconds for one write of the log until the disk counts as failed: as long as the MDS waits for a silent one."""
+"""Seconds for one write until the disk counts as failed: as long as the MDS waits for a silent one."""
 
 log = logs.get("heartbeat")
 
@@ -72,6 +72,7 @@ class Heartbeat:
         self._interval = interval
         self._full_every = full_every
         self._quiet = 0.0
+        self._keeping_since: float | None = None
         self._beats = 0
         self._want_full = True
         self._wanted = asyncio.Event()
@@ -148,10 +149,18 @@ class Heartbeat:
         return True
 
     async def _keep(self, mark: mds_pb2.MetadataMark, now_ms: int) -> None:
+        self._keeping_since = self._clock.monotonic()
         try:
             await self._mark.keep(mark, now_ms)
         except DiskFailed as error:
             self._store.failed(error)
+        finally:
+            self._keeping_since = None
+
+    def disk_wait(self) -> float:
+        """Seconds for which a write has not returned. The mark is written now and then, also beside a log at rest."""
+        since = self._keeping_since
+        return max(self.log_wait(), 0.0 if since is None else self._clock.monotonic() - since)
 
     def _can_wait(self) -> bool:
         next_one = self._clock.monotonic() + self._interval
@@ -176,7 +185,7 @@ class Heartbeat:
         signatures.update(dict.fromkeys(copysets.damaged, reports.DAMAGED))
         news += [reports.damaged(group) for group in copysets.damaged if known.get(group) != reports.DAMAGED]
         usage = self._store.usage()
-        if self.log_wait() >= HUNG_AFTER:
+        if self.disk_wait() >= HUNG_AFTER:
             hangs = f"a write has not returned for more than {HUNG_AFTER:g} s"
             usage = replace(usage, state=mds_pb2.DISK_STATE_ERROR, message=hangs)
         request = mds_pb2.HeartbeatRequest(
