@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 
 import pytest
+from cluster_world import StorageMachine
 from scripted_cluster import WRITE, Script, drain, scripted
 from steady_load import patiently
 
@@ -73,3 +74,15 @@ def test_beside_a_disk_that_nothing_can_replace(events: tuple, monkeypatch: pyte
         assert script.goes_on(), "until it counts as lost"
         script.orders.append(life_of_a_volume)
         assert script.goes_on(4)
+
+
+def test_the_first_copyset_that_is_rebuilt_does_not_get_all_new_chunks() -> None:
+    with scripted(3, copysets=6) as script:
+        world, term = script.world, script.world.term()
+        dies(script, 1)
+        assert script.goes_on(), "until it counts as lost"
+        world.chunkservers.append(StorageMachine(world, 4))
+        world.chunkservers[-1].process.start()
+        assert script.within(30, lambda: 4 in script.members())
+        _, chosen = term.segments.choose(term.namespace.find_volume("/v", 0))
+        assert len(set(chosen)) > 3

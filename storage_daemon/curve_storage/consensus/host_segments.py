@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable
-from functools import partial
-from typing import Any
 
 from curve_storage.consensus.disk import DiskFile
 from curve_storage.consensus.host_state import HostParts
@@ -26,27 +23,6 @@ class SegmentSupply:
         """Oldest first: in any other order a crash would leave a gap between live segments."""
         self.recycling = False
         """Files that were released are on their way back."""
-        self._began: list[float] = []
-        """When the work that is `watched` just now began, the oldest first."""
-
-    async def watched(self, work: Awaitable[Any]) -> Any:
-        """Work of the disk for which a full log waits."""
-        now = self._host.clock.monotonic()
-        self._began.append(now)
-        try:
-            return await work
-        finally:
-            self._began.remove(now)
-
-    def log_wait(self) -> float:
-        """Seconds for which the log has waited for the disk: for a write, or for one piece of work that makes room.
-        Attempts that fail for lack of space count each by itself."""
-        host = self._host
-        if host.syncing:
-            return host.clock.monotonic() - host.sync_began
-        if self._began and host.engine.log.stalled:
-            return host.clock.monotonic() - max(host.sync_began, self._began[0])
-        return 0.0
 
     def prepare(self) -> None:
         """Begins one more file, unless one is being written."""
@@ -75,7 +51,8 @@ class SegmentSupply:
         host, used = self._host, self._used
         try:
             while used:
-                await host.in_background(partial(host.engine.log.pool.recycle, used.popleft()))
+                file = used.popleft()
+                await host.in_background(lambda file=file: host.engine.log.pool.recycle(file))  # type: ignore[misc]
         except CurveError as error:
             host.fatal(error)
             return

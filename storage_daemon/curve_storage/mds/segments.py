@@ -142,7 +142,7 @@ class Segments:
 
     def _weigh(self, keys: list[CopysetKey], now: float) -> tuple[dict[CopysetKey, float], int]:
         """Weights of those that can take chunks, and how many cannot because of a full disk. Those that serve beside a
-        failed disk take chunks only when no others do: with three disks, that is all of them."""
+        failed disk take chunks only while they are most: else the first that are rebuilt would get all, for good."""
         weights: dict[CopysetKey, float] = {}
         degraded: dict[CopysetKey, float] = {}
         free: dict[int, int] = {}
@@ -155,15 +155,14 @@ class Segments:
             if Disk.FULL in disks:
                 full += 1
                 continue
-            if failed := disks.count(Disk.ERROR):
-                if 2 * failed < len(disks):
-                    degraded[key] = 1.0
+            sound = tuple(member for member, disk in zip(record.members, disks, strict=True) if disk is not Disk.ERROR)
+            if 2 * len(sound) <= len(disks):
                 continue
-            for member in record.members:
+            for member in sound:
                 if member not in free:
                     free[member] = self._free(member)
-            weights[key] = copyset_weight(free, record.members)
-        return weights or degraded, full
+            (weights if len(sound) == len(disks) else degraded)[key] = copyset_weight(free, sound)
+        return weights if len(weights) >= len(degraded) else weights | degraded, full
 
     def _disk(self, chunkserver: int, now: float) -> Disk:
         """One that is lost is as good as failed, whatever it said last."""

@@ -186,15 +186,12 @@ class Daemon:
         await copysets.load(self.host)
 
     def beat(self, copysets: Copysets[Any], store: Store) -> None:
-        host = self.host
-        assert host is not None
+        assert self.host is not None
         self.heartbeat = Heartbeat(
-            self.mds, self.identity, self.address, host, copysets, store, self.book, self.mark, self.cluster_clock,
+            self.mds, self.identity, self.address, self.host, copysets, store, self.book, self.mark, self.cluster_clock,
             interval=self.config.heartbeat_interval, full_every=self.config.full_report_every, level=self.level,
         )  # fmt: skip
         self.heartbeat.unreached = self.handover.unreached
-        self.heartbeat.log_wait = host.log_wait
-        host.log_wait = self.heartbeat.disk_wait  # its notices go by the same measure
         if self._last_word is not None:
             self.heartbeat.failure = self._last_word.failure
         self.start(self.heartbeat.run())
