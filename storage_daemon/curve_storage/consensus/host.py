@@ -21,6 +21,7 @@ from curve_storage.consensus.api import Addresses, Buffer, Ended, GroupStatus, M
 from curve_storage.consensus.codec import BatchHead, decode, decode_head, encode
 from curve_storage.consensus.config import ConsensusConfig
 from curve_storage.consensus.disk import RealDisk
+from curve_storage.consensus.disk_wait import DiskWait
 from curve_storage.consensus.engine import Engine
 from curve_storage.consensus.group import Group
 from curve_storage.consensus.host_checkpoints import Checkpointer
@@ -105,7 +106,6 @@ class Host:
         self._running = False
         self._flush_due = False
         self.syncing = False
-        self.sync_began = 0.0
         self._loop: asyncio.AbstractEventLoop
         self._peers: Peers
         self._peers_changed = True
@@ -118,7 +118,7 @@ class Host:
         self._inflight_bytes = 0
         self._looked = 0.0
         self._segments = SegmentSupply(self)
-        self.log_wait: Callable[[], float] = self._segments.log_wait
+        self.disk_wait = DiskWait(self.clock.monotonic, lambda: self.engine.log.stalled)
         self._checkpointer = Checkpointer(self, self._segments)
         self._sender = SnapshotSender(self)
         self._receiver = SnapshotReceiver(self)
@@ -205,7 +205,7 @@ class Host:
             log.error("background work failed", task=task.get_name(), error=f"{type(error).__name__}: {error}")
 
     async def in_background(self, action: Callable[[], Any]) -> Any:
-        return await self._segments.watched(asyncio.get_running_loop().run_in_executor(self._maintenance, action))
+        return await self.disk_wait.for_room(asyncio.get_running_loop().run_in_executor(self._maintenance, action))
 
     # --- the turn ----------------------------------------------------------------------------------------------------
 
@@ -257,11 +257,12 @@ class Host:
         batch = engine.take_batch()
         if batch is not None:
             self.syncing = True
-            self.sync_began = self.clock.monotonic()
+            self.disk_wait.batch_begins()
             self._sync.submit(batch)
 
     def _batch_done(self, batch: Batch, error: CurveError | None, seconds: float) -> None:
         self.syncing = False
+        self.disk_wait.batch_ends()
         if self.fatal_error is not None:
             return
         if error is not None:
@@ -285,7 +286,7 @@ class Host:
         channel = self.channel(node)
         if channel is None:
             return
-        hung = now - self.sync_began > REMEMBERED and self.log_wait() > REMEMBERED  # it must not hold the others up
+        hung = self.disk_wait.seconds(now) > REMEMBERED  # it must not hold the others up
         head = BatchHead(self.node_id, node, self._incarnation, 0 if hung else self.notice())
         for meta, payload in encode(head, messages, self.config.max_frame_bytes):
             if channel.post(_RAFT_BATCH, meta, payload):

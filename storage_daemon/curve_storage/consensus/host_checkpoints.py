@@ -97,7 +97,7 @@ class Checkpointer:
         started = time.perf_counter()
         group.applied_bytes = 0
         try:
-            index = await self._segments.watched(group.machine.checkpoint())
+            index = await host.disk_wait.for_room(group.machine.checkpoint())
         except StoreReadOnly as error:
             log.warning("no checkpoint while the store is read-only", group=group.id, error=str(error))
             group.applied_bytes = 1

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from curve_storage.clock import Clock
 from curve_storage.consensus.api import Ended
 from curve_storage.consensus.config import ConsensusConfig
+from curve_storage.consensus.disk_wait import DiskWait
 from curve_storage.consensus.engine import Engine
 from curve_storage.consensus.group import Group
 from curve_storage.consensus.host_metrics import HostMetrics
@@ -54,7 +55,7 @@ class HostParts(Protocol):
     clock: Clock
     config: ConsensusConfig
     metrics: HostMetrics
-    sync_began: float
+    disk_wait: DiskWait
     syncing: bool
     """A batch is on its way to the disk."""
     level: FeatureLevel

@@ -192,6 +192,7 @@ class Daemon:
             interval=self.config.heartbeat_interval, full_every=self.config.full_report_every, level=self.level,
         )  # fmt: skip
         self.heartbeat.unreached = self.handover.unreached
+        self.heartbeat.disk_wait = self.host.disk_wait
         if self._last_word is not None:
             self.heartbeat.failure = self._last_word.failure
         self.start(self.heartbeat.run())

@@ -115,7 +115,7 @@ class Handover:
 
     def _hear(self, meta: ReachMeta, status: GroupStatus) -> None:
         now = self._clock.monotonic()
-        said = self._said[meta.group] = self._said.pop(meta.group, None) or Reached()  # the newest last
+        said = self._said[meta.group] = self._said.pop(meta.group, Reached())  # the newest last
         said.forget_old(now)
         said.hear(meta.client[:256], meta.reached, now)
         while not self._said[oldest := next(iter(self._said))].forget_old(now):

@@ -15,6 +15,7 @@ from typing import Any
 from curve_storage import __version__
 from curve_storage.clock import ClusterClock, to_next
 from curve_storage.consensus.api import ConsensusHost, GroupStatus, Role
+from curve_storage.consensus.disk_wait import DiskWait
 from curve_storage.errors import CurveError, DiskFailed, NewerVersion
 from curve_storage.feature_level import LEVEL, FeatureLevel
 from curve_storage.proto import mds_pb2
@@ -65,14 +66,13 @@ class Heartbeat:
         self._clock = clock
         self.unreached: Callable[[GroupStatus], frozenset[int]] = lambda _: frozenset()
         """Members of a copyset led here that some client does not reach."""
-        self.log_wait: Callable[[], float] = lambda: 0.0
-        """Seconds for which the log has waited for the disk."""
+        self.disk_wait = DiskWait(clock.monotonic, lambda: False)
+        """Shared with the log, where there is one."""
         self.failure = mds_pb2.DiskFailure()
         """The disk's last one, of an earlier life."""
         self._interval = interval
         self._full_every = full_every
         self._quiet = 0.0
-        self._keeping_since: float | None = None
         self._beats = 0
         self._want_full = True
         self._wanted = asyncio.Event()
@@ -149,18 +149,10 @@ class Heartbeat:
         return True
 
     async def _keep(self, mark: mds_pb2.MetadataMark, now_ms: int) -> None:
-        self._keeping_since = self._clock.monotonic()
         try:
-            await self._mark.keep(mark, now_ms)
+            await self.disk_wait.write(self._mark.keep(mark, now_ms))
         except DiskFailed as error:
             self._store.failed(error)
-        finally:
-            self._keeping_since = None
-
-    def disk_wait(self) -> float:
-        """Seconds for which a write has not returned. The mark is written now and then, also beside a log at rest."""
-        since = self._keeping_since
-        return max(self.log_wait(), 0.0 if since is None else self._clock.monotonic() - since)
 
     def _can_wait(self) -> bool:
         next_one = self._clock.monotonic() + self._interval
@@ -185,7 +177,7 @@ class Heartbeat:
         signatures.update(dict.fromkeys(copysets.damaged, reports.DAMAGED))
         news += [reports.damaged(group) for group in copysets.damaged if known.get(group) != reports.DAMAGED]
         usage = self._store.usage()
-        if self.disk_wait() >= HUNG_AFTER:
+        if self.disk_wait.seconds(now) >= HUNG_AFTER:
             hangs = f"a write has not returned for more than {HUNG_AFTER:g} s"
             usage = replace(usage, state=mds_pb2.DISK_STATE_ERROR, message=hangs)
         request = mds_pb2.HeartbeatRequest(
