@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from scripted_cluster import Script, scripted
+from cluster_world import StorageMachine
+from scripted_cluster import Script, drain, scripted
 
 from curve_storage.consensus.peers import REMEMBERED
+from curve_storage.mds.schedulers import copysets
+from curve_storage.mds.view import Group, Node, View
 from curve_storage.replica import heartbeat, metadata_mark
 
 
@@ -77,3 +80,26 @@ def test_a_full_disk_that_hangs_when_all_writes_wait_for_it_is_left_behind(monke
         monkeypatch.setattr(metadata_mark, "_KEEP_TIME_EVERY", 5000)
         writes = script.writes
         assert script.within(3 * REMEMBERED, lambda: script.writes > writes + 32)
+
+
+def test_the_only_new_disk_replaces_one_that_hangs_not_one_that_is_drained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(heartbeat, "HUNG_AFTER", 5.0)
+    with scripted(3) as script:
+        world = script.world
+        drained, _, hung = world.term().core.tables.copysets[1, 1].members
+        drain(script, drained)
+        script.machine(hung).process.hang(True)
+        assert script.goes_on(), "until it counts as failed"
+        world.chunkservers.append(StorageMachine(world, 4))
+        world.chunkservers[-1].process.start()
+        assert script.within(60, lambda: hung not in script.members()), script.members()
+        assert script.goes_on()
+
+
+@pytest.mark.parametrize(("tried", "first"), [({}, 4), ({(1, 2): {5: 1}}, 3)])
+def test_a_drain_waits_for_the_copysets_of_a_failed_disk_unless_they_get_nowhere(tried: dict, first: int) -> None:
+    nodes = {n: Node(n, f"zone{n}", draining=n in (3, 4), failed=n == 4) for n in range(1, 6)}
+    groups = [Group((1, 1), (1, 2, 3), 1), Group((1, 2), (1, 2, 4), 1)]
+    view = View(nodes, {group.key: group for group in groups}, per_node=1)
+    view.tried = tried
+    assert [step.old for step in copysets.drain(view)] == [first]

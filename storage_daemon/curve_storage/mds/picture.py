@@ -32,6 +32,7 @@ def node(tables: Tables, monitor: Monitor, chunkserver: int, now: float) -> Node
         level=known(record.level),
         free=beat.capacity - beat.used if beat.capacity else None,
         per_copyset=beat.used // len(state.replicas) if state is not None and state.replicas else 0,
+        failed=disk is Disk.ERROR,
     )
 
 

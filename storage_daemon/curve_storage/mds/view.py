@@ -50,7 +50,8 @@ class Step:
 class Node:
     """A chunkserver. online: heard of lately. offline: given up. draining: to be emptied. writable: its disk takes
     new data. settled: online for long enough to be given leaders. level: the feature level that its version knows.
-    free: bytes, None when not known; per_copyset: bytes that its replicas have on average."""
+    free: bytes, None when not known; per_copyset: bytes that its replicas have on average. failed: it is draining
+    because its disk stores nothing any more."""
 
     id: int
     zone: str
@@ -64,6 +65,7 @@ class Node:
     level: int = LEVEL
     free: int | None = None
     per_copyset: int = 0
+    failed: bool = False
 
     @property
     def takes_replicas(self) -> bool:

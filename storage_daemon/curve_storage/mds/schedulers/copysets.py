@@ -11,11 +11,13 @@ NAME = "copyset"
 
 
 def drain(view: View) -> list[Step]:
+    """Failed disks come first: their copysets lack a replica, while one that is only drained still serves."""
     steps: list[Step] = []
-    for group in view.noticed():
+    failed = {node.id for node in view.nodes.values() if node.failed}
+    for group in sorted(view.noticed(), key=lambda g: failed.isdisjoint(g.members) or bool(view.tried.get(g.key))):
         if not view.idle(group):
             continue
-        for member in group.members:
+        for member in sorted(group.members, key=lambda m: m not in failed):
             if member in view.nodes and view.nodes[member].draining and view.has_quorum(group):
                 target = view.target_for(group, [m for m in group.members if m != member])
                 if target:
