@@ -24,6 +24,7 @@ LOG = "crash sweep of the log"
 COPYSET = "crash sweep of a chunkserver"
 CLUSTERS = "simulated clusters"
 LASTING = "steady writes beside a lasting fault"
+FULL = "loss of power on a full file system"
 ROOT = Path(__file__).resolve().parents[2]
 
 

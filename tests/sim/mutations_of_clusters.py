@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from mutations import CLUSTERS, LASTING, apply_in_spite_of, mutation
+from mutations import CLUSTERS, FULL, LASTING, apply_in_spite_of, mutation
 
 from curve_storage.chunkserver.copyset import Copyset
 from curve_storage.chunkserver.writers import Verdict, WriterTable
@@ -78,7 +78,7 @@ def entries_are_never_written_anew(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Relocation, "_pays", lambda self, slow, total: False)
 
 
-@mutation("A checkpoint that finds the file system full counts all the same", CLUSTERS, "full file system")
+@mutation("A checkpoint that finds the file system full counts all the same", FULL)
 def checkpoints_without_space_count(patch: pytest.MonkeyPatch) -> None:
     original = Copyset.checkpoint
 

@@ -8,9 +8,10 @@ import cluster_simulation
 import consensus_cluster
 import copyset_crash_sweep
 import pytest
+import test_full_file_system
 import test_lasting_faults
 import test_log_crash_sweep
-from mutations import CLUSTERS, COPYSET, GROUPS, LASTING, LOG, Mutation, all_mutations
+from mutations import CLUSTERS, COPYSET, FULL, GROUPS, LASTING, LOG, Mutation, all_mutations
 
 LIVES = 600
 CLUSTER_LIVES = 16
@@ -36,6 +37,8 @@ def check(kind: str, focus: str = "") -> None:
             cluster_simulation.run(seed, CLUSTER_EVENTS, focus)
     elif kind == LASTING:
         test_lasting_faults.test_io_goes_on_soon(focus)  # runs without a mistake, too, as a test of its own
+    elif kind == FULL:
+        test_full_file_system.test_the_log_keeps_what_no_checkpoint_could_take()
     else:
         assert kind == COPYSET
         for seed in COPYSET_SEEDS:
