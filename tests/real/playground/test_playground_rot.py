@@ -18,7 +18,7 @@ from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 
-pytestmark = [pytest.mark.etcd, pytest.mark.turns(3), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.etcd, pytest.mark.turns(4), pytest.mark.timeout(900)]
 
 POOL_SIZE = 2 * GiB
 VICTIM = "chunkserver2"
