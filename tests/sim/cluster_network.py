@@ -18,6 +18,8 @@ from cluster_loop import ProcessLoop, Scheduler
 from curve_storage.wire.frame import HEADER, HEADER_SIZE
 
 _HIGH: Final = 8 << 20
+_NO_SPACE: Final = (14, 18)
+"""Statuses of replies: see `wire.status`."""
 
 
 class Network:
@@ -165,6 +167,7 @@ class SimTransport:
         self._high = _HIGH
         self._paused = False
         self._in_frame = 0
+        self.refused_for_space = False
 
     def made(self) -> None:
         if not self._made and not self.dead:
@@ -189,7 +192,9 @@ class SimTransport:
         self.write(b"".join(parts))
 
     def _again(self, chunk: bytes) -> None:
-        if not self.dead and not self.closing and not self._in_frame:
+        """TCP never does this; senders do, who have had no answer. Not after a refusal for want of space: that
+        mutation goes on under another number."""
+        if not (self.dead or self.closing or self._in_frame or self.other.refused_for_space):
             self.network.world.counts["duplicates"] += 1
             self._send(chunk)
 
@@ -202,6 +207,7 @@ class SimTransport:
                 self._in_frame = 1 << 60  # never cut by this program's senders: no more duplicates here
                 return False
             header = HEADER.unpack_from(chunk, position)
+            self.refused_for_space |= header[4] in _NO_SPACE
             position += HEADER_SIZE + header[6] + header[7]
         self._in_frame = position - len(chunk)
         return began and not self._in_frame

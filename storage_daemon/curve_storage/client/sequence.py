@@ -4,7 +4,8 @@ The replicated state of a copyset remembers which numbers of the present writer 
 mutations per copyset, sends the same number with every repetition, and tells the lowest number that it still waits
 for, so that the copyset can forget what lies below. Counting per copyset, and not per volume, keeps that memory
 small in all others while one copyset waits for its quorum. A mutation that was never taken, for want of space, gets a
-new number with each attempt: else all others would wait for it in the end.
+new number with each attempt: else all others would wait for it in the end. That relies on a connection delivering
+each attempt once at most, as TCP does.
 """
 
 from __future__ import annotations

@@ -7,10 +7,11 @@ answers shows that. So the members' numbers of records are compared with each lo
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from contextlib import suppress
 
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.guarded import GuardedStore
-from curve_storage.errors import Corruption
+from curve_storage.errors import Corruption, NoSpace
 from curve_storage.mds.store import Copy
 from curve_storage.telemetry import logs
 
@@ -23,8 +24,14 @@ class EtcdStore:
     def __init__(self, client: EtcdClient, guarded: GuardedStore) -> None:
         self._client = client
         self._guarded = guarded
+        self._marked = False
 
     async def load(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
+        if not self._marked:
+            # Later commits depend on this one: none gets into other data than those that were read.
+            with suppress(NoSpace):  # a full etcd is still read
+                await self._guarded.commit()
+            self._marked = True
         pairs, revision = await self._client.get_prefix(prefix.encode())
         counts = await self._client.count_on_each(prefix.encode(), revision, len(pairs))
         if any(count != len(pairs) for count in counts.values()):

@@ -20,6 +20,7 @@ from curve_storage.coordination.guarded import MAX_COMMIT_OPERATIONS, GuardedSto
 from curve_storage.coordination.model import Compare
 from curve_storage.coordination.watch import watch
 from curve_storage.errors import Aborted, InvalidArgument, NotFound, NotLeader, Unavailable
+from curve_storage.mds.etcd_store import EtcdStore
 
 pytestmark = pytest.mark.etcd
 
@@ -259,4 +260,18 @@ async def test_none_of_several_commits_at_a_time_gets_into_an_etcd_that_was_set_
     ends = await asyncio.gather(*[store.commit({b"n/%d" % n: b""}) for n in range(5)], return_exceptions=True)
     assert (await client.get_prefix(b"n/"))[0] == []
     assert all(isinstance(end, NotLeader) for end in ends) and not one.is_leader()
+    await one.resign()
+
+
+async def test_the_first_commit_gets_into_no_other_data_than_those_that_were_read(client: EtcdClient) -> None:
+    one = candidate(client, "one")
+    store = EtcdStore(client, GuardedStore(client, one))
+    await one.campaign()
+    other_data = {pair.key for pair in (await client.get_prefix(b""))[0]}
+    assert [record async for record in store.load("n/")] == []
+    for pair in (await client.get_prefix(b""))[0]:
+        if pair.key not in other_data:
+            await client.delete(pair.key)
+    with pytest.raises(NotLeader):
+        await store.commit({"n/1": b""}, ())
     await one.resign()
