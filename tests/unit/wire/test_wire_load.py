@@ -263,7 +263,10 @@ async def test_a_client_that_does_not_read_is_not_served_further() -> None:
 
 
 async def test_a_server_that_does_not_read_is_not_sent_without_end() -> None:
+    accepted = []  # the event loop does not hold a connection that is not read: a garbage collection would close it
+
     async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        accepted.append(writer)
         reader._transport.pause_reading()  # type: ignore[attr-defined]
 
     listening = socket.create_server(("127.0.0.1", 0))
@@ -279,12 +282,13 @@ async def test_a_server_that_does_not_read_is_not_sent_without_end() -> None:
         calls.append(channel.call(WRITE, b"", data, timeout=60))
         await asyncio.sleep(0)
         refused += [calls[-1]] * calls[-1].done()
-    assert len(refused) > 30
+    assert len(accepted) == 1 and len(refused) > 30
     with pytest.raises(Overloaded):
         await refused[0]  # not the last call: the kernel may have taken some more by then
     assert channel.post(MessageType.RAFT_BATCH, b"") is False
     await pool.close()
     await asyncio.gather(first, *calls, return_exceptions=True)
+    accepted[0].close()
     deaf.close()
 
 
