@@ -51,8 +51,6 @@ class Draw:
             self.servers, self.log_segments, self.bulk = 5, (4,), 0.3
         if focus == "full file system":
             self.log_segments, self.bulk = (4,), 0.3
-        if focus == "disk error":
-            self.consensus["checkpoint_interval"] = 2.0
         self.load_while_mending = drawn("load while mending") and rng.random() < 0.4
         """Clients go on while the members become whole."""
         mixed = drawn("releases") and not self.lasting and (rng.random() < 0.15 or focus == "releases")

@@ -56,7 +56,7 @@ def each_machine_trusts_its_own_clock(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ClusterClock, "hear", lambda self, wall: None)
 
 
-@mutation("A chunkserver whose disk has failed stays up and does nothing any more", CLUSTERS, "disk error")
+@mutation("A chunkserver whose disk has failed stays up and does nothing any more", LASTING, "disk error")
 def failed_disks_end_no_process(patch: pytest.MonkeyPatch) -> None:
     def fatal(self: Any, error: CurveError) -> None:
         if self.fatal_error is None:

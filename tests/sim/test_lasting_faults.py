@@ -23,6 +23,12 @@ def hung_disk(world: World) -> None:
     world.chunkservers[0].process.hang(True)
 
 
+def disk_error_then_a_lost_machine(world: World) -> None:
+    """Writes go on only if the first has come back by then."""
+    world.chunkservers[0].disk.refuses = 1
+    world.scheduler.later(7.0, lambda: world.kill(world.chunkservers[1].process, power=True))
+
+
 def cut_from_mds(world: World) -> None:
     cut(("program", leading_mds(world).name))(world)
 
@@ -51,6 +57,7 @@ FAULTS = {
     "clock": ("the clock of a chunkserver is two hours ahead", off(7200, "cs1", restarted=True)),
     "clock of the MDS": ("the clock of the leading MDS is two hours behind", off(-7200)),
     "hung disk": ("the disk of a chunkserver hangs", hung_disk),
+    "disk error": ("a disk refuses one write, and soon another machine is lost", disk_error_then_a_lost_machine),
 }
 
 
