@@ -16,7 +16,18 @@ import yaml
 from curve_storage import errors
 from curve_storage.cli.playground import Playground, PlaygroundOptions, node, state
 from curve_storage.cli.playground.layout import Layout, choose_ports, needed_ports
-from curve_storage.cli.playground.processes import MARK, Identity, alive, end, identity, marked, send, spawn, usage
+from curve_storage.cli.playground.processes import (
+    MARK,
+    Identity,
+    alive,
+    end,
+    identity,
+    kill,
+    marked,
+    send,
+    spawn,
+    usage,
+)
 from curve_storage.units import GiB
 
 
@@ -168,3 +179,20 @@ def test_zombies_do_not_count_as_alive() -> None:
         time.sleep(0.01)
     assert Path(f"/proc/{child.pid}").exists(), "not collected yet, and yet not alive"
     child.wait()
+
+
+def test_a_process_is_alive_until_its_last_thread_has_ended() -> None:
+    """Until then a successor would find its ports taken."""
+    code = "import ctypes, threading, time; threading.Thread(target=time.sleep, args=(300,)).start(); "
+    child = subprocess.Popen([sys.executable, "-c", code + "ctypes.CDLL(None).pthread_exit(0)"])
+    try:
+        known = identity(child.pid)
+        deadline = time.monotonic() + 30
+        while (used := usage(child.pid)) is not None and used.state != "Z":
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+        assert known is not None and alive(known)
+        assert kill([known]) == [] and not alive(known)
+    finally:
+        child.kill()
+        child.wait()

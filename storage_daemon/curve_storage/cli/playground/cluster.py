@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import signal
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
@@ -36,8 +35,8 @@ from curve_storage.cli.playground.processes import (
     command_line,
     end,
     holds_open,
+    kill,
     marked,
-    send,
     spawn,
     usage,
 )
@@ -438,9 +437,11 @@ class Playground:
         left += end(marked(layout.state.mark))
         return [f"process {known.pid} does not end" for known in left if alive(known)]
 
-    def kill_all(self, number: int = signal.SIGKILL) -> int:
-        """A signal to everything at once, for tests of crashes; returns how many got it."""
-        return sum(send(known, number) for known in self.processes())
+    def kill_all(self) -> int:
+        """kill -9 of everything at once, for tests of crashes; returns how many there were, when they have ended."""
+        processes = self.processes()
+        kill(processes)
+        return len(processes)
 
     def _delete(self) -> None:
         for entry in sorted(self.directory.iterdir()):

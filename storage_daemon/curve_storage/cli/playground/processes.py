@@ -46,9 +46,10 @@ def _stat(pid: int) -> list[str] | None:
 
 
 def identity(pid: int) -> Identity | None:
-    """None when there is no such process, or only what is left of it (a zombie)."""
+    """None when there is no such process, or only what is left of it (a zombie). Its first thread is one before the
+    others have ended, and until then the process holds its ports and locks."""
     fields = _stat(pid)
-    if fields is None or fields[0] in ("Z", "X"):
+    if fields is None or (fields[0] in ("Z", "X") and int(fields[17]) <= 1):
         return None
     return Identity(pid, int(fields[19]))
 
@@ -142,10 +143,14 @@ def end(processes: Iterable[Identity], *, patience: float = 5.0) -> list[Identit
         send(known, signal.SIGTERM)
         send(known, signal.SIGCONT)  # a stopped process would never see it
     deadline = time.monotonic() + patience
-    remaining = _wait(remaining, deadline)
-    for known in remaining:
+    return kill(_wait(remaining, deadline))
+
+
+def kill(processes: list[Identity]) -> list[Identity]:
+    """SIGKILL to all at once. Returns those that do not end (in uninterruptible sleep)."""
+    for known in processes:
         send(known, signal.SIGKILL)
-    return _wait(remaining, time.monotonic() + 5.0)
+    return _wait(processes, time.monotonic() + 5.0)
 
 
 def send(known: Identity, number: int) -> bool:
