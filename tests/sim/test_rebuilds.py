@@ -11,6 +11,8 @@ from scripted_cluster import Script, drain, scripted
 from curve_storage.chunkserver import change_index
 from curve_storage.consensus.group import Group
 from curve_storage.errors import Aborted
+from curve_storage.mds import health
+from curve_storage.mds.view import View
 from curve_storage.units import KiB, MiB
 
 
@@ -113,7 +115,23 @@ def test_a_small_disk_is_not_filled_to_even_out_the_copysets() -> None:
         assert script.within(15, lambda: large.host.node_id in script.members())
 
 
-def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one() -> None:
+@pytest.mark.parametrize(("drained", "reason"), [(False, "recovery_stuck"), (True, "drain_stuck")])
+def test_writes_go_on_when_the_only_spare_disk_is_too_small(drained: bool, reason: str) -> None:
+    with scripted(3) as script:
+        core = script.world.term().core
+        add_disk(script, 8)
+        if drained:
+            drain(script, min(script.members() - {core.monitor.leaders[1, 1].leader}))
+        else:
+            lose_a_follower(script)
+        assert script.goes_on(60)
+        assert reason in {each.code for each in health.judge(core)}
+        large = add_disk(script, 40)
+        assert script.within(20, lambda: large.host.node_id in script.members())
+
+
+def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(View, "_too_small", lambda *_: False)  # sizes of replicas are estimates
     with scripted(3) as script:
         world = script.world
         small = add_disk(script, 8)

@@ -31,6 +31,7 @@ def node(tables: Tables, monitor: Monitor, chunkserver: int, now: float) -> Node
         settled=monitor.settled(chunkserver, now),
         level=known(record.level),
         free=beat.capacity - beat.used if beat.capacity else None,
+        capacity=beat.capacity or None,
         per_copyset=beat.used // len(state.replicas) if state is not None and state.replicas else 0,
         failed=disk is Disk.ERROR,
     )

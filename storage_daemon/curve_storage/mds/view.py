@@ -50,8 +50,8 @@ class Step:
 class Node:
     """A chunkserver. online: heard of lately. offline: given up. draining: to be emptied. writable: its disk takes
     new data. settled: online for long enough to be given leaders. level: the feature level that its version knows.
-    free: bytes, None when not known; per_copyset: bytes that its replicas have on average. failed: it is draining
-    because its disk stores nothing any more."""
+    free, capacity: bytes, None when not known; per_copyset: bytes that its replicas have on average. failed: it is
+    draining because its disk stores nothing any more."""
 
     id: int
     zone: str
@@ -64,6 +64,7 @@ class Node:
     settled: bool = True
     level: int = LEVEL
     free: int | None = None
+    capacity: int | None = None
     per_copyset: int = 0
     failed: bool = False
 
@@ -212,19 +213,28 @@ class View:
         free = self.nodes[number].free
         return free is None or free >= size * (replicas + self.copying.get(number, 0))
 
+    def _too_small(self, number: int, size: int) -> bool:
+        """For one more replica of `size` bytes, by its free space and by its number of copysets. Sizes are averages:
+        by the free space alone, a disk as large as a full one would not get the last of its replicas."""
+        capacity = self.nodes[number].capacity
+        return (
+            capacity is not None and capacity < size * (self.load[number] + 1) and not self._has_room(number, size, 1)
+        )
+
     def target_for(self, group: Group, remaining: Iterable[int], *, below: int | None = None) -> int:
         """The node to get a new replica beside `remaining`; 0 when there is none. below: only nodes with fewer
         copysets.
 
         The copyset must reach its number of zones; a zone that is used already is taken only when the others suffice.
         Among the rest `Rank` decides. With `below`, for a move that need not be, only a node with room for the replica
-        twice: a full member makes writes wait.
+        twice: a full member makes writes wait, and so does a learner. Therefore never one that is too small.
         """
         keep = [self.nodes[m] for m in remaining if m in self.nodes]
         used_zones = {node.zone for node in keep}
         used_servers = {node.server for node in keep if node.server}
         strict = group.zones - len(used_zones) >= group.replicas - len(keep)
         size = max((node.per_copyset for node in keep), default=0)
+        least = min((node.per_copyset for node in keep), default=0)
         tried = self.tried.get(group.key, {})
         learners = group.learners if below is None else ()
 
@@ -246,7 +256,7 @@ class View:
                 if number in group.members or number in group.ghosts:
                     continue
                 found = rank(self.nodes[number])
-                if found.tight and below is not None:
+                if found.tight and (below is not None or (found.blank and self._too_small(number, least))):
                     continue
                 if best is None or found < best:
                     best = found

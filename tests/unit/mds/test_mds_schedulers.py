@@ -342,3 +342,11 @@ def test_a_disk_that_has_proved_too_small_yields_to_a_used_zone_where_the_pool_a
     group = Group((1, 1), (1, 2, 9), 1, zones=zones)
     view = View({node.id: node for node in nodes}, {group.key: group}, tried={group.key: {3: 1000}})
     assert [step.target for step in recover(view)] == [target]
+
+
+@pytest.mark.parametrize(("capacity", "targets"), [(20, [3]), (19, [])])
+def test_a_disk_as_large_as_the_full_ones_gets_its_last_replica(capacity: int, targets: list[int]) -> None:
+    nodes = [Node(1, "a", per_copyset=10), Node(2, "b", per_copyset=10), Node(3, "c", free=5, capacity=capacity)]
+    groups = [Group((1, 1), (1, 2, 3), 1), Group((1, 2), (1, 2, 9), 1)]
+    view = View({node.id: node for node in nodes}, {group.key: group for group in groups})
+    assert [step.target for step in recover(view)] == targets
