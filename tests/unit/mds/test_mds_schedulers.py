@@ -350,3 +350,13 @@ def test_a_disk_as_large_as_the_full_ones_gets_its_last_replica(capacity: int, t
     groups = [Group((1, 1), (1, 2, 3), 1), Group((1, 2), (1, 2, 9), 1)]
     view = View({node.id: node for node in nodes}, {group.key: group for group in groups})
     assert [step.target for step in recover(view)] == targets
+
+
+@pytest.mark.parametrize(("offline", "lost"), [(1, 2), (2, 1)])
+def test_a_damaged_replica_is_made_anew_in_its_place_beside_a_member_without_a_successor(
+    offline: int, lost: int
+) -> None:
+    nodes = {n: Node(n, f"z{n}", online=n != offline, offline=n == offline) for n in range(1, 6)}
+    group = Group((1, 1), (1, 2, 3, 4, 5), 3, replicas=5, zones=5, lost=frozenset({lost}))
+    steps = recover(View(nodes, {group.key: group}))
+    assert [(step.kind, step.target) for step in steps] == [(StepKind.REMOVE_PEER, lost)]

@@ -17,7 +17,8 @@ def recover(view: View) -> list[Step]:
         if not view.has_quorum(group):
             continue  # only its members coming back can help
         replaceable = (m for m in dead if view.target_for(group, set(group.members) - {m}))
-        old = dead[0] if len(dead) == 1 else next(replaceable, dead[0])
+        in_place = [m for m in dead if _renewable(view, group, m)]
+        old = dead[0] if len(dead) == 1 else next(replaceable, (in_place or dead)[0])
         remaining = [m for m in group.members if m != old]
         if len(group.members) > group.replicas:
             steps.append(view.take(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="surplus, offline")))
@@ -27,7 +28,7 @@ def recover(view: View) -> list[Step]:
             steps.append(
                 view.take(Step(group.key, StepKind.CHANGE_PEER, target, old, NAME, "its chunkserver is offline"))
             )
-        elif old in group.lost and view.nodes[old].online and not view.nodes[old].draining and len(remaining) > 1:
+        elif old in in_place and len(remaining) > 1:
             # Nowhere else to go: the replica leaves the group, is deleted, and the replica scheduler adds it anew.
             # On a full disk too: it may be this replica that fills it.
             steps.append(view.take(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="replica is lost")))
@@ -41,6 +42,12 @@ def damaged(view: View) -> list[Group]:
 def _dead(view: View, group: Group, member: int) -> bool:
     node = view.nodes.get(member)
     return node is None or node.offline or member in group.lost
+
+
+def _renewable(view: View, group: Group, member: int) -> bool:
+    """Its replica is lost, and its chunkserver can be given a new one."""
+    node = view.nodes.get(member)
+    return member in group.lost and node is not None and node.online and not node.draining
 
 
 def stuck(view: View) -> list[Group]:
