@@ -50,7 +50,12 @@ class Attachments:
             where = self._core.tables.path(entry)
             if entry.attached_node == node:
                 if entry.read_only_attach != read_only:
-                    entry = await self._store(entry, read_only_attach=read_only)
+                    raise FailedPrecondition(
+                        f"the volume is attached to node {node} "
+                        f"{'read-only' if entry.read_only_attach else 'for writing'} already",
+                        where=where,
+                        todo="Detach it first",
+                    )
                 return await self.fence(entry, timeout)
             if entry.attached_node and not force:
                 raise InUse(

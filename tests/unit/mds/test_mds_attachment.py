@@ -9,6 +9,7 @@ import pytest
 
 from curve_storage.errors import (
     Aborted,
+    FailedPrecondition,
     Fenced,
     InUse,
     InvalidArgument,
@@ -180,6 +181,18 @@ async def test_read_only_attach(pooled: Cluster) -> None:
     with pytest.raises(PermissionDenied, match="read-only"):
         await open_(pooled, "/a")
     await open_(pooled, "/a", write=False)
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+async def test_attaching_in_the_other_way_leaves_the_holder_as_it_is(pooled: Cluster, read_only: bool) -> None:
+    await pooled.term.namespace.create_volume("/a", GiB)
+    held = await attach(pooled, "/a", "n1", read_only=read_only)
+    with pytest.raises(FailedPrecondition, match="already"):
+        await attach(pooled, "/a", "n1", read_only=not read_only)
+    assert pooled.term.namespace.find("/a", 0) == held
+    await open_(pooled, "/a", epoch=held.epoch, write=not read_only)  # as the next data process does
+    await pooled.term.attachments.release("/a", 0, node="n1")
+    assert (await attach(pooled, "/a", "n1", read_only=not read_only)).read_only_attach is not read_only
 
 
 async def test_sessions_expire_and_come_back(pooled: Cluster) -> None:
