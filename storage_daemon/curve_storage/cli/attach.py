@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from typing import Annotated, Any
 
@@ -17,6 +18,7 @@ from curve_storage.units import parse_size
 
 ATTACH_TIMEOUT = 90.0
 DETACH_TIMEOUT = 60.0
+LOOKUP_TIMEOUT = 5.0
 UPGRADE_TIMEOUT = 120.0
 
 COLUMNS = (
@@ -106,29 +108,34 @@ def detach(
     """Take the block device away and give the volume free for other nodes."""
 
     async def work() -> None:
-        async with volume_host(host_socket) as host:
-            found = await _attached(host, volume)
-            async with mds(config) as client:
-                if found is None:
-                    ref = volume_ref(volume)
-                    known = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=ref))).volume
-                    if known.attached_node != await _node(host):
-                        raise NotFound(
-                            "the volume is not attached to this node",
-                            where=known.path,
-                            todo=f"It is attached to {known.attached_node}: detach it there"
-                            if known.attached_node
-                            else "See `curve volume attachments`",
-                        )
-                    volume_id = known.id
-                else:
-                    volume_id = found
-                    request = volumehost_pb2.DetachRequest(volume_id=volume_id, force=force)
-                    await host.call("Detach", request, timeout=DETACH_TIMEOUT)
-                await _release(client, volume_id, await _node(host))
+        async with volume_host(host_socket) as host, mds(config) as client:
+            await _detach(client, host, volume, force=force)
 
     run(work())
     print(f"{volume} detached")
+
+
+async def _detach(client: MdsClient, host: Host, volume: str, *, force: bool) -> None:
+    node = await _node(host)
+    question = mds_pb2.GetVolumeRequest(volume=volume_ref(volume))
+    if question.volume.path:
+        # The host knows the path of the time of attaching: by now another volume may have it.
+        with contextlib.suppress(CurveError):
+            volume = str((await client.namespace.GetVolume(question, timeout=LOOKUP_TIMEOUT)).volume.id)
+    volume_id = await _attached(host, volume)
+    if volume_id is None:
+        known = (await client.namespace.GetVolume(question)).volume
+        if known.attached_node != node:
+            raise NotFound(
+                "the volume is not attached to this node",
+                where=known.path,
+                todo=f"It is attached to {known.attached_node}: detach it there"
+                if known.attached_node
+                else "See `curve volume attachments`",
+            )
+        volume_id = known.id
+    await host.call("Detach", volumehost_pb2.DetachRequest(volume_id=volume_id, force=force), timeout=DETACH_TIMEOUT)
+    await _release(client, volume_id, node)
 
 
 async def _attached(host: Host, volume: str) -> int | None:
