@@ -194,7 +194,14 @@ class Namespace:
 
     async def delete(self, path: str, entry_id: int, *, force: bool) -> None:
         """Into the recycle bin; force: removed for good, now."""
-        if not entry_id and self.lookup(paths.split(path)) is None and self._deleted_from(path):
+        if not entry_id and self.lookup(paths.split(path)) is None and (deleted := self._deleted_from(path)):
+            if force and deleted[-1].status != DELETING:
+                # Not removed by this path: the request may be a repetition that meant a later volume.
+                raise FailedPrecondition(
+                    "the volume that had this path is in the recycle bin",
+                    where=path,
+                    todo=f"Delete it for good by its number: curve volume delete {deleted[-1].id} --force",
+                )
             return  # repeated
         entry = self.find(path, entry_id)
         if entry.id in (ROOT_ID, RECYCLE_ID):

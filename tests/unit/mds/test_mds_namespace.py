@@ -134,6 +134,16 @@ async def test_force_deletes_from_the_bin(pooled: Cluster) -> None:
         await term.namespace.recover("", made.id, target_path="")
 
 
+async def test_force_by_a_former_path_does_not_claim_to_have_deleted(pooled: Cluster) -> None:
+    namespace = pooled.term.namespace
+    made = await namespace.create_volume("/a", GiB)
+    await namespace.delete("/a", 0, force=False)
+    with pytest.raises(FailedPrecondition, match=f"curve volume delete {made.id} --force"):
+        await namespace.delete("/a", 0, force=True)
+    await namespace.delete("", made.id, force=True)
+    await namespace.delete("/a", 0, force=True)  # repeated
+
+
 async def test_rename(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     made = await namespace.create_volume("/d/a", GiB, create_parents=True)
