@@ -431,9 +431,12 @@ class Attachment:
         device = await self.loop_device()
         if device is not None:
             try:
-                async with asyncio.timeout(_UNMOUNT if force else None):
+                async with asyncio.timeout(_UNMOUNT):
                     await asyncio.to_thread(loop.detach, device, patience=0.2 if force else 2.0)
-            except (InUse, TimeoutError):
+            except (InUse, TimeoutError) as error:
+                if not force and isinstance(error, TimeoutError):
+                    todo = "See `curve status`; or detach with force, which loses what is not written yet"
+                    raise InUse("the device's I/O waits", where=self.state.path, todo=todo) from None
                 if not force:
                     raise
                 await self._tear_down()

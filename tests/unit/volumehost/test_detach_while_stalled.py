@@ -1,0 +1,31 @@
+"""A device whose I/O waits holds up whoever asks the kernel to unbind it, or to keep it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from curve_storage.attach import loop
+from curve_storage.errors import InUse
+from curve_storage.volumehost import attachment as module
+
+
+async def test_a_plain_detach_ends_so_that_a_forced_one_gets_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    flows = threading.Event()
+    monkeypatch.setattr(loop, "detach", lambda *_, **__: flows.wait())
+    monkeypatch.setattr(module, "_UNMOUNT", 0.05)
+    attachment: Any = module.Attachment(Mock(), Mock(path="/a"))
+    attachment.loop_device, attachment._tear_down = AsyncMock(), AsyncMock()
+    try:
+        async with asyncio.timeout(10):
+            with pytest.raises(InUse, match="I/O waits"):
+                await attachment.detach(force=False)
+            attachment._tear_down.assert_not_awaited()
+            await attachment.detach(force=True)
+        attachment._tear_down.assert_awaited_once()
+    finally:
+        flows.set()
