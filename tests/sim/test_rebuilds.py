@@ -13,6 +13,7 @@ from curve_storage.consensus.group import Group
 from curve_storage.errors import Aborted
 from curve_storage.mds import health
 from curve_storage.mds.view import View
+from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import KiB, MiB
 
 
@@ -128,6 +129,18 @@ def test_writes_go_on_when_the_only_spare_disk_is_too_small(drained: bool, reaso
         assert reason in {each.code for each in health.judge(core)}
         large = add_disk(script, 40)
         assert script.within(20, lambda: large.host.node_id in script.members())
+
+
+@pytest.mark.parametrize("lost", [False, True])
+def test_a_copyset_above_the_average_does_not_fill_a_small_disk(lost: bool) -> None:
+    with scripted(3) as script:
+        empty = pb.CreatePoolRequest(name="empty", replicas=3, copysets=5)
+        script.orders.append(lambda cluster: cluster.mds.topology.CreatePool(empty, timeout=10))
+        assert script.goes_on(8)
+        if lost:
+            lose_a_follower(script)
+        add_disk(script, 8)
+        assert script.goes_on(60)
 
 
 def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -33,6 +33,7 @@ def node(tables: Tables, monitor: Monitor, chunkserver: int, now: float) -> Node
         free=beat.capacity - beat.used if beat.capacity else None,
         capacity=beat.capacity or None,
         per_copyset=beat.used // len(state.replicas) if state is not None and state.replicas else 0,
+        chunks=tables.chunks_on.get(chunkserver, 0),
         failed=disk is Disk.ERROR,
     )
 
@@ -74,6 +75,7 @@ class Groups(Mapping[CopysetKey, Group]):
             learners=learners - frozenset(record.members),
             unreached=monitor.halted(record)
             | frozenset(report.unreached + report.behind if report is not None else ()),
+            chunks=self._tables.chunks_in.get(key, 0),
         )
 
 

@@ -51,7 +51,7 @@ class Node:
     """A chunkserver. online: heard of lately. offline: given up. draining: to be emptied. writable: its disk takes
     new data. settled: online for long enough to be given leaders. level: the feature level that its version knows.
     free, capacity: bytes, None when not known; per_copyset: bytes that its replicas have on average. failed: it is
-    draining because its disk stores nothing any more."""
+    draining because its disk stores nothing any more. chunks: given to volumes in its copysets, written or not."""
 
     id: int
     zone: str
@@ -67,10 +67,17 @@ class Node:
     capacity: int | None = None
     per_copyset: int = 0
     failed: bool = False
+    chunks: int = 0
 
     @property
     def takes_replicas(self) -> bool:
         return self.online and not self.draining and self.writable
+
+    def size_of(self, group: Group) -> int:
+        """Bytes that its replica of this copyset may have: its share of what is used, by the chunks given to it."""
+        if not self.chunks or self.capacity is None or self.free is None:
+            return self.per_copyset
+        return (self.capacity - self.free) * group.chunks // self.chunks
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +85,7 @@ class Group:
     """A copyset. leader: 0 when there is none that is online. lost: members whose replica is gone or corrupt. ghosts:
     nodes that still hold a replica although they are not members. learners: those that are about to become one, or were
     when the change ended. unreached: members that should not lead, since a client does not reach them or they wait for
-    a newer version."""
+    a newer version. chunks: given to volumes, written or not."""
 
     key: CopysetKey
     members: tuple[int, ...]
@@ -91,6 +98,7 @@ class Group:
     ghosts: frozenset[int] = frozenset()
     learners: frozenset[int] = frozenset()
     unreached: frozenset[int] = frozenset()
+    chunks: int = 0
 
 
 Keys = Collection[CopysetKey]
@@ -213,13 +221,14 @@ class View:
         free = self.nodes[number].free
         return free is None or free >= size * (replicas + self.copying.get(number, 0))
 
-    def _too_small(self, number: int, size: int) -> bool:
-        """For one more replica of `size` bytes, by its free space and by its number of copysets. Sizes are averages:
-        by the free space alone, a disk as large as a full one would not get the last of its replicas."""
-        capacity = self.nodes[number].capacity
-        return (
-            capacity is not None and capacity < size * (self.load[number] + 1) and not self._has_room(number, size, 1)
-        )
+    def _too_small(self, number: int, size: int, chunks: int) -> bool:
+        """For one more replica of `size` bytes in so many chunks, by its free space and by what it has been given.
+        Sizes are estimates: by the free space alone, a disk as large as a full one would not get its last replica."""
+        node = self.nodes[number]
+        if node.capacity is None or self._has_room(number, size, 1):
+            return False
+        held = size * node.chunks // chunks + size * self.copying.get(number, 0) if chunks else size * self.load[number]
+        return node.capacity < held + size
 
     def target_for(self, group: Group, remaining: Iterable[int], *, below: int | None = None) -> int:
         """The node to get a new replica beside `remaining`; 0 when there is none. below: only nodes with fewer
@@ -233,8 +242,8 @@ class View:
         used_zones = {node.zone for node in keep}
         used_servers = {node.server for node in keep if node.server}
         strict = group.zones - len(used_zones) >= group.replicas - len(keep)
-        size = max((node.per_copyset for node in keep), default=0)
-        least = min((node.per_copyset for node in keep), default=0)
+        size = max((max(node.per_copyset, node.size_of(group)) for node in keep), default=0)
+        least = min((node.size_of(group) for node in keep), default=0)
         tried = self.tried.get(group.key, {})
         learners = group.learners if below is None else ()
 
@@ -256,7 +265,9 @@ class View:
                 if number in group.members or number in group.ghosts:
                     continue
                 found = rank(self.nodes[number])
-                if found.tight and (below is not None or (found.blank and self._too_small(number, least))):
+                if found.tight and (
+                    below is not None or (found.blank and self._too_small(number, least, group.chunks))
+                ):
                     continue
                 if best is None or found < best:
                     best = found

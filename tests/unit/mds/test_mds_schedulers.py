@@ -360,3 +360,12 @@ def test_a_damaged_replica_is_made_anew_in_its_place_beside_a_member_without_a_s
     group = Group((1, 1), (1, 2, 3, 4, 5), 3, replicas=5, zones=5, lost=frozenset({lost}))
     steps = recover(View(nodes, {group.key: group}))
     assert [(step.kind, step.target) for step in steps] == [(StepKind.REMOVE_PEER, lost)]
+
+
+@pytest.mark.parametrize(("chunks", "targets"), [(5, [3]), (6, [])])
+def test_a_replica_is_as_large_as_its_share_of_the_chunks(chunks: int, targets: list[int]) -> None:
+    nodes = [Node(n, f"z{n}", free=80, capacity=100, per_copyset=10, chunks=20) for n in (1, 2)]
+    nodes.append(Node(3, "z3", free=5, capacity=5))
+    group = Group((1, 1), (1, 2, 9), 1, chunks=chunks)
+    view = View({node.id: node for node in nodes}, {group.key: group})
+    assert [step.target for step in recover(view)] == targets
