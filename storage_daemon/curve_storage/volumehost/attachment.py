@@ -30,6 +30,7 @@ from curve_storage.volumehost.packet_client import KeeperClient
 from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.spare import Spare
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
+from curve_storage.volumehost.unbinder import Unbinder
 
 _log = logs.get("attachment")
 
@@ -80,6 +81,7 @@ class Attachment:
         self.lock = asyncio.Lock()  # held by whoever changes the attachment
         self.process: DataProcess | None = None
         self._node = node
+        self._unbinder = Unbinder()
         self._facts: dict[str, Any] | None = None
         self._failure: str | None = None
         self._supervision: asyncio.Task[None] | None = None
@@ -431,12 +433,9 @@ class Attachment:
         device = await self.loop_device()
         if device is not None:
             try:
-                async with asyncio.timeout(_UNMOUNT):
-                    await asyncio.to_thread(loop.detach, device, patience=0.2 if force else 2.0)
-            except (InUse, TimeoutError) as error:
-                if not force and isinstance(error, TimeoutError):
-                    todo = "See `curve status`; or detach with force, which loses what is not written yet"
-                    raise InUse("the device's I/O waits", where=self.state.path, todo=todo) from None
+                patience = 0.2 if force else 2.0
+                await self._unbinder.detach(device, patience=patience, deadline=_UNMOUNT, where=self.state.path)
+            except InUse:
                 if not force:
                     raise
                 await self._tear_down()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -27,5 +28,25 @@ async def test_a_plain_detach_ends_so_that_a_forced_one_gets_its_turn(monkeypatc
             attachment._tear_down.assert_not_awaited()
             await attachment.detach(force=True)
         attachment._tear_down.assert_awaited_once()
+    finally:
+        flows.set()
+
+
+async def test_refused_detaches_leave_the_threads_to_other_volumes(monkeypatch: pytest.MonkeyPatch) -> None:
+    flows = threading.Event()
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
+    stalled: Any = module.Attachment(Mock(), Mock(path="/a"))
+    healthy: Any = module.Attachment(Mock(), Mock(path="/b"))
+    stalled.loop_device = AsyncMock(return_value="stalled")
+    healthy.loop_device, healthy._tear_down, healthy._mount = AsyncMock(), AsyncMock(), lambda: None
+    monkeypatch.setattr(loop, "detach", lambda device, **_: device == "stalled" and flows.wait())
+    try:
+        monkeypatch.setattr(module, "_UNMOUNT", 0.05)
+        for _ in range(3):
+            with pytest.raises(InUse, match="I/O waits"):
+                await stalled.detach(force=False)
+        monkeypatch.setattr(module, "_UNMOUNT", 5.0)
+        await healthy.detach(force=False)
+        healthy._tear_down.assert_awaited_once()
     finally:
         flows.set()
