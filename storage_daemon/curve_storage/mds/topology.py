@@ -305,7 +305,7 @@ class Topology:
             record = self._core.tables.chunkservers.get(chunkserver)
             if record is None:
                 raise NotFound(
-                    "no such chunkserver", where=f"chunkserver {chunkserver}", todo="List them: curve server list"
+                    "no such chunkserver", where=f"chunkserver {chunkserver}", todo="List them: curve chunkserver list"
                 )
             if record.admin == admin and not (admin == READWRITE and (record.disk_failures or record.kept_ms)):
                 return

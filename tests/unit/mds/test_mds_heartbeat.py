@@ -406,8 +406,9 @@ async def test_draining_empties_and_retires(cluster: Cluster) -> None:
         await cluster.disks[0].register()
     with pytest.raises(FailedPrecondition, match="for good"):
         await cluster.term.topology.set_state(1, 0)
-    with pytest.raises(NotFound):
+    with pytest.raises(NotFound) as unknown:
         await cluster.term.topology.set_state(99, 0)
+    assert unknown.value.todo.endswith("curve chunkserver list"), "the list of servers has no numbers of chunkservers"
 
 
 async def test_who_drains_a_lost_disk_need_not_wait(pooled: Cluster) -> None:
