@@ -95,7 +95,7 @@ def screen(data: dict[str, Any]) -> Group:
         copysets += f", {data['operators_running']} being changed"
     facts.add_row("copysets", copysets)
     facts.add_row("volumes", f"{data['volumes']}, {size(data['volume_bytes'])}")
-    facts.add_row("disks", f"{size(data['used'])} of {size(data['capacity'])} used, all replicas counted")
+    facts.add_row("disks", f"{size(data['used'])} of {size(data['capacity'])} used, after replication")
     if len(data["versions"]) > 1:
         facts.add_row("versions", Text(", ".join(data["versions"]), style="yellow"))
     elif data["versions"]:

@@ -135,6 +135,11 @@ async def test_status_is_one_screen_with_a_word_and_reasons(mds: tuple[FakeMds, 
     assert code == 0 and "health: healthy" in out
 
 
+async def test_status_says_that_its_space_is_what_is_left_after_replication(mds: tuple[FakeMds, Path]) -> None:
+    _code, out, _err = await curve(mds[1], "status")
+    assert "used, after replication" in out and "all replicas counted" not in out
+
+
 async def test_feature_level_is_shown_and_raised(mds: tuple[FakeMds, Path]) -> None:
     fake, config = mds
     sentence = "the cluster is at feature level 1. 2: chunkserver 3 (s3) must be upgraded first"
