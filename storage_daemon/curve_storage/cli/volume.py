@@ -268,7 +268,7 @@ def release(
 
 @app.command()
 def purge(
-    older_than: Annotated[float, typer.Option("--older-than", help="Hours in the bin; 0: all.")] = 0.0,
+    older_than: Annotated[float, typer.Option("--older-than", min=0, help="Hours in the bin; 0: all.")] = 0.0,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
     config: ConfigOption = None,
 ) -> None:

@@ -149,3 +149,8 @@ async def test_feature_level_is_shown_and_raised(mds: tuple[FakeMds, Path]) -> N
     assert code == 5 and "→ Upgrade it" in err
     fake.health = "later"
     assert await curve(config, "feature-level", "raise") == (0, "the cluster is at feature level 2\n", "")
+
+
+async def test_a_negative_age_to_purge_is_a_wrong_argument(mds: tuple[FakeMds, Path]) -> None:
+    code, _out, err = await curve(mds[1], "volume", "purge", "--older-than", "-12", "--yes")
+    assert code == 2 and "--older-than" in err and "Traceback" not in err
