@@ -22,7 +22,6 @@ from curve_storage.chunkserver.chunk_directory import OpenFiles
 from curve_storage.chunkserver.config import PoolConfig
 from curve_storage.chunkserver.copyset import Copyset, Surroundings
 from curve_storage.chunkserver.disk_state import DiskMonitor
-from curve_storage.chunkserver.main import EXIT_DISK
 from curve_storage.chunkserver.pool import ChunkPool
 from curve_storage.chunkserver.write_back import write_back
 from curve_storage.consensus.api import Membership
@@ -32,6 +31,7 @@ from curve_storage.consensus.entry import Entry, HardState
 from curve_storage.consensus.log import SharedLog
 from curve_storage.errors import CurveError, DiskFailed
 from curve_storage.proto import mds_pb2
+from curve_storage.replica.program import EXIT_DISK
 from curve_storage.units import BLOCK_SIZE, MiB
 from curve_storage.wire.messages import ChunkMeta
 from e2e.chaos.disks import Disk

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from curve_storage.chunkserver import main
 from curve_storage.chunkserver.config import ChunkServerConfig
 from curve_storage.chunkserver.daemon import ChunkServer
 from curve_storage.clock import SystemClock
@@ -21,7 +20,7 @@ from curve_storage.consensus.log_end import Batch
 from curve_storage.errors import CurveError, DiskFailed, FailedPrecondition, NotLeader
 from curve_storage.feature_level import LEVEL
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
-from curve_storage.replica import identity, last_word
+from curve_storage.replica import identity, last_word, program
 from curve_storage.replica.daemon import Daemon
 from curve_storage.replica.disk_error import data_lost, disk_failed
 from curve_storage.replica.identity import Identity
@@ -153,7 +152,7 @@ async def test_an_empty_disk_that_failed_once_can_be_used_afterwards(
         starting = asyncio.ensure_future(server.start())
         await asyncio.wait({starting})
         with pytest.raises(OSError, match="Input/output error"):
-            main._check_start(server, starting)  # type: ignore[arg-type]
+            program._check_start(server, starting, server.config.data)  # type: ignore[arg-type]
     await server.stop()
     assert identity.load(tmp_path).uuid
 
@@ -174,7 +173,7 @@ async def test_a_disk_that_takes_no_writes_at_start_is_named_too(
     starting = asyncio.ensure_future(server.start())
     await asyncio.wait({starting})
     with pytest.raises(OSError, match="Read-only"):
-        main._check_start(server, starting)  # type: ignore[arg-type]
+        program._check_start(server, starting, server.config.data)  # type: ignore[arg-type]
     await server.stop()
     (request,) = mds[1].heard
     assert request.chunkserver_id == 3 and "Read-only file system" in request.failure.message

@@ -112,8 +112,8 @@ def test_mounts_are_the_machines(name: str) -> None:
 
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
 def test_daemons_are_always_restarted_but_not_for_a_wrong_configuration(path: Path) -> None:
-    from curve_storage.chunkserver.main import EXIT_CONFIG as chunkserver
     from curve_storage.mds.main import EXIT_CONFIG as mds
+    from curve_storage.replica.program import EXIT_CONFIG as chunkserver
 
     service = unit(path)["Service"]
     assert service["Restart"] == "always" and unit(path)["Unit"]["StartLimitIntervalSec"] == "0"
