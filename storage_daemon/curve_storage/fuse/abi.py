@@ -23,6 +23,13 @@ class Opcode(IntEnum):
     GETATTR = 3
     SETATTR = 4
     READLINK = 5
+    SYMLINK = 6
+    MKNOD = 8
+    MKDIR = 9
+    UNLINK = 10
+    RMDIR = 11
+    RENAME = 12
+    LINK = 13
     OPEN = 14
     READ = 15
     WRITE = 16
@@ -39,6 +46,9 @@ class Opcode(IntEnum):
     READDIR = 28
     RELEASEDIR = 29
     FSYNCDIR = 30
+    GETLK = 31
+    SETLK = 32
+    SETLKW = 33
     ACCESS = 34
     CREATE = 35
     INTERRUPT = 36
@@ -47,7 +57,9 @@ class Opcode(IntEnum):
     BATCH_FORGET = 42
     FALLOCATE = 43
     READDIRPLUS = 44
+    RENAME2 = 45
     LSEEK = 46
+    TMPFILE = 51
     STATX = 52
 
 
@@ -61,15 +73,24 @@ class Init(IntFlag):
     """INIT flags; bits from 32 up travel in the second word (flags2)."""
 
     ASYNC_READ = 1 << 0
+    POSIX_LOCKS = 1 << 1
     ATOMIC_O_TRUNC = 1 << 3
     BIG_WRITES = 1 << 5
+    DONT_MASK = 1 << 6
+    FLOCK_LOCKS = 1 << 10
     AUTO_INVAL_DATA = 1 << 12
+    DO_READDIRPLUS = 1 << 13
+    READDIRPLUS_AUTO = 1 << 14
     ASYNC_DIO = 1 << 15
     WRITEBACK_CACHE = 1 << 16
     PARALLEL_DIROPS = 1 << 18
+    POSIX_ACL = 1 << 20
     MAX_PAGES = 1 << 22
+    CACHE_SYMLINKS = 1 << 23
     EXPLICIT_INVAL_DATA = 1 << 25
+    SETXATTR_EXT = 1 << 29
     INIT_EXT = 1 << 30
+    DIRECT_IO_ALLOW_MMAP = 1 << 36
     HAS_RESEND = 1 << 39
 
 
@@ -107,13 +128,18 @@ class Fallocate(IntFlag):
     ZERO_RANGE = 0x10
 
 
+WRITE_KILL_SUIDGID: Final = 1 << 2  # in the write flags of a WRITE
+LK_FLOCK: Final = 1 << 0  # in the flags of LK_IN
+SETXATTR_ACL_KILL_SGID: Final = 1 << 0
+RENAME_NOREPLACE: Final = 1 << 0
+RENAME_EXCHANGE: Final = 1 << 1
 RESEND_BIT: Final = 1 << 63  # set in `unique` of a request the kernel repeats; the reply carries it too
 
 IN_HEADER: Final = Struct("<IIQQIIIHH")  # len, opcode, unique, nodeid, uid, gid, pid, total_extlen (8 bytes), padding
 IN_HEADER_START: Final = Struct("<IIQQ")  # len, opcode, unique, nodeid: all that most requests need
 IN_HEADER_CALLER: Final = Struct("<III")  # uid, gid, pid: after IN_HEADER_START
 OUT_HEADER: Final = Struct("<IiQ")  # len, error (negative errno), unique
-ATTR: Final = Struct("<6Q10I")  # ino size blocks a/m/ctime, a/m/ctimensec mode nlink uid gid rdev blksize flags
+ATTR: Final = Struct("<3Q3q10I")  # ino size blocks a/m/ctime, a/m/ctimensec mode nlink uid gid rdev blksize flags
 ATTR_OUT_HEAD: Final = Struct("<QII")  # attr_valid, attr_valid_nsec, dummy; an ATTR follows
 ENTRY_OUT_HEAD: Final = Struct("<QQQQII")  # nodeid generation entry_valid attr_valid and their nsecs; an ATTR follows
 INIT_IN: Final = Struct("<IIII")  # major, minor, max_readahead, flags
@@ -124,7 +150,7 @@ INIT_OUT: Final = Struct(
 IO_IN: Final = Struct("<QQIIQII")  # READ and WRITE: fh, offset, size, read/write flags, lock_owner, flags, padding
 IO_IN_START: Final = Struct("<QQI")  # fh, offset, size
 WRITE_REPLY: Final = Struct("<IiQII")  # OUT_HEADER, size written, padding
-SETATTR_IN: Final = Struct("<IIQQQQQQIIIIIIII")  # valid pad fh size lock_owner a/m/ctime a/m/cnsec mode - uid gid -
+SETATTR_IN: Final = Struct("<IIQQQqqqIIIIIIII")  # valid pad fh size lock_owner a/m/ctime a/m/cnsec mode - uid gid -
 OPEN_IN: Final = Struct("<II")
 OPEN_OUT: Final = Struct("<QIi")  # fh, open_flags, backing_id
 RELEASE_IN: Final = Struct("<QIIQ")
@@ -136,6 +162,18 @@ FORGET_IN: Final = Struct("<Q")  # lookups
 BATCH_FORGET_IN: Final = Struct("<II")  # count, padding; as many FORGET_ONE follow
 FORGET_ONE: Final = Struct("<QQ")  # nodeid, lookups
 INTERRUPT_IN: Final = Struct("<Q")  # unique of the request to interrupt
+MKNOD_IN: Final = Struct("<IIII")  # mode, rdev, umask, padding; the name follows, as after the next four
+MKDIR_IN: Final = Struct("<II")  # mode, umask
+CREATE_IN: Final = Struct("<IIII")  # flags, mode, umask, open_flags
+LINK_IN: Final = Struct("<Q")  # the node that gets a name; of RENAME: the new directory
+RENAME2_IN: Final = Struct("<QII")  # new directory, flags, padding; the old name and the new one
+SETXATTR_IN: Final = Struct("<II")  # size, flags; then SETXATTR_IN_EXT where that was negotiated, name, value
+SETXATTR_IN_EXT: Final = Struct("<II")  # setxattr_flags, padding
+XATTR_SIZE: Final = Struct("<II")  # size, padding: asked of GETXATTR and LISTXATTR, and answered when that is 0
+LK_IN: Final = Struct("<QQQQIIII")  # fh, owner, start, end, type, pid, flags, padding
+LK_OUT: Final = Struct("<QQII")  # start, end, type, pid
+LSEEK_IN: Final = Struct("<QqII")  # fh, offset, whence, padding
+LSEEK_OUT: Final = Struct("<Q")
 DIRENT: Final = Struct("<QQII")  # ino, offset of the next entry, name length, type; the name, padded to 8 bytes
 NOTIFY_INVAL_INODE: Final = Struct("<Qqq")  # ino, offset (negative: attributes only), length
 

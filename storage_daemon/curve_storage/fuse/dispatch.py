@@ -140,4 +140,5 @@ HANDLERS: dict[int, Handler] = {
 # is unknown could overtake a later one.
 INTERRUPTIBLE: Final = frozenset(
     {abi.Opcode.READ, abi.Opcode.LOOKUP, abi.Opcode.GETATTR, abi.Opcode.READDIR, abi.Opcode.STATFS}
+    | {abi.Opcode.READDIRPLUS, abi.Opcode.SETLKW}
 )

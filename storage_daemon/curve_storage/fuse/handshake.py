@@ -12,7 +12,7 @@ from curve_storage.units import KiB, MiB
 
 MAX_WRITE = MiB
 _PAGE = 4 * KiB
-_WANTED = (
+WANTED = (
     abi.Init.ASYNC_READ
     | abi.Init.BIG_WRITES
     | abi.Init.ASYNC_DIO
@@ -22,6 +22,7 @@ _WANTED = (
     | abi.Init.INIT_EXT
     | abi.Init.HAS_RESEND
 )
+"""Unless a file system says otherwise."""
 _MAX_BACKGROUND = 512  # asynchronous requests in flight; the kernel's default of 12 starves a block device
 _CONGESTION = 384
 
@@ -47,14 +48,14 @@ class SessionFacts:
         return cls(minor=int(data["minor"]), flags=int(data["flags"]), max_write=int(data["max_write"]))
 
 
-def negotiate(request: bytes | memoryview) -> tuple[SessionFacts, bytes]:
+def negotiate(request: bytes | memoryview, wanted: int = WANTED) -> tuple[SessionFacts, bytes]:
     """The facts and the body of the reply to an INIT request body. OSError(EPROTO) for a kernel too old."""
     major, minor, readahead, flags = abi.INIT_IN.unpack_from(request)
     if major != abi.MAJOR or minor < abi.MINOR_LEAST:
         raise OSError(errno.EPROTO, f"the kernel speaks FUSE {major}.{minor}, {abi.MAJOR}.{abi.MINOR_LEAST} is needed")
     if flags & abi.Init.INIT_EXT and len(request) >= abi.INIT_IN.size + abi.INIT_IN_FLAGS2.size:
         flags |= abi.INIT_IN_FLAGS2.unpack_from(request, abi.INIT_IN.size)[0] << 32
-    granted = int(flags & _WANTED)
+    granted = int(flags & wanted)
     facts = SessionFacts(minor=min(minor, abi.MINOR), flags=granted, max_write=MAX_WRITE)
     body = abi.INIT_OUT.pack(
         abi.MAJOR, facts.minor, readahead, granted & 0xFFFFFFFF, _MAX_BACKGROUND, _CONGESTION,

@@ -10,8 +10,9 @@ from curve_storage.errors import CurveError, FailedPrecondition, InUse, NotFound
 from curve_storage.fuse.handshake import MAX_WRITE
 
 FILESYSTEM_TYPE = "fuse.curve"
+SHARED_TYPE = "fuse.curvefs"
 
-_MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8
+_MS_RDONLY, _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_NOATIME = 1, 2, 4, 8, 1024
 _MNT_DETACH = 2
 _EBUSY, _EINVAL, _ENOENT = 16, 22, 2
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -31,9 +32,19 @@ def open_device() -> int:
 
 def mount(descriptor: int, target: Path, source: str) -> None:
     """Mount the connection of `descriptor` on the directory `target`; only root may enter it."""
-    options = f"fd={descriptor},rootmode=40000,user_id=0,group_id=0,default_permissions,max_read={MAX_WRITE}"
-    flags = _MS_NOSUID | _MS_NODEV | _MS_NOEXEC
-    if _libc.mount(source.encode(), os.fsencode(target), FILESYSTEM_TYPE.encode(), flags, options.encode()):
+    _mount(descriptor, target, source, FILESYSTEM_TYPE, _MS_NOSUID | _MS_NODEV | _MS_NOEXEC, "")
+
+
+def mount_shared(descriptor: int, target: Path, source: str, *, read_only: bool) -> None:
+    """The same for all users, whom the kernel judges by modes and ACLs. Who is root on one machine with a mount must
+    not become root on the others: so setuid bits and devices have no effect."""
+    flags = _MS_NOSUID | _MS_NODEV | _MS_NOATIME | (_MS_RDONLY if read_only else 0)
+    _mount(descriptor, target, source, SHARED_TYPE, flags, ",allow_other")
+
+
+def _mount(descriptor: int, target: Path, source: str, kind: str, flags: int, more: str) -> None:
+    options = f"fd={descriptor},rootmode=40000,user_id=0,group_id=0,default_permissions,max_read={MAX_WRITE}{more}"
+    if _libc.mount(source.encode(), os.fsencode(target), kind.encode(), flags, options.encode()):
         code = ctypes.get_errno()
         raise FailedPrecondition(
             f"cannot mount: {os.strerror(code)}", where=str(target), todo="Run as root with CAP_SYS_ADMIN"

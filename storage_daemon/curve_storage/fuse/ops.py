@@ -9,11 +9,12 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from curve_storage.fuse import abi
+from curve_storage.fuse.handshake import WANTED
 
 Buffer = bytes | bytearray | memoryview
 Done = Callable[[Buffer, BaseException | None], None]
@@ -22,13 +23,15 @@ Done = Callable[[Buffer, BaseException | None], None]
 
 class Request(NamedTuple):
     """Who asks, and by which number: the kernel's own for the request, the same when it is repeated after a crash.
-    Numbers are names only, without an order."""
+    Numbers are names only, without an order. flags, write_flags: of reads and writes; the first as of open(2)."""
 
     unique: int
     repeated: bool
     uid: int
     gid: int
     pid: int
+    flags: int = 0
+    write_flags: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +85,14 @@ def _unsupported() -> NoReturn:
 
 
 class Operations:
+    """wanted: flags of INIT. handlers: for requests that it decodes itself, in place of the methods below: by opcode
+    what is called with this object, the request, its node and its body, and returns the body of the reply."""
+
     caching = Caching()
+    wanted: int = WANTED
+    ordinary: Container[int] = (errno.ENOSYS, errno.ENOENT, errno.EINTR)
+    """Errors that are neither counted nor logged."""
+    handlers: Mapping[int, Callable[[Any, Request, int, memoryview], Awaitable[bytes]]] = {}
 
     async def lookup(self, request: Request, parent: int, name: bytes) -> Attributes:
         _unsupported()

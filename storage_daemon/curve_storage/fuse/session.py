@@ -27,7 +27,6 @@ _WRITE: Final = int(abi.Opcode.WRITE)
 _OUT_OF_ORDER: Final = {int(abi.Opcode.FORGET), int(abi.Opcode.BATCH_FORGET), int(abi.Opcode.INTERRUPT)}
 _LOST_WINDOW: Final = 1 << 17  # how many numbers back a lost request is looked for
 _BATCH: Final = 32  # requests read before other work of the loop gets its turn
-_QUIET: Final = {errno.ENOSYS, errno.ENOENT, errno.EINTR}
 _in_header: Final = abi.IN_HEADER_START.unpack_from
 _caller: Final = abi.IN_HEADER_CALLER.unpack_from
 _io_in: Final = abi.IO_IN_START.unpack_from
@@ -80,6 +79,7 @@ class Session:
         self.withheld = 0
         self._fd = descriptor
         self._ops = ops
+        self._handlers = {**HANDLERS, **ops.handlers}
         self._now = clock.monotonic
         self._on_facts = on_facts
         self._on_end = on_end
@@ -87,6 +87,8 @@ class Session:
         self._header = bytearray(abi.HEADERS_SIZE)
         self._inflight: dict[int, tuple[float, int, asyncio.Task[None] | _Small]] = {}
         self._interrupted: set[int] = set()
+        self._repeats: set[int] = set()
+        self._fresh = False  # a request has come that is no repeat
         self._idle: asyncio.Future[None] | None = None
         self._reading = False
         self._paused = False
@@ -136,7 +138,19 @@ class Session:
 
     def invalidate_attributes(self, inode: int) -> None:
         """The kernel asks again for size and the rest; cached data stays. Raises OSError."""
-        body = abi.NOTIFY_INVAL_INODE.pack(inode, -1, 0)
+        self._invalidate(inode, -1)
+
+    def invalidate_pages(self, inode: int) -> None:
+        """The data go, too. Only from another thread: it waits for reads and writes that this one has to answer."""
+        self._invalidate(inode, 0)
+
+    @property
+    def settled(self) -> bool:
+        """Nothing that a process before this one has read is unanswered: the kernel repeats those first."""
+        return self._fresh and not self._repeats
+
+    def _invalidate(self, inode: int, offset: int) -> None:
+        body = abi.NOTIFY_INVAL_INODE.pack(inode, offset, 0)
         head = _out_header(abi.OUT_HEADER.size + len(body), abi.Notify.INVAL_INODE, 0)
         try:
             os.writev(self._fd, (head, body))
@@ -173,6 +187,9 @@ class Session:
                 self._fail_lost(unique)
             if unique & abi.RESEND_BIT:
                 self.statistics.resent += 1
+            elif not self._fresh and opcode not in _OUT_OF_ORDER:
+                self._fresh = True
+                self._repeats = {number for number in inflight if number & abi.RESEND_BIT}
             if opcode == _READ:
                 handle, offset, size = _io_in(header, 40)
                 started = now()
@@ -180,7 +197,7 @@ class Session:
                 if ops.start_read(node, handle, offset, size, small.done):
                     inflight[unique] = (started, opcode, small)
                 else:
-                    request = self._request(unique)
+                    request = self._io_request(unique)
                     task = start_task(self._read(request, unique, node, handle, offset, size, started))
                     inflight[unique] = (started, opcode, task)
             elif opcode == _WRITE:
@@ -191,7 +208,7 @@ class Session:
                 if ops.start_write(node, handle, offset, lease.data, small.done):
                     inflight[unique] = (started, opcode, small)
                 else:
-                    request = self._request(unique)
+                    request = self._io_request(unique)
                     task = start_task(self._write(request, unique, node, handle, offset, lease, started))
                     inflight[unique] = (started, opcode, task)
             else:
@@ -206,8 +223,13 @@ class Session:
         uid, gid, pid = _caller(self._header, abi.IN_HEADER_START.size)
         return Request(unique & ~abi.RESEND_BIT, unique & abi.RESEND_BIT != 0, uid, gid, pid)
 
+    def _io_request(self, unique: int) -> Request:
+        fields = abi.IO_IN.unpack_from(self._header, abi.IN_HEADER.size)
+        one = self._request(unique)
+        return Request(one.unique, one.repeated, one.uid, one.gid, one.pid, fields[5], fields[3])
+
     def _other(self, opcode: int, unique: int, node: int, body: memoryview) -> None:
-        handler = HANDLERS.get(opcode)
+        handler = self._handlers.get(opcode)
         if handler is not None:
             started = self._now()
             operation = handler(self._ops, self._request(unique), node, body)
@@ -229,7 +251,7 @@ class Session:
 
     def _init(self, unique: int, body: memoryview) -> None:
         try:
-            facts, reply = negotiate(body)
+            facts, reply = negotiate(body, self._ops.wanted)
         except OSError as error:
             self._log.error("FUSE handshake refused", reason=str(error))
             self._send_error(unique, errno.EPROTO)
@@ -245,6 +267,13 @@ class Session:
             self._send_error(unique, errno.EAGAIN)  # not seen yet, or just answered: the kernel sorts it out
         elif found[1] in INTERRUPTIBLE:
             self._interrupted.add(target)
+            self._loop.call_soon(self._cancel, target)  # a task that has not begun would end without an answer
+
+    def _cancel(self, unique: int) -> None:
+        found = self._inflight.get(unique)
+        if found is None:
+            self._interrupted.discard(unique)
+        else:
             found[2].cancel()
 
     # -- running
@@ -308,6 +337,7 @@ class Session:
     async def _call(self, operation: Any, unique: int, started: float) -> None:
         try:
             self._send(unique, await operation)
+            self._interrupted.discard(unique)  # it has come to its end all the same
         except BaseException as error:
             self._failed(unique, error)
         finally:
@@ -316,6 +346,8 @@ class Session:
 
     def _finish(self, unique: int) -> None:
         del self._inflight[unique]
+        if self._repeats:
+            self._repeats.discard(unique)
         if self._idle is not None and not self._inflight and not self._idle.done():
             self._idle.set_result(None)
 
@@ -330,7 +362,7 @@ class Session:
             self.withheld += 1
             return
         number = error_number(error)
-        if number not in _QUIET:
+        if number not in self._ops.ordinary:
             self.statistics.errors += 1
             self._log.warning("request failed", errno=errno.errorcode.get(number, number), reason=repr(error))
         self._send_error(unique, number)
