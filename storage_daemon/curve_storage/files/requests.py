@@ -1,0 +1,307 @@
+"""What a client asks of a partition: commands, which go through the log, and queries, which do not.
+
+Meta of both: HEAD. Payload: the request, a MessagePack array that begins with its tag. The reply's payload is a
+`Reply`; what POSIX calls an error is its `errno`, not an error frame. Tags are never given another meaning.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from curve_storage.files.model import Inode, Lock, Number, Record, Time, Usage, Word
+from curve_storage.units import MiB
+from curve_storage.wire import frame
+
+META_OP: Final = 64
+META_READ: Final = 65
+SCOPE: Final = "filesystem"
+"""Of tokens."""
+MOST_RECORDS: Final = 128
+"""In one command."""
+PAGE: Final = 1000
+"""The most items in one request or reply."""
+SESSION_TTL: Final = 30.0
+"""Seconds of silence after which a session's locks go to whoever wants them."""
+
+frame.declare(META_OP, payload=MiB)
+frame.declare(META_READ, payload=4 * MiB)
+
+
+class Head(NamedTuple):
+    """session: the mount, 0 for an administrator, whose commands may all be repeated. generation: of its data process.
+    number: of this command among that process's; low: the lowest whose answer may still be needed. unique: the kernel's
+    name for the request that it serves, by which a successor is given the same answer; 0: none. settled: no request
+    that an earlier process has read is still to come."""
+
+    group: int
+    filesystem: int
+    partition: int
+    session: int = 0
+    generation: int = 0
+    number: int = 0
+    low: int = 0
+    unique: int = 0
+    settled: bool = False
+
+    def pack(self) -> bytes:
+        return HEAD.pack(*self)
+
+
+HEAD: Final = Struct("<QIIQIQQQ?")
+
+Nodes = Annotated[list[Number], Meta(max_length=PAGE)]
+
+
+class Request(msgspec.Struct, array_like=True):
+    pass
+
+
+# ---- commands of administrators
+
+
+class Format(Request, tag=1):
+    """Makes the partition, with the root. keep: seconds for which objects and files stay after nothing names them."""
+
+    time: Time
+    keep: Word
+
+
+class Drop(Request, tag=2):
+    """Removes the partition for good."""
+
+
+class SetQuota(Request, tag=3):
+    most_bytes: Number | None
+    most_files: Number | None
+
+
+# ---- commands of mounts
+
+
+class Renew(Request, tag=4):
+    """A sign of life. held: open files that have no name."""
+
+    held: Nodes = []
+
+
+class Leave(Request, tag=5):
+    """The mount has ended."""
+
+
+class Make(Request, tag=6):
+    """A node of any type. name None: a file without one. or_open: a file of that name will do, where nobody has to be
+    asked whether the caller may read and write it."""
+
+    parent: Number
+    name: bytes | None
+    mode: Word
+    umask: Word
+    uid: Word
+    gid: Word
+    time: Time
+    device: Word = 0
+    target: bytes = b""
+    or_open: bool = False
+
+
+class Link(Request, tag=7):
+    node: Number
+    parent: Number
+    name: bytes
+    time: Time
+
+
+class Remove(Request, tag=8):
+    parent: Number
+    name: bytes
+    directory: bool
+    time: Time
+
+
+class Rename(Request, tag=9):
+    parent: Number
+    name: bytes
+    new_parent: Number
+    new_name: bytes
+    time: Time
+    no_replace: bool = False
+    exchange: bool = False
+
+
+class SetAttributes(Request, tag=10):
+    """None: stays as it is. EINPROGRESS: a large file is cut in steps, repeat it."""
+
+    node: Number
+    time: Time
+    mode: Word | None = None
+    uid: Word | None = None
+    gid: Word | None = None
+    size: Number | None = None
+    atime: Time | None = None
+    mtime: Time | None = None
+
+
+class SetXattr(Request, tag=11):
+    """value None: it is removed. flags: of setxattr(2). drop_setgid: an ACL set by somebody outside the file's
+    group."""
+
+    node: Number
+    name: bytes
+    value: bytes | None
+    time: Time
+    flags: Word = 0
+    drop_setgid: bool = False
+
+
+class Write(Request, tag=12):
+    """The objects are in the store. time: of the last write."""
+
+    node: Number
+    records: Annotated[list[Record], Meta(max_length=MOST_RECORDS)]
+    time: Time
+
+
+class Append(Request, tag=13):
+    """The records go to where the file ends, one behind the other, whatever their offsets say. ERANGE: they do not fit
+    there, for one is inline or would reach into the next chunk; the reply's inode says where that is."""
+
+    node: Number
+    records: Annotated[list[Record], Meta(min_length=1, max_length=2)]
+    time: Time
+
+
+class Allocate(Request, tag=14):
+    """fallocate(2); no space is set aside. EINPROGRESS: repeat it."""
+
+    node: Number
+    offset: Number
+    length: Number
+    clear: bool
+    keep_size: bool
+    time: Time
+
+
+class SetLock(Request, tag=15):
+    """EAGAIN: somebody else has it. release: the range is given up."""
+
+    node: Number
+    lock: Lock
+    release: bool = False
+
+
+class CloseLocks(Request, tag=16):
+    """All locks of these owners go. last: the file is not open in this mount any more."""
+
+    node: Number
+    owners: list[int]
+    last: bool
+
+
+class Sweep(Request, tag=17):
+    """A step of removing what nobody needs. deleted: keys of garbage whose objects are gone."""
+
+    deleted: Annotated[list[bytes], Meta(max_length=PAGE)] = []
+
+
+# ---- queries
+
+
+class Lookup(Request, tag=64):
+    parent: Number
+    name: bytes
+
+
+class GetInode(Request, tag=65):
+    node: Number
+
+
+class List(Request, tag=66):
+    """Entries behind the position `after`."""
+
+    node: Number
+    after: Number
+    limit: Annotated[int, Meta(gt=0, le=PAGE)]
+
+
+class GetXattr(Request, tag=67):
+    """name None: all names, each ended by a zero byte."""
+
+    node: Number
+    name: bytes | None
+
+
+class GetRecords(Request, tag=68):
+    """Those of a chunk, the oldest first, from behind the order `after`; `more` when they are not all."""
+
+    node: Number
+    chunk: Number
+    after: Number = 0
+
+
+class NextChunk(Request, tag=69):
+    """The first with records from this one on, as `number`; ENXIO without one."""
+
+    node: Number
+    chunk: Number
+
+
+class GetLock(Request, tag=70):
+    """One that is in the way of this one."""
+
+    node: Number
+    lock: Lock
+
+
+class GetUsage(Request, tag=71):
+    pass
+
+
+class GetChores(Request, tag=72):
+    """nodes: those of `held` that have no name; garbage: what may be deleted now; more: a `Sweep` has work;
+    number: milliseconds for which a file without a name stays."""
+
+    held: Nodes = []
+
+
+class Listed(msgspec.Struct, array_like=True):
+    name: bytes
+    position: int
+    inode: Inode
+
+
+class Garbage(msgspec.Struct, array_like=True):
+    key: bytes
+    node: int
+    record: Record
+
+
+class Reply(msgspec.Struct, omit_defaults=True):
+    errno: int = 0
+    inode: Inode | None = None
+    number: int = 0
+    more: bool = False
+    data: bytes = b""
+    entries: list[Listed] = []
+    records: list[tuple[int, Record]] = []
+    """Each with its order."""
+    nodes: list[int] = []
+    garbage: list[Garbage] = []
+    lock: Lock | None = None
+    usage: Usage | None = None
+
+
+Administration = Format | Drop | SetQuota
+Command = (
+    Administration | Renew | Leave | Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | Append
+    | Allocate | SetLock | CloseLocks | Sweep
+)  # fmt: skip
+Query = Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores
+
+encode: Final = msgspec.msgpack.Encoder().encode
+decode_command: Final = msgspec.msgpack.Decoder(Command).decode
+decode_query: Final = msgspec.msgpack.Decoder(Query).decode
+decode_reply: Final = msgspec.msgpack.Decoder(Reply).decode

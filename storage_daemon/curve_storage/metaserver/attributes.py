@@ -1,0 +1,97 @@
+"""Owner, mode, times and extended attributes. Who may change them the kernel has judged."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+
+from curve_storage.files.model import LARGEST_XATTR, LONGEST_NAME, Inode
+from curve_storage.files.requests import Reply, SetAttributes, SetXattr
+from curve_storage.metaserver import acl, contents, keys
+from curve_storage.metaserver.partition import Partition, refuse
+
+
+def set_attributes(partition: Partition, wanted: SetAttributes) -> Reply:
+    inode = partition.inode(wanted.node)
+    partition.changed(inode, wanted.time)
+    if wanted.size is not None:
+        inode.mtime = wanted.time
+        if not contents.resize(partition, inode, wanted.size):
+            return Reply(errno.EINPROGRESS)
+    if wanted.mode is not None:
+        inode.mode = stat.S_IFMT(inode.mode) | stat.S_IMODE(wanted.mode)
+        if (access := xattr(partition, inode, acl.ACCESS)) is not None:
+            _store(partition, inode, acl.ACCESS, acl.with_mode(access, inode.mode))
+    for name in ("uid", "gid", "atime", "mtime"):
+        if (value := getattr(wanted, name)) is not None:
+            setattr(inode, name, value)
+    return Reply(inode=inode)
+
+
+def xattr(partition: Partition, inode: Inode, name: bytes) -> bytes | None:
+    return partition.get(keys.key(keys.XATTR, inode.node) + name) if inode.xattr_names else None
+
+
+def xattr_names(partition: Partition, inode: Inode) -> list[bytes]:
+    start = keys.key(keys.XATTR, inode.node)
+    return [key[len(start) :] for key, _ in partition.below(start)] if inode.xattr_names else []
+
+
+def set_xattr(partition: Partition, wanted: SetXattr) -> Reply:
+    inode, name, value = partition.inode(wanted.node), wanted.name, wanted.value
+    if not 0 < len(name) <= LONGEST_NAME or b"\0" in name:
+        refuse(errno.ERANGE)
+    if value is not None and len(value) > LARGEST_XATTR:
+        refuse(errno.E2BIG)
+    there = xattr(partition, inode, name) is not None
+    if name in (acl.ACCESS, acl.DEFAULT):
+        value = _take_acl(inode, name, value, wanted.drop_setgid)
+    elif there and wanted.flags & os.XATTR_CREATE:
+        refuse(errno.EEXIST)
+    elif not there and (value is None or wanted.flags & os.XATTR_REPLACE):
+        refuse(errno.ENODATA)
+    _store(partition, inode, name, value)
+    partition.changed(inode, wanted.time)
+    return Reply(inode=inode)
+
+
+def _take_acl(inode: Inode, name: bytes, value: bytes | None, drop_setgid: bool) -> bytes | None:
+    """What of it is to be stored beside the mode."""
+    if value is None:
+        return None
+    permissions = acl.mode_of(value)
+    if name == acl.DEFAULT:
+        return value if inode.is_directory else refuse(errno.EACCES)
+    inode.mode = inode.mode & ~0o777 & ~(stat.S_ISGID if drop_setgid else 0) | permissions
+    return value if acl.says_more_than_a_mode(value) else None
+
+
+def inherit(partition: Partition, parent: Inode, inode: Inode, umask: int) -> None:
+    """Group and permissions of a new node, by its directory: inode(7), acl(5)."""
+    if parent.mode & stat.S_ISGID:
+        inode.gid = parent.gid
+        if inode.is_directory:
+            inode.mode |= stat.S_ISGID
+    if stat.S_ISLNK(inode.mode):
+        return
+    default = xattr(partition, parent, acl.DEFAULT)
+    if default is None:
+        inode.mode &= ~(umask & 0o777)
+        return
+    inode.mode &= ~0o777 | acl.mode_of(default)
+    if acl.says_more_than_a_mode(default):
+        _store(partition, inode, acl.ACCESS, acl.with_mode(default, inode.mode))
+    if inode.is_directory:
+        _store(partition, inode, acl.DEFAULT, default)
+
+
+def _store(partition: Partition, inode: Inode, name: bytes, value: bytes | None) -> None:
+    key = keys.key(keys.XATTR, inode.node) + name
+    inode.xattr_names += (len(name) + 1) * ((value is not None) - (xattr(partition, inode, name) is not None))
+    if inode.xattr_names > LARGEST_XATTR:
+        refuse(errno.ENOSPC)
+    if value is None:
+        partition.delete(key)
+    else:
+        partition.put(key, value)

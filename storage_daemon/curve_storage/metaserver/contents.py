@@ -1,0 +1,146 @@
+"""The records of a file. Size and records change in one command, after the objects were stored.
+
+Behind a file's size its records say nothing but zeros. A record that goes becomes garbage in the same command: no
+object is deleted that a record names, and none that one has named is forgotten.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import msgspec
+
+from curve_storage.files.model import CHUNK, INLINE, LARGEST, PIECE, Inode, Record
+from curve_storage.files.requests import Allocate, Append, Reply, Write, encode
+from curve_storage.metaserver import keys
+from curve_storage.metaserver.partition import Partition, refuse
+
+STEP: Final = 512
+"""Records after which a command begins no further chunk: all others wait for it."""
+_LOOKED_AT: Final = 32
+"""So many of a chunk's newest records go when a new one covers them. Older ones are left to compaction."""
+
+decode_record: Final = msgspec.msgpack.Decoder(Record).decode
+
+
+def write(partition: Partition, wanted: Write) -> Reply:
+    inode = partition.inode(wanted.node)
+    if not all(map(_fits, wanted.records)):
+        refuse(errno.EINVAL)
+    with _changing(partition, inode):
+        _add(partition, inode, wanted.records)
+    inode.mtime, inode.ctime = wanted.time, max(inode.ctime, wanted.time)
+    return Reply(inode=inode)
+
+
+def append(partition: Partition, wanted: Append) -> Reply:
+    inode = partition.inode(wanted.node)
+    if inode.size + sum(record.length for record in wanted.records) > LARGEST:
+        refuse(errno.EFBIG)
+    placed, end = [], inode.size
+    for record in wanted.records:
+        placed.append(msgspec.structs.replace(record, offset=end))
+        end += record.length
+    if not all(map(_fits, placed)):
+        return Reply(errno.ERANGE, inode=inode)
+    return write(partition, Write(wanted.node, placed, wanted.time))
+
+
+def allocate(partition: Partition, wanted: Allocate) -> Reply:
+    inode, end = partition.inode(wanted.node), wanted.offset + wanted.length
+    if end > LARGEST:
+        refuse(errno.EFBIG)
+    with _changing(partition, inode):
+        inode.mtime = inode.ctime = wanted.time
+        if wanted.clear and _clear(partition, inode, wanted.offset, min(end, inode.size)) > wanted.offset:
+            return Reply(errno.EINPROGRESS)
+        if not wanted.keep_size:
+            inode.size = max(inode.size, end)
+    return Reply(inode=inode)
+
+
+def resize(partition: Partition, inode: Inode, size: int) -> bool:
+    """False: it has only become shorter, and needs another step."""
+    with _changing(partition, inode):
+        inode.size = _clear(partition, inode, size, LARGEST, inode.size) if size < inode.size else size
+    return inode.size == size
+
+
+@contextmanager
+def _changing(partition: Partition, inode: Inode) -> Iterator[None]:
+    if not inode.is_file:
+        refuse(errno.EISDIR if inode.is_directory else errno.EINVAL)
+    before = inode.used
+    partition.changed(inode)
+    inode.version += 1
+    yield
+    if inode.links:
+        partition.count(inode.used - before)
+
+
+def _fits(record: Record) -> bool:
+    if record.end > LARGEST or record.offset // CHUNK != (record.end - 1) // CHUNK:
+        return False
+    if record.objects is not None:
+        return not record.data and len(record.objects.checksums) == 4 * -(-record.length // PIECE)
+    return len(record.data) == record.length and record.end <= INLINE
+
+
+def _add(partition: Partition, inode: Inode, records: list[Record]) -> None:
+    for chunk in sorted({record.offset // CHUNK for record in records if record.offset < inode.size}):
+        for key, value in partition.below(keys.key(keys.RECORD, inode.node, chunk), _LOOKED_AT, backwards=True):
+            old = decode_record(value)
+            if any(new.offset <= old.offset and old.end <= new.end for new in records):
+                _drop(partition, inode, key, old)
+    for record in records:
+        _put(partition, inode, record)
+        inode.stored += record.length
+        inode.size = max(inode.size, record.end)
+
+
+def _put(partition: Partition, inode: Inode, record: Record) -> None:
+    inode.records += 1
+    partition.put(keys.key(keys.RECORD, inode.node, record.offset // CHUNK, inode.records), encode(record))
+
+
+def _drop(partition: Partition, inode: Inode, key: bytes, record: Record) -> None:
+    partition.delete(key)
+    if not record.is_hole:
+        inode.stored -= record.length
+    if record.objects is not None:
+        order = keys.numbers(key, 3)[2]
+        partition.put(keys.key(keys.GARBAGE, partition.state.clock, inode.node, order), encode(record))
+
+
+def _clear(partition: Partition, inode: Inode, start: int, end: int, size: int = LARGEST) -> int:
+    """Makes zeros of the bytes from `start` to before `end`, chunk by chunk from the back. Returns from where on they
+    are zeros now, but no more than `size`: `start` when it is done."""
+    if start >= end or not inode.records:
+        return start
+    inode.cuts += 1
+    first = keys.key(keys.RECORD, inode.node, start // CHUNK)
+    before, dropped = (end - 1) // CHUNK + 1, 0
+    while last := partition.scan(first, keys.key(keys.RECORD, inode.node, before), 1, backwards=True):
+        if dropped >= STEP:
+            return min(before * CHUNK, size)
+        before = keys.numbers(last[0][0], 2)[1]
+        dropped += _clear_chunk(partition, inode, before, max(start, before * CHUNK), min(end, (before + 1) * CHUNK))
+    return start
+
+
+def _clear_chunk(partition: Partition, inode: Inode, chunk: int, start: int, end: int) -> int:
+    """How many records have gone."""
+    dropped, shows = 0, False
+    for key, value in partition.below(keys.key(keys.RECORD, inode.node, chunk)):
+        record = decode_record(value)
+        if start <= record.offset and record.end <= end:
+            _drop(partition, inode, key, record)
+            dropped += 1
+        elif record.offset < end and start < record.end and not record.is_hole:
+            shows = True
+    if shows:
+        _put(partition, inode, Record(start, end - start))
+    return dropped

@@ -1,0 +1,91 @@
+"""What a leader answers from the state that it has applied. Every reply is bounded in size and in work."""
+
+from __future__ import annotations
+
+import errno
+from typing import assert_never
+
+from curve_storage.files import requests as r
+from curve_storage.files.requests import PAGE, Head, Listed, Reply
+from curve_storage.metaserver import attributes, contents, keys, locks, names, sweep
+from curve_storage.metaserver.commands import missing
+from curve_storage.metaserver.engine import Keys
+from curve_storage.metaserver.partition import Partition, refuse
+from curve_storage.units import MiB
+
+_REPLY = MiB
+"""Bytes after which no further item is added."""
+
+
+def answer(stored: Keys, head: Head, query: r.Query) -> Reply:
+    """Raises InvalidArgument without the partition, and what `stored` raises."""
+    partition = Partition(stored, head.filesystem, head.partition)
+    if not partition.exists or partition.state.dropped:
+        raise missing(head)
+    try:
+        return _answer(partition, query)
+    except OSError as error:
+        return Reply(error.errno or errno.EIO)
+
+
+def _answer(partition: Partition, query: r.Query) -> Reply:
+    match query:
+        case r.Lookup():
+            entry = names.find(partition, query.parent, query.name) or refuse(errno.ENOENT)
+            return Reply(inode=partition.inode(entry.node))
+        case r.GetInode():
+            return Reply(inode=partition.inode(query.node))
+        case r.GetRecords():
+            return _records(partition, query)
+        case r.List():
+            return _list(partition, query)
+        case r.GetXattr():
+            return Reply(data=_xattr(partition, query))
+        case r.NextChunk():
+            start = keys.key(keys.RECORD, query.node)
+            found = partition.scan(keys.key(keys.RECORD, query.node, query.chunk), keys.behind(start), 1)
+            return Reply(number=keys.numbers(found[0][0], 2)[1]) if found else refuse(errno.ENXIO)
+        case r.GetLock():
+            return Reply(lock=locks.in_the_way(partition, query.node, query.lock))
+        case r.GetUsage():
+            return Reply(usage=partition.state.usage)
+        case r.GetChores():
+            nameless = [node for node in query.held if (inode := partition.find(node)) and not inode.links]
+            return Reply(
+                nodes=nameless,
+                garbage=sweep.garbage(partition),
+                more=sweep.has_work(partition),
+                number=partition.state.keep,
+            )
+        case _:
+            assert_never(query)
+
+
+def _xattr(partition: Partition, query: r.GetXattr) -> bytes:
+    inode = partition.inode(query.node)
+    if query.name is None:
+        return b"".join(name + b"\0" for name in attributes.xattr_names(partition, inode))
+    value = attributes.xattr(partition, inode, query.name)
+    return refuse(errno.ENODATA) if value is None else value
+
+
+def _list(partition: Partition, query: r.List) -> Reply:
+    reply, size = Reply(inode=partition.inode(query.node)), 0
+    start, end = keys.key(keys.POSITION, query.node, query.after + 1), keys.key(keys.POSITION, query.node + 1)
+    for key, value in partition.scan(start, end, query.limit):
+        inode = partition.inode(int.from_bytes(value[:8]))
+        reply.entries.append(Listed(value[8:], keys.numbers(key, 2)[1], inode))
+        if (size := size + len(inode.target)) > _REPLY:
+            break
+    return reply
+
+
+def _records(partition: Partition, query: r.GetRecords) -> Reply:
+    reply, size = Reply(inode=partition.inode(query.node)), 0
+    start = keys.key(keys.RECORD, query.node, query.chunk, query.after + 1)
+    for key, value in partition.scan(start, keys.key(keys.RECORD, query.node, query.chunk + 1), PAGE):
+        reply.records.append((keys.numbers(key, 3)[2], contents.decode_record(value)))
+        if (size := size + len(value)) > _REPLY:
+            break
+    reply.more = size > _REPLY or len(reply.records) == PAGE
+    return reply

@@ -1,0 +1,83 @@
+"""Exactly once: a mount's commands may arrive twice, late, and again from its next data process.
+
+A process numbers its commands, and tells the lowest number whose answer it may still need. Answers are kept until then;
+what comes with a lower number is a late copy. A successor knows no numbers, but the kernel gives it the unanswered
+requests under their old names: so answers are found by that name, and those of earlier processes stay until the present
+one says that no such request is left.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from curve_storage.errors import Aborted, CurveError, Fenced
+from curve_storage.files.requests import SESSION_TTL, Head, encode
+from curve_storage.metaserver import keys
+from curve_storage.metaserver.partition import Partition
+
+
+class Answer(msgspec.Struct, array_like=True):
+    generation: int
+    number: int
+    reply: bytes
+
+
+class Session(msgspec.Struct, array_like=True):
+    """seen: on the partition's clock. answers: by the kernel's name, else by the negative number. left: the mount has
+    ended; this stays, so that no late command takes effect."""
+
+    generation: int = 0
+    low: int = 0
+    seen: int = 0
+    answers: dict[int, Answer] = {}
+    left: bool = False
+
+    def refusal(self, head: Head) -> CurveError | None:
+        """Why the command must not be applied."""
+        where = f"mount {head.session:x}"
+        if head.generation < self.generation or self.left:
+            return Fenced("another process serves this mount now, or it has ended", where=where)
+        if head.generation == self.generation and head.number < self.low:
+            return Aborted("this is a late copy of a command that was answered", where=where)
+        return None
+
+    def hear(self, head: Head, clock: int) -> bytes | None:
+        """The reply that this command has had before."""
+        self.low = max(self.low, head.low) if head.generation == self.generation else head.low
+        self.generation, self.seen = head.generation, clock
+        known = self.answers.get(_name(head))
+        self.answers = {
+            name: answer
+            for name, answer in self.answers.items()
+            if (answer.number >= self.low if answer.generation == head.generation else name > 0 and not head.settled)
+        }
+        if known is None or (not head.unique and known.generation != head.generation):
+            return None
+        self.keep(head, known.reply)
+        return known.reply
+
+    def keep(self, head: Head, reply: bytes) -> None:
+        self.answers[_name(head)] = Answer(head.generation, head.number, reply)
+
+
+_decode: Final = msgspec.msgpack.Decoder(Session).decode
+
+
+def _name(head: Head) -> int:
+    return head.unique or -head.number
+
+
+def load(partition: Partition, session: int) -> Session:
+    found = partition.get(keys.key(keys.SESSION, session))
+    return Session() if found is None else _decode(found)
+
+
+def store(partition: Partition, number: int, session: Session) -> None:
+    partition.put(keys.key(keys.SESSION, number), encode(session))
+
+
+def alive(partition: Partition, number: int) -> bool:
+    session = load(partition, number)
+    return not session.left and partition.state.clock - session.seen <= SESSION_TTL * 1000

@@ -1,0 +1,33 @@
+"""What every store does. Names are relative to the prefix that it was opened with, with at most one slash.
+
+All methods raise Unavailable for what may pass (network, credentials, a disk's error): never NotFound for that.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class ObjectStore(Protocol):
+    where: str
+    """For people; without secrets."""
+
+    async def prepare(self) -> None:
+        """Makes the prefix, where that has to be done."""
+        ...
+
+    async def put(self, name: str, data: bytes) -> None:
+        """Durable when it returns. May be repeated with the same data. Raises NoSpace."""
+        ...
+
+    async def get(self, name: str, offset: int, length: int) -> bytes:
+        """Fewer bytes where the object ends before. Raises NotFound."""
+        ...
+
+    async def delete(self, names: list[str]) -> None:
+        """What is not there is fine."""
+        ...
+
+    async def clear(self) -> None:
+        """Deletes everything below the prefix."""
+        ...

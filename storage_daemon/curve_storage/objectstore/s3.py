@@ -1,0 +1,72 @@
+"""Objects in a bucket of S3, or of a server that speaks its protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import Any
+
+import obstore
+import obstore.store
+from obstore.exceptions import BaseError
+
+from curve_storage.errors import NotFound, Unavailable
+
+_SAID = 400
+"""Characters of the library's message that are passed on."""
+
+
+class S3Store:
+    """Implements api.ObjectStore. options: endpoint, region, access_key_id, secret_access_key; what is missing is taken
+    from the AWS variables of the environment, or from the machine's role."""
+
+    def __init__(self, bucket: str, prefix: str, options: Mapping[str, str]) -> None:
+        self.where = f"s3://{bucket}/{prefix}"
+        config: Any = dict(options)
+        with self._errors():
+            self._store = obstore.store.S3Store(
+                bucket,
+                prefix=prefix,
+                config=config,
+                client_options={"allow_http": True},
+                retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=10)},  # callers go on, and say why
+            )
+
+    async def prepare(self) -> None:
+        """A prefix need not be made."""
+
+    async def put(self, name: str, data: bytes) -> None:
+        with self._errors():
+            await obstore.put_async(self._store, name, data, use_multipart=False)
+
+    async def get(self, name: str, offset: int, length: int) -> bytes:
+        with self._errors():
+            try:
+                return bytes(await obstore.get_range_async(self._store, name, start=offset, length=length))
+            except FileNotFoundError as error:
+                if "NoSuchBucket" in str(error):
+                    raise
+                raise NotFound("there is no such object", where=f"{self.where}/{name}") from None
+
+    async def delete(self, names: list[str]) -> None:
+        with self._errors():
+            await obstore.delete_async(self._store, names)
+
+    async def clear(self) -> None:
+        with self._errors():
+            async for found in obstore.list(self._store, chunk_size=1000):
+                with suppress(FileNotFoundError):
+                    await obstore.delete_async(self._store, [each["path"] for each in found])
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (BaseError, OSError) as error:
+            said = " ".join(str(error).partition("Debug source:")[0].split())[:_SAID]
+            raise Unavailable(
+                f"the store cannot be used: {said}",
+                where=self.where,
+                todo="Check endpoint, bucket and credentials, and that this machine reaches the server",
+            ) from error
