@@ -91,6 +91,9 @@ class MdsConfig(ConfigModel):
         description="seconds for which all daemons must have known a higher feature level before it is raised; until "
         "then the release before can come back. Later by hand: curve scheduler disable level",
     )
+    file_store: str = Field(
+        default="", description="store of file systems that are made without one: s3://bucket[/path], or a directory"
+    )
     pool_wait: float = Field(default=10.0, ge=0, description="seconds CreatePool waits for leaders")
     fence_timeout: float = Field(default=8.0, gt=0)
     schedulers: SchedulersConfig = SchedulersConfig()

@@ -19,9 +19,11 @@ from curve_storage.mds.common_time import CommonTime
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.etcd_store import EtcdStore
 from curve_storage.mds.figures import Figures
+from curve_storage.mds.filesystems_service import FilesystemsService
 from curve_storage.mds.servicers import add_services
 from curve_storage.mds.term import Term
 from curve_storage.mds.transport import WireTransport
+from curve_storage.proto.filesystems_pb2_grpc import add_FilesystemsServicer_to_server
 from curve_storage.proto.mds_pb2_grpc import add_RelayServicer_to_server
 from curve_storage.rpc.relay import RelayService
 from curve_storage.rpc.server import listen, make_server
@@ -112,6 +114,7 @@ class Daemon:
         endpoint = HttpEndpoint(*split_address(config.http), metrics.registry(), lambda: None, self.ready)
         server = make_server()
         add_services(server, self)
+        add_FilesystemsServicer_to_server(FilesystemsService(self), server)
         relay = RelayService(lambda: self.leader()[1], config.advertise, config.tls)
         add_RelayServicer_to_server(relay, server)
         listen(server, config.listen, config.tls)

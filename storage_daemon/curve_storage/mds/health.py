@@ -42,7 +42,8 @@ def word(reasons: Iterable[Reason]) -> str:
 
 
 def name(record: ChunkServerRecord) -> str:
-    return f"chunkserver {record.id} (server {record.server}, {record.address or 'address unknown'})"
+    kind = "chunkserver" if record.kind == BLOCK else "metaserver"
+    return f"{kind} {record.id} (server {record.server}, {record.address or 'address unknown'})"
 
 
 def enumerate_some(items: list[str]) -> str:

@@ -30,6 +30,7 @@ CREATED = 0
 DELETING = 1
 BLOCK = 0
 """Of proto PoolKind: what a record is whose writer knew no kinds."""
+META = 1
 
 
 Place = tuple[int, str]
@@ -222,6 +223,37 @@ class CopysetRecord(Record, frozen=True, kw_only=True):
         return f"{PREFIX}copyset/{self.pool:08x}/{self.id:08x}"
 
 
+class FilesystemRecord(Record, frozen=True, kw_only=True):
+    """store, store_options, prefix: where its objects are, see `objectstore.location`. partitions: (pool, copyset) of
+    each, by its number. status: proto FilesystemStatus."""
+
+    id: int
+    name: str
+    store: str
+    prefix: str
+    partitions: tuple[tuple[int, int], ...]
+    store_options: dict[str, str] = {}
+    status: int = 0
+    created_ms: int = 0
+
+    @property
+    def key(self) -> str:
+        return f"{PREFIX}filesystem/{self.id:08x}"
+
+
+class MountRecord(Record, frozen=True, kw_only=True):
+    id: int
+    filesystem: int
+    node: str
+    path: str
+    read_only: bool = False
+    mounted_ms: int = 0
+
+    @property
+    def key(self) -> str:
+        return f"{PREFIX}mount/{self.id:016x}"
+
+
 class Counter(Record, frozen=True, kw_only=True):
     """Ids below `reserved` may have been given out."""
 
@@ -278,6 +310,8 @@ TABLES: dict[str, type[Record]] = {
     "chunkserver": ChunkServerRecord,
     "pool": PoolRecord,
     "copyset": CopysetRecord,
+    "filesystem": FilesystemRecord,
+    "mount": MountRecord,
     "counter": Counter,
     "cluster": ClusterRecord,
     "level": LevelRecord,

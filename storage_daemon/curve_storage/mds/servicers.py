@@ -45,7 +45,7 @@ def time_left(context: Context[Any, Any]) -> float:
     return NO_DEADLINE if remaining is None else max(0.1, remaining - REPLY_MARGIN)
 
 
-class _Service:
+class Service:
     def __init__(self, leadership: Leadership) -> None:
         self._leadership = leadership
 
@@ -71,7 +71,7 @@ class _Service:
         return await term.run(work(term))
 
 
-class NamespaceService(_Service, rpc.NamespaceServicer):
+class NamespaceService(Service, rpc.NamespaceServicer):
     async def _entry(
         self, context: Context[Any, Any], work: Callable[[Term], Coroutine[Any, Any, Entry]]
     ) -> pb.VolumeReply:
@@ -254,7 +254,7 @@ class NamespaceService(_Service, rpc.NamespaceServicer):
         return pb.Empty()
 
 
-class TopologyService(_Service, rpc.TopologyServicer):
+class TopologyService(Service, rpc.TopologyServicer):
     async def RegisterChunkServer(
         self, request: pb.RegisterChunkServerRequest, context: Context[Any, Any]
     ) -> pb.RegisterChunkServerReply:
@@ -364,12 +364,12 @@ async def take_report(term: Term, request: pb.HeartbeatRequest) -> pb.HeartbeatR
     return messages.answer(given, term.cleaner.removed)
 
 
-class HeartbeatService(_Service, rpc.HeartbeatServicer):
+class HeartbeatService(Service, rpc.HeartbeatServicer):
     async def Report(self, request: pb.HeartbeatRequest, context: Context[Any, Any]) -> pb.HeartbeatReply:
         return await take_report(self._leadership.term(), request)
 
 
-class ScheduleService(_Service, rpc.ScheduleServicer):
+class ScheduleService(Service, rpc.ScheduleServicer):
     async def GetStatus(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ScheduleStatusReply:
         term = self._leadership.term()
         return pb.ScheduleStatusReply(
@@ -395,7 +395,7 @@ class ScheduleService(_Service, rpc.ScheduleServicer):
         return pb.Empty()
 
 
-class AdminService(_Service, rpc.AdminServicer):
+class AdminService(Service, rpc.AdminServicer):
     async def GetLeader(self, request: pb.Empty, context: Context[Any, Any]) -> pb.LeaderReply:
         name, address = self._leadership.leader()
         return pb.LeaderReply(name=name, address=address)

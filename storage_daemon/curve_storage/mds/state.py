@@ -32,8 +32,10 @@ from curve_storage.mds.records import (
     CopysetRecord,
     Counter,
     Entry,
+    FilesystemRecord,
     Freed,
     LevelRecord,
+    MountRecord,
     PoolRecord,
     Record,
     SchedulerRecord,
@@ -63,6 +65,8 @@ class Tables:
     pools: dict[int, PoolRecord] = field(default_factory=dict)
     copysets: dict[CopysetKey, CopysetRecord] = field(default_factory=dict)
     copysets_of: dict[int, set[CopysetKey]] = field(default_factory=dict)
+    filesystems: dict[int, FilesystemRecord] = field(default_factory=dict)
+    mounts: dict[int, MountRecord] = field(default_factory=dict)
     counters: dict[str, int] = field(default_factory=dict)
     cluster: ClusterRecord | None = None
     level: int = OLDEST
@@ -96,6 +100,10 @@ class Tables:
                 return self.chunkservers.get(record.id)
             case CopysetRecord():
                 return self.copysets.get((record.pool, record.id))
+            case FilesystemRecord():
+                return self.filesystems.get(record.id)
+            case MountRecord():
+                return self.mounts.get(record.id)
         return None
 
     def put(self, record: Record) -> None:
@@ -130,6 +138,10 @@ class Tables:
                 self.pools[record.id] = record
                 for key in self.pool_copysets.get(record.id, ()):
                     self._check_members(key, record)
+            case FilesystemRecord():
+                self.filesystems[record.id] = record
+            case MountRecord():
+                self.mounts[record.id] = record
             case Counter():
                 self.counters[record.name] = record.reserved
             case ClusterRecord():
@@ -180,6 +192,10 @@ class Tables:
                 self.unsized.discard(key)
                 self.crowded.discard(key)
                 self.fresh.discard(key)
+            case FilesystemRecord():
+                del self.filesystems[record.id]
+            case MountRecord():
+                del self.mounts[record.id]
 
     def _put_chunkserver(self, record: ChunkServerRecord) -> None:
         old = self.chunkservers.get(record.id)

@@ -19,6 +19,7 @@ from curve_storage.mds.cleaner import Cleaner
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.core import Core, Signer
 from curve_storage.mds.fence import CopysetCaller, Target, Transport
+from curve_storage.mds.filesystems import Filesystems
 from curve_storage.mds.heartbeat import Heartbeats
 from curve_storage.mds.levels import Levels
 from curve_storage.mds.lineage import STAMP_INTERVAL, Lineage
@@ -74,6 +75,7 @@ class Term:
         self.heartbeats = Heartbeats(self.core, self.topology, self.lineage)
         self.scheduling = Scheduling(self.core)
         self.cleaner = Cleaner(self.core, self.namespace)
+        self.filesystems = Filesystems(self.core)
         self.levels = Levels(self.core, members)
 
     async def start(self, *, background: bool = True) -> int:

@@ -35,6 +35,8 @@ from curve_storage.mds.store import MAX_CHANGES
 DEFAULT_PHYSICAL_POOL = "default"
 DEFAULT_REPLICAS = 3
 MAX_COPYSETS = 100_000
+PER_METASERVER = 6
+"""Copysets, unless a pool says how many: each is a database with buffers of its own."""
 _FORGOTTEN = 1000
 """Ids that metadata may lack which are older than the newest."""
 
@@ -399,7 +401,7 @@ class Topology:
                 zones=zones,
                 count=copysets,
                 scatter_width=scatter_width,
-                per_chunkserver=self._core.config.copysets_per_chunkserver,
+                per_chunkserver=self._core.config.copysets_per_chunkserver if kind == BLOCK else PER_METASERVER,
                 where=f"physical pool {physical_pool}",
                 rng=self._core.rng,
             )

@@ -24,17 +24,17 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$curve_storage/proto/volumehost.proto\x12\x13\x63urve.volumehost.v1\"\x81\x01\n\rAttachRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12-\n\x07\x62\x61\x63kend\x18\x04 \x01(\x0e\x32\x1c.curve.volumehost.v1.Backend\x12\x11\n\tread_only\x18\x05 \x01(\x08\"\xc7\x02\n\nAttachment\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12-\n\x07\x62\x61\x63kend\x18\x04 \x01(\x0e\x32\x1c.curve.volumehost.v1.Backend\x12\x11\n\tread_only\x18\x05 \x01(\x08\x12\x0e\n\x06\x64\x65vice\x18\x06 \x01(\t\x12\x12\n\nnbd_socket\x18\x07 \x01(\t\x12\x14\n\x0c\x62\x61\x63king_file\x18\x08 \x01(\t\x12\x0c\n\x04size\x18\t \x01(\x04\x12\x0b\n\x03pid\x18\n \x01(\r\x12\x11\n\ttakeovers\x18\x0b \x01(\r\x12\x0f\n\x07version\x18\x0c \x01(\t\x12+\n\x06health\x18\r \x01(\x0e\x32\x1b.curve.volumehost.v1.Health\x12\x0f\n\x07message\x18\x0e \x01(\t\x12\x10\n\x08warnings\x18\x0f \x03(\t\"B\n\x0b\x41ttachReply\x12\x33\n\nattachment\x18\x01 \x01(\x0b\x32\x1f.curve.volumehost.v1.Attachment\"1\n\rDetachRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"0\n\rResizeRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04size\x18\x02 \x01(\x04\"#\n\x0eUpgradeRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\"\xa4\x01\n\x0cUpgradeReply\x12\x37\n\x08upgraded\x18\x01 \x03(\x0b\x32%.curve.volumehost.v1.UpgradeReply.One\x1a[\n\x03One\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0f\n\x07old_pid\x18\x02 \x01(\r\x12\x0f\n\x07new_pid\x18\x03 \x01(\r\x12\x10\n\x08stall_ms\x18\x04 \x01(\r\x12\r\n\x05\x65rror\x18\x05 \x01(\t\"\r\n\x0bListRequest\"A\n\tListReply\x12\x34\n\x0b\x61ttachments\x18\x01 \x03(\x0b\x32\x1f.curve.volumehost.v1.Attachment\"!\n\x0cStatsRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\"\xb7\x01\n\nStatsReply\x12\x33\n\nattachment\x18\x01 \x01(\x0b\x32\x1f.curve.volumehost.v1.Attachment\x12\r\n\x05reads\x18\x02 \x01(\x04\x12\x0e\n\x06writes\x18\x03 \x01(\x04\x12\x12\n\nread_bytes\x18\x04 \x01(\x04\x12\x13\n\x0bwrite_bytes\x18\x05 \x01(\x04\x12\x10\n\x08inflight\x18\x06 \x01(\r\x12\x1a\n\x12oldest_inflight_ms\x18\x07 \x01(\x04\"&\n\x16\x46ilesystemStatsRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\"\x83\x01\n\x14\x46ilesystemStatsReply\x12\x13\n\x0btotal_bytes\x18\x01 \x01(\x04\x12\x12\n\nfree_bytes\x18\x02 \x01(\x04\x12\x17\n\x0f\x61vailable_bytes\x18\x03 \x01(\x04\x12\x14\n\x0ctotal_inodes\x18\x04 \x01(\x04\x12\x13\n\x0b\x66ree_inodes\x18\x05 \x01(\x04\"\r\n\x0bInfoRequest\"K\n\tInfoReply\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06resend\x18\x03 \x01(\x08\x12\x0f\n\x07message\x18\x04 \x01(\t\"\x07\n\x05\x45mpty*,\n\x07\x42\x61\x63kend\x12\x10\n\x0c\x42\x41\x43KEND_LOOP\x10\x00\x12\x0f\n\x0b\x42\x41\x43KEND_NBD\x10\x01*V\n\x06Health\x12\x12\n\x0eHEALTH_HEALTHY\x10\x00\x12\x12\n\x0eHEALTH_STALLED\x10\x01\x12\x11\n\rHEALTH_FENCED\x10\x02\x12\x11\n\rHEALTH_FAILED\x10\x03\x32\x95\x05\n\nVolumeHost\x12N\n\x06\x41ttach\x12\".curve.volumehost.v1.AttachRequest\x1a .curve.volumehost.v1.AttachReply\x12H\n\x06\x44\x65tach\x12\".curve.volumehost.v1.DetachRequest\x1a\x1a.curve.volumehost.v1.Empty\x12N\n\x06Resize\x12\".curve.volumehost.v1.ResizeRequest\x1a .curve.volumehost.v1.AttachReply\x12Q\n\x07Upgrade\x12#.curve.volumehost.v1.UpgradeRequest\x1a!.curve.volumehost.v1.UpgradeReply\x12H\n\x04List\x12 .curve.volumehost.v1.ListRequest\x1a\x1e.curve.volumehost.v1.ListReply\x12K\n\x05Stats\x12!.curve.volumehost.v1.StatsRequest\x1a\x1f.curve.volumehost.v1.StatsReply\x12i\n\x0f\x46ilesystemStats\x12+.curve.volumehost.v1.FilesystemStatsRequest\x1a).curve.volumehost.v1.FilesystemStatsReply\x12H\n\x04Info\x12 .curve.volumehost.v1.InfoRequest\x1a\x1e.curve.volumehost.v1.InfoReplyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$curve_storage/proto/volumehost.proto\x12\x13\x63urve.volumehost.v1\"\x81\x01\n\rAttachRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12-\n\x07\x62\x61\x63kend\x18\x04 \x01(\x0e\x32\x1c.curve.volumehost.v1.Backend\x12\x11\n\tread_only\x18\x05 \x01(\x08\"\xc7\x02\n\nAttachment\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12-\n\x07\x62\x61\x63kend\x18\x04 \x01(\x0e\x32\x1c.curve.volumehost.v1.Backend\x12\x11\n\tread_only\x18\x05 \x01(\x08\x12\x0e\n\x06\x64\x65vice\x18\x06 \x01(\t\x12\x12\n\nnbd_socket\x18\x07 \x01(\t\x12\x14\n\x0c\x62\x61\x63king_file\x18\x08 \x01(\t\x12\x0c\n\x04size\x18\t \x01(\x04\x12\x0b\n\x03pid\x18\n \x01(\r\x12\x11\n\ttakeovers\x18\x0b \x01(\r\x12\x0f\n\x07version\x18\x0c \x01(\t\x12+\n\x06health\x18\r \x01(\x0e\x32\x1b.curve.volumehost.v1.Health\x12\x0f\n\x07message\x18\x0e \x01(\t\x12\x10\n\x08warnings\x18\x0f \x03(\t\"B\n\x0b\x41ttachReply\x12\x33\n\nattachment\x18\x01 \x01(\x0b\x32\x1f.curve.volumehost.v1.Attachment\"1\n\rDetachRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"0\n\rResizeRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04size\x18\x02 \x01(\x04\"#\n\x0eUpgradeRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\"\xb2\x01\n\x0cUpgradeReply\x12\x37\n\x08upgraded\x18\x01 \x03(\x0b\x32%.curve.volumehost.v1.UpgradeReply.One\x1ai\n\x03One\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0f\n\x07old_pid\x18\x02 \x01(\r\x12\x0f\n\x07new_pid\x18\x03 \x01(\r\x12\x10\n\x08stall_ms\x18\x04 \x01(\r\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x0c\n\x04path\x18\x06 \x01(\t\"\r\n\x0bListRequest\"A\n\tListReply\x12\x34\n\x0b\x61ttachments\x18\x01 \x03(\x0b\x32\x1f.curve.volumehost.v1.Attachment\"!\n\x0cStatsRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\"\xb7\x01\n\nStatsReply\x12\x33\n\nattachment\x18\x01 \x01(\x0b\x32\x1f.curve.volumehost.v1.Attachment\x12\r\n\x05reads\x18\x02 \x01(\x04\x12\x0e\n\x06writes\x18\x03 \x01(\x04\x12\x12\n\nread_bytes\x18\x04 \x01(\x04\x12\x13\n\x0bwrite_bytes\x18\x05 \x01(\x04\x12\x10\n\x08inflight\x18\x06 \x01(\r\x12\x1a\n\x12oldest_inflight_ms\x18\x07 \x01(\x04\"&\n\x16\x46ilesystemStatsRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\"\x83\x01\n\x14\x46ilesystemStatsReply\x12\x13\n\x0btotal_bytes\x18\x01 \x01(\x04\x12\x12\n\nfree_bytes\x18\x02 \x01(\x04\x12\x17\n\x0f\x61vailable_bytes\x18\x03 \x01(\x04\x12\x14\n\x0ctotal_inodes\x18\x04 \x01(\x04\x12\x13\n\x0b\x66ree_inodes\x18\x05 \x01(\x04\"\r\n\x0bInfoRequest\"K\n\tInfoReply\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06resend\x18\x03 \x01(\x08\x12\x0f\n\x07message\x18\x04 \x01(\t\"C\n\x0cMountRequest\x12\x12\n\nfilesystem\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x11\n\tread_only\x18\x03 \x01(\x08\"\xb7\x01\n\x05Mount\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x12\n\nfilesystem\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x11\n\tread_only\x18\x04 \x01(\x08\x12\x0b\n\x03pid\x18\x05 \x01(\r\x12\x11\n\ttakeovers\x18\x06 \x01(\r\x12\x0f\n\x07version\x18\x07 \x01(\t\x12+\n\x06health\x18\x08 \x01(\x0e\x32\x1b.curve.volumehost.v1.Health\x12\x0f\n\x07message\x18\t \x01(\t\"-\n\x0eUnmountRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"=\n\x0fListMountsReply\x12*\n\x06mounts\x18\x01 \x03(\x0b\x32\x1a.curve.volumehost.v1.Mount\"\x07\n\x05\x45mpty*,\n\x07\x42\x61\x63kend\x12\x10\n\x0c\x42\x41\x43KEND_LOOP\x10\x00\x12\x0f\n\x0b\x42\x41\x43KEND_NBD\x10\x01*V\n\x06Health\x12\x12\n\x0eHEALTH_HEALTHY\x10\x00\x12\x12\n\x0eHEALTH_STALLED\x10\x01\x12\x11\n\rHEALTH_FENCED\x10\x02\x12\x11\n\rHEALTH_FAILED\x10\x03\x32\xe3\x07\n\nVolumeHost\x12N\n\x06\x41ttach\x12\".curve.volumehost.v1.AttachRequest\x1a .curve.volumehost.v1.AttachReply\x12H\n\x06\x44\x65tach\x12\".curve.volumehost.v1.DetachRequest\x1a\x1a.curve.volumehost.v1.Empty\x12N\n\x06Resize\x12\".curve.volumehost.v1.ResizeRequest\x1a .curve.volumehost.v1.AttachReply\x12Q\n\x07Upgrade\x12#.curve.volumehost.v1.UpgradeRequest\x1a!.curve.volumehost.v1.UpgradeReply\x12H\n\x04List\x12 .curve.volumehost.v1.ListRequest\x1a\x1e.curve.volumehost.v1.ListReply\x12K\n\x05Stats\x12!.curve.volumehost.v1.StatsRequest\x1a\x1f.curve.volumehost.v1.StatsReply\x12i\n\x0f\x46ilesystemStats\x12+.curve.volumehost.v1.FilesystemStatsRequest\x1a).curve.volumehost.v1.FilesystemStatsReply\x12H\n\x04Info\x12 .curve.volumehost.v1.InfoRequest\x1a\x1e.curve.volumehost.v1.InfoReply\x12P\n\x0fMountFilesystem\x12!.curve.volumehost.v1.MountRequest\x1a\x1a.curve.volumehost.v1.Mount\x12T\n\x11UnmountFilesystem\x12#.curve.volumehost.v1.UnmountRequest\x1a\x1a.curve.volumehost.v1.Empty\x12T\n\nListMounts\x12 .curve.volumehost.v1.ListRequest\x1a$.curve.volumehost.v1.ListMountsReply\x12N\n\rUpgradeMounts\x12\x1a.curve.volumehost.v1.Empty\x1a!.curve.volumehost.v1.UpgradeReplyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'curve_storage.proto.volumehost_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_BACKEND']._serialized_start=1474
-  _globals['_BACKEND']._serialized_end=1518
-  _globals['_HEALTH']._serialized_start=1520
-  _globals['_HEALTH']._serialized_end=1606
+  _globals['_BACKEND']._serialized_start=1853
+  _globals['_BACKEND']._serialized_end=1897
+  _globals['_HEALTH']._serialized_start=1899
+  _globals['_HEALTH']._serialized_end=1985
   _globals['_ATTACHREQUEST']._serialized_start=62
   _globals['_ATTACHREQUEST']._serialized_end=191
   _globals['_ATTACHMENT']._serialized_start=194
@@ -48,27 +48,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_UPGRADEREQUEST']._serialized_start=692
   _globals['_UPGRADEREQUEST']._serialized_end=727
   _globals['_UPGRADEREPLY']._serialized_start=730
-  _globals['_UPGRADEREPLY']._serialized_end=894
+  _globals['_UPGRADEREPLY']._serialized_end=908
   _globals['_UPGRADEREPLY_ONE']._serialized_start=803
-  _globals['_UPGRADEREPLY_ONE']._serialized_end=894
-  _globals['_LISTREQUEST']._serialized_start=896
-  _globals['_LISTREQUEST']._serialized_end=909
-  _globals['_LISTREPLY']._serialized_start=911
-  _globals['_LISTREPLY']._serialized_end=976
-  _globals['_STATSREQUEST']._serialized_start=978
-  _globals['_STATSREQUEST']._serialized_end=1011
-  _globals['_STATSREPLY']._serialized_start=1014
-  _globals['_STATSREPLY']._serialized_end=1197
-  _globals['_FILESYSTEMSTATSREQUEST']._serialized_start=1199
-  _globals['_FILESYSTEMSTATSREQUEST']._serialized_end=1237
-  _globals['_FILESYSTEMSTATSREPLY']._serialized_start=1240
-  _globals['_FILESYSTEMSTATSREPLY']._serialized_end=1371
-  _globals['_INFOREQUEST']._serialized_start=1373
-  _globals['_INFOREQUEST']._serialized_end=1386
-  _globals['_INFOREPLY']._serialized_start=1388
-  _globals['_INFOREPLY']._serialized_end=1463
-  _globals['_EMPTY']._serialized_start=1465
-  _globals['_EMPTY']._serialized_end=1472
-  _globals['_VOLUMEHOST']._serialized_start=1609
-  _globals['_VOLUMEHOST']._serialized_end=2270
+  _globals['_UPGRADEREPLY_ONE']._serialized_end=908
+  _globals['_LISTREQUEST']._serialized_start=910
+  _globals['_LISTREQUEST']._serialized_end=923
+  _globals['_LISTREPLY']._serialized_start=925
+  _globals['_LISTREPLY']._serialized_end=990
+  _globals['_STATSREQUEST']._serialized_start=992
+  _globals['_STATSREQUEST']._serialized_end=1025
+  _globals['_STATSREPLY']._serialized_start=1028
+  _globals['_STATSREPLY']._serialized_end=1211
+  _globals['_FILESYSTEMSTATSREQUEST']._serialized_start=1213
+  _globals['_FILESYSTEMSTATSREQUEST']._serialized_end=1251
+  _globals['_FILESYSTEMSTATSREPLY']._serialized_start=1254
+  _globals['_FILESYSTEMSTATSREPLY']._serialized_end=1385
+  _globals['_INFOREQUEST']._serialized_start=1387
+  _globals['_INFOREQUEST']._serialized_end=1400
+  _globals['_INFOREPLY']._serialized_start=1402
+  _globals['_INFOREPLY']._serialized_end=1477
+  _globals['_MOUNTREQUEST']._serialized_start=1479
+  _globals['_MOUNTREQUEST']._serialized_end=1546
+  _globals['_MOUNT']._serialized_start=1549
+  _globals['_MOUNT']._serialized_end=1732
+  _globals['_UNMOUNTREQUEST']._serialized_start=1734
+  _globals['_UNMOUNTREQUEST']._serialized_end=1779
+  _globals['_LISTMOUNTSREPLY']._serialized_start=1781
+  _globals['_LISTMOUNTSREPLY']._serialized_end=1842
+  _globals['_EMPTY']._serialized_start=1844
+  _globals['_EMPTY']._serialized_end=1851
+  _globals['_VOLUMEHOST']._serialized_start=1988
+  _globals['_VOLUMEHOST']._serialized_end=2983
 # @@protoc_insertion_point(module_scope)

@@ -74,6 +74,26 @@ class VolumeHostStub:
                 request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.InfoRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.InfoReply.FromString,
                 _registered_method=True)
+        self.MountFilesystem = channel.unary_unary(
+                '/curve.volumehost.v1.VolumeHost/MountFilesystem',
+                request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.MountRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.Mount.FromString,
+                _registered_method=True)
+        self.UnmountFilesystem = channel.unary_unary(
+                '/curve.volumehost.v1.VolumeHost/UnmountFilesystem',
+                request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.UnmountRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.Empty.FromString,
+                _registered_method=True)
+        self.ListMounts = channel.unary_unary(
+                '/curve.volumehost.v1.VolumeHost/ListMounts',
+                request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.ListRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.ListMountsReply.FromString,
+                _registered_method=True)
+        self.UpgradeMounts = channel.unary_unary(
+                '/curve.volumehost.v1.VolumeHost/UpgradeMounts',
+                request_serializer=curve__storage_dot_proto_dot_volumehost__pb2.Empty.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.UpgradeReply.FromString,
+                _registered_method=True)
 
 
 class VolumeHostServicer:
@@ -128,6 +148,30 @@ class VolumeHostServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def MountFilesystem(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UnmountFilesystem(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListMounts(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpgradeMounts(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_VolumeHostServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -170,6 +214,26 @@ def add_VolumeHostServicer_to_server(servicer, server):
                     servicer.Info,
                     request_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.InfoRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_volumehost__pb2.InfoReply.SerializeToString,
+            ),
+            'MountFilesystem': grpc.unary_unary_rpc_method_handler(
+                    servicer.MountFilesystem,
+                    request_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.MountRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_volumehost__pb2.Mount.SerializeToString,
+            ),
+            'UnmountFilesystem': grpc.unary_unary_rpc_method_handler(
+                    servicer.UnmountFilesystem,
+                    request_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.UnmountRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_volumehost__pb2.Empty.SerializeToString,
+            ),
+            'ListMounts': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListMounts,
+                    request_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.ListRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_volumehost__pb2.ListMountsReply.SerializeToString,
+            ),
+            'UpgradeMounts': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpgradeMounts,
+                    request_deserializer=curve__storage_dot_proto_dot_volumehost__pb2.Empty.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_volumehost__pb2.UpgradeReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -388,6 +452,114 @@ class VolumeHost:
             '/curve.volumehost.v1.VolumeHost/Info',
             curve__storage_dot_proto_dot_volumehost__pb2.InfoRequest.SerializeToString,
             curve__storage_dot_proto_dot_volumehost__pb2.InfoReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MountFilesystem(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.volumehost.v1.VolumeHost/MountFilesystem',
+            curve__storage_dot_proto_dot_volumehost__pb2.MountRequest.SerializeToString,
+            curve__storage_dot_proto_dot_volumehost__pb2.Mount.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UnmountFilesystem(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.volumehost.v1.VolumeHost/UnmountFilesystem',
+            curve__storage_dot_proto_dot_volumehost__pb2.UnmountRequest.SerializeToString,
+            curve__storage_dot_proto_dot_volumehost__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListMounts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.volumehost.v1.VolumeHost/ListMounts',
+            curve__storage_dot_proto_dot_volumehost__pb2.ListRequest.SerializeToString,
+            curve__storage_dot_proto_dot_volumehost__pb2.ListMountsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpgradeMounts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.volumehost.v1.VolumeHost/UpgradeMounts',
+            curve__storage_dot_proto_dot_volumehost__pb2.Empty.SerializeToString,
+            curve__storage_dot_proto_dot_volumehost__pb2.UpgradeReply.FromString,
             options,
             channel_credentials,
             insecure,

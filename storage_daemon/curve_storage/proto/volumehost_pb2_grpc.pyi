@@ -40,6 +40,10 @@ class VolumeHostStub:
     FilesystemStats: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.FilesystemStatsRequest, _volumehost_pb2.FilesystemStatsReply]
     """statfs in a helper with a deadline, so that a hung mount never hangs the caller"""
     Info: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.InfoRequest, _volumehost_pb2.InfoReply]
+    MountFilesystem: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.MountRequest, _volumehost_pb2.Mount]
+    UnmountFilesystem: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.UnmountRequest, _volumehost_pb2.Empty]
+    ListMounts: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.ListRequest, _volumehost_pb2.ListMountsReply]
+    UpgradeMounts: _grpc.UnaryUnaryMultiCallable[_volumehost_pb2.Empty, _volumehost_pb2.UpgradeReply]
 
 @_typing.type_check_only
 class VolumeHostAsyncStub(VolumeHostStub):
@@ -53,6 +57,10 @@ class VolumeHostAsyncStub(VolumeHostStub):
     FilesystemStats: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.FilesystemStatsRequest, _volumehost_pb2.FilesystemStatsReply]  # type: ignore[assignment]
     """statfs in a helper with a deadline, so that a hung mount never hangs the caller"""
     Info: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.InfoRequest, _volumehost_pb2.InfoReply]  # type: ignore[assignment]
+    MountFilesystem: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.MountRequest, _volumehost_pb2.Mount]  # type: ignore[assignment]
+    UnmountFilesystem: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.UnmountRequest, _volumehost_pb2.Empty]  # type: ignore[assignment]
+    ListMounts: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.ListRequest, _volumehost_pb2.ListMountsReply]  # type: ignore[assignment]
+    UpgradeMounts: _aio.UnaryUnaryMultiCallable[_volumehost_pb2.Empty, _volumehost_pb2.UpgradeReply]  # type: ignore[assignment]
 
 class VolumeHostServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -111,5 +119,33 @@ class VolumeHostServicer(metaclass=_abc_1.ABCMeta):
         request: _volumehost_pb2.InfoRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_volumehost_pb2.InfoReply, _abc.Awaitable[_volumehost_pb2.InfoReply]]: ...
+
+    @_abc_1.abstractmethod
+    def MountFilesystem(
+        self,
+        request: _volumehost_pb2.MountRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_volumehost_pb2.Mount, _abc.Awaitable[_volumehost_pb2.Mount]]: ...
+
+    @_abc_1.abstractmethod
+    def UnmountFilesystem(
+        self,
+        request: _volumehost_pb2.UnmountRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_volumehost_pb2.Empty, _abc.Awaitable[_volumehost_pb2.Empty]]: ...
+
+    @_abc_1.abstractmethod
+    def ListMounts(
+        self,
+        request: _volumehost_pb2.ListRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_volumehost_pb2.ListMountsReply, _abc.Awaitable[_volumehost_pb2.ListMountsReply]]: ...
+
+    @_abc_1.abstractmethod
+    def UpgradeMounts(
+        self,
+        request: _volumehost_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_volumehost_pb2.UpgradeReply, _abc.Awaitable[_volumehost_pb2.UpgradeReply]]: ...
 
 def add_VolumeHostServicer_to_server(servicer: VolumeHostServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

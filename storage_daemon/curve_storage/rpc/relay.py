@@ -12,7 +12,10 @@ from curve_storage.rpc.leader import MdsClient
 
 _MARGIN = 0.2
 """Seconds kept for the answer to travel, of the time that the caller gives."""
-_SERVICES = tuple(f"/curve.mds.v1.{name}/" for name in ("Namespace", "Topology", "Heartbeat", "Schedule", "Admin"))
+_SERVICES = (
+    *(f"/curve.mds.v1.{name}/" for name in ("Namespace", "Topology", "Heartbeat", "Schedule", "Admin")),
+    "/curve.filesystems.v1.Filesystems/",
+)
 
 
 class RelayService(mds_pb2_grpc.RelayServicer):
