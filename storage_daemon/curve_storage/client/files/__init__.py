@@ -1,0 +1,9 @@
+"""The client of a file system.
+
+administration           making, deleting, quota
+filesystem               one mount: what the kernel asks, in its terms; `chores`: what it does beside
+open_file, locking       one file while it is open
+staging, handles         what a successor finds in the mount's folder
+content, objects         records → bytes; `extents`: what shows where ranges overlap
+partitions, grant        requests to metaservers, exactly once; the token for them
+"""

@@ -1,0 +1,82 @@
+"""What a mount does beside its requests: signs of life, old writes to the store, and its share of deleting."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from curve_storage.client.files.filesystem import Filesystem
+from curve_storage.errors import CurveError
+from curve_storage.files.model import NODE_BITS
+from curve_storage.files.requests import PAGE, SESSION_TTL, GetChores, Renew, Sweep
+from curve_storage.telemetry import logs
+
+STAGED_FOR: Final = 5.0
+"""Seconds after which a write goes to the store unasked."""
+RENEW_EVERY: Final = SESSION_TTL / 10
+SWEEP_EVERY: Final = 2.0
+
+_log = logs.get("files")
+
+
+class Chores:
+    def __init__(self, filesystem: Filesystem) -> None:
+        self._filesystem = filesystem
+        self._partitions = filesystem.partitions
+        self._held_at = float("-inf")
+        self._keep = 0.0
+
+    async def begin(self) -> None:
+        """From here on nothing takes effect that an earlier process has sent. Raises CurveError."""
+        for first in self._partitions.firsts:
+            await self._partitions.change(first, Renew())
+
+    def start(self, *, read_only: bool) -> None:
+        self._filesystem.start(self._rounds(RENEW_EVERY, self._renew))
+        if not read_only:
+            self._filesystem.start(self._rounds(1.0, self._flush_old))
+            self._filesystem.start(self._rounds(SWEEP_EVERY, self._sweep))
+
+    async def _rounds(self, interval: float, work: Callable[[], Awaitable[None]]) -> None:
+        said = ""
+        while self._partitions.calls.dead is None:
+            try:
+                await work()
+                said = ""
+            except (CurveError, OSError) as error:
+                if said != (said := str(error)):
+                    _log.warning("work beside the requests failed, it is repeated", reason=said)
+            await asyncio.sleep(interval)
+
+    async def _flush_old(self) -> None:
+        filesystem = self._filesystem
+        now = filesystem.clock.monotonic()
+        for file in list(filesystem.files.values()):
+            if file.stages and now - file.since >= STAGED_FOR and not (file.flushing.locked() or file.refused):
+                file.since = now
+                filesystem.flush_beside(file)
+
+    async def _renew(self) -> None:
+        """Open files are named ten times within the time for which those without a name stay."""
+        now = self._filesystem.clock.monotonic()
+        if now - self._held_at >= self._keep / 10:
+            nodes = sorted(self._filesystem.handles.of)
+            for _, group in itertools.groupby(nodes, lambda node: node >> NODE_BITS):
+                await self._hold(list(group))
+            self._held_at = now
+        await self.begin()
+
+    async def _hold(self, nodes: list[int]) -> None:
+        for first in range(0, len(nodes), PAGE):
+            reply = await self._partitions.ask(nodes[0], GetChores(nodes[first : first + PAGE]))
+            self._keep = reply.number / 1000
+            if reply.nodes:
+                await self._partitions.change(nodes[0], Renew(reply.nodes))
+
+    async def _sweep(self) -> None:
+        for first in self._partitions.firsts:
+            while (due := await self._partitions.ask(first, GetChores())).garbage or due.more:
+                await self._filesystem.objects.delete((each.node, each.record) for each in due.garbage)
+                await self._partitions.change(first, Sweep([each.key for each in due.garbage]))

@@ -1,0 +1,55 @@
+"""Ranges of a file that lie over one another: the one that came last shows."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from operator import itemgetter
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+_START, _END = itemgetter(0), itemgetter(1)
+
+
+class Extents(Generic[T]):
+    """Of (start, end, what), in order and apart."""
+
+    def __init__(self) -> None:
+        self._parts: list[tuple[int, int, T]] = []
+
+    def cover(self, start: int, end: int, what: T) -> None:
+        parts = self._parts
+        first, behind = bisect_right(parts, start, key=_END), bisect_left(parts, end, key=_START)
+        new = [(start, end, what)]
+        if first < behind:
+            left, right = parts[first], parts[behind - 1]
+            if left[0] < start:
+                new.insert(0, (left[0], start, left[2]))
+            if right[1] > end:
+                new.append((end, right[1], right[2]))
+        parts[first:behind] = new
+
+    def within(self, start: int, end: int) -> list[tuple[int, int, T]]:
+        """What shows there, cut to that range."""
+        parts = self._parts
+        found = parts[bisect_right(parts, start, key=_END) : bisect_left(parts, end, key=_START)]
+        return [(max(low, start), min(high, end), what) for low, high, what in found] if start < end else []
+
+    def runs(self) -> Iterator[tuple[int, int]]:
+        """(start, end) of what is covered without a gap."""
+        start = end = 0
+        for low, high, _ in self._parts:
+            if low != end:
+                if end:
+                    yield start, end
+                start = low
+            end = high
+        if end:
+            yield start, end
+
+    @property
+    def end(self) -> int:
+        return self._parts[-1][1] if self._parts else 0
+
+    def __len__(self) -> int:
+        return len(self._parts)

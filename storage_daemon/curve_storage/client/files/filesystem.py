@@ -1,0 +1,279 @@
+"""One mount of a file system, as one data process serves it.
+
+Names and attributes are asked of the metaservers each time; only the kernel keeps them, for a second. Contents are
+close-to-open: close and fsync return when store and metaservers have the data, and open looks whether the kernel's
+pages are still of the present version. Methods raise OSError for what a program is to see, CurveError for the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import stat
+from collections import OrderedDict
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final, Protocol, TypeVar
+
+from curve_storage.client.files import staging
+from curve_storage.client.files.handles import Handles
+from curve_storage.client.files.objects import RecordObjects
+from curve_storage.client.files.open_file import OpenFile
+from curve_storage.client.files.partitions import Partitions
+from curve_storage.clock import Clock
+from curve_storage.errors import CurveError
+from curve_storage.files import requests as r
+from curve_storage.files.model import LARGEST, Inode
+from curve_storage.telemetry import logs
+
+T = TypeVar("T")
+_REMEMBERED: Final = 16384
+"""Files of which something is known after they were closed."""
+_IN_STEP: Final = os.O_DSYNC | os.O_DIRECT
+_NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
+
+_log = logs.get("files")
+
+
+class Kernel(Protocol):
+    """See `fuse.session.Session`."""
+
+    def invalidate_attributes(self, inode: int) -> None: ...
+
+    def invalidate_pages(self, inode: int) -> None: ...
+
+
+def may_write(handle: int) -> bool:
+    return bool(handle & 1)
+
+
+class Filesystem:
+    """folder: this mount's own, with what its processes before have left. kernel: set before the first request."""
+
+    kernel: Kernel
+
+    def __init__(self, partitions: Partitions, objects: RecordObjects, folder: Path, clock: Clock) -> None:
+        self.partitions = partitions
+        self.objects = objects
+        self.clock = clock
+        self.handles = Handles(folder / "handles")
+        self.files: dict[int, OpenFile] = {}
+        self._staged = folder / "staged"
+        self._staged.mkdir(mode=0o700, exist_ok=True)
+        self._written: OrderedDict[int, Inode] = OrderedDict()
+        """An answer that was on its way while a file was closed would take its size back."""
+        self._cached: OrderedDict[int, int] = OrderedDict()
+        """By node the version that the kernel's pages are of."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        for node, stages in staging.left_in(self._staged).items():
+            self._file(node).stages = stages
+
+    def now(self) -> int:
+        return int(self.clock.wall() * 1e9)
+
+    # ---- names and attributes
+
+    def view(self, inode: Inode | None) -> Inode:
+        """As programs here are to see it."""
+        assert inode is not None
+        if (written := self._written.get(inode.node)) is not None and written.change > inode.change:
+            inode = written
+        file = self.files.get(inode.node)
+        return inode if file is None else file.view(inode)
+
+    async def ask(self, node: int, query: r.Query) -> Inode:
+        return self.view((await self.partitions.ask(node, query)).inode)
+
+    async def change(self, node: int, command: r.Command, unique: int) -> Inode:
+        return self.view((await self.partitions.change(node, command, unique)).inode)
+
+    async def alter(self, unique: int, command: r.SetAttributes | r.Allocate) -> Inode:
+        with self.using(command.node) as file:
+            return await file.alter(unique, command)
+
+    async def xattr(self, node: int, name: bytes | None) -> bytes:
+        """name None: all names."""
+        file = self.files.get(node)
+        if name == b"security.capability" and file and file.content.inode and not file.content.inode.xattr_names:
+            raise OSError(errno.ENODATA, os.strerror(errno.ENODATA))  # the kernel asks before every write
+        return (await self.partitions.ask(node, r.GetXattr(node, name))).data
+
+    # ---- open files
+
+    async def open(self, unique: int, node: int, flags: int) -> tuple[int, bool]:
+        """The handle, and whether the kernel may keep its pages."""
+        inode = await self.ask(node, r.GetInode(node))
+        if not inode.links and node not in self.handles.of:
+            # Another mount has replaced it: the kernel looks its name up anew.
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        keep = self._cached.get(node) == inode.version
+        if not keep:
+            self._cached.pop(node, None)
+            self.kernel.invalidate_attributes(node)
+        return self.opened(unique, inode, flags), keep
+
+    def opened(self, unique: int, inode: Inode, flags: int) -> int:
+        """The handle: the same when the request is repeated."""
+        handle = unique << 1 | (flags & os.O_ACCMODE != os.O_RDONLY)
+        self.handles.opened(inode.node, handle)
+        file = self._file(inode.node)
+        if not file.stages:  # else it is a view
+            file.content.learn(inode)
+        file.kernel_has[handle] = inode.version
+        return handle
+
+    async def read(self, node: int, offset: int, size: int, flags: int) -> bytes | bytearray:
+        with self.using(node) as file:
+            if flags & os.O_DIRECT:
+                await file.content.refresh()
+            return await file.read(offset, size)
+
+    async def write(self, unique: int, node: int, offset: int, data: memoryview, flags: int) -> None:
+        with self.using(node) as file:
+            if flags & os.O_APPEND:
+                await file.append(unique, bytes(data), self.now())
+                return
+            if file.fullness >= 2 or (file.refused and not file.flushing.locked()):
+                await file.flush()
+            await self._stage(file, offset, data)
+            if flags & _IN_STEP:
+                await file.flush()
+            elif file.fullness >= 1 and not file.flushing.locked():
+                self.flush_beside(file)
+
+    async def _stage(self, file: OpenFile, offset: int, data: memoryview) -> None:
+        if self.partitions.calls.dead is not None:
+            raise self.partitions.calls.dead
+        if not file.stages:
+            file.since = self.clock.monotonic()
+        try:
+            file.write(offset, data, self.now())
+        except OSError as error:
+            if error.errno not in _NO_SPACE:
+                raise
+            await self.flush_all()
+            file.write(offset, data, self.now())
+
+    async def drop_privileges(self, node: int) -> None:
+        """Before a write by somebody who may not keep them: setuid, and setgid of a program."""
+        with self.using(node) as file:
+            mode = (await file.content.known()).mode
+            kept = mode & ~stat.S_ISUID & ~(stat.S_ISGID if mode & stat.S_IXGRP else 0)
+            if kept != mode:
+                await file.alter(0, r.SetAttributes(node, self.now(), mode=kept))
+                self.kernel.invalidate_attributes(node)
+
+    async def flush(self, node: int) -> None:
+        if node in self.files:
+            with self.using(node) as file:
+                await file.flush()
+
+    async def seek(self, node: int, offset: int, *, data: bool) -> int:
+        """SEEK_DATA or SEEK_HOLE of lseek(2)."""
+        with self.using(node) as file:
+            await file.flush()
+            size = (await file.content.refresh()).size
+            found = LARGEST
+            if 0 <= offset < size:
+                found = (
+                    await file.content.next_data(offset) if data else min(size, await file.content.next_hole(offset))
+                )
+            if found > size or (data and found == size):
+                raise OSError(errno.ENXIO, os.strerror(errno.ENXIO))
+            return found
+
+    async def release(self, node: int, handle: int) -> None:
+        """What a mapping wrote may still be staged. What cannot be stored goes with the last handle: all that could
+        be told of it have been."""
+        with self.using(node) as file:
+            last = self.handles.of.get(node, {}).keys() <= {handle}
+            try:
+                if last or may_write(handle):
+                    await self._flush_or_say(file)
+            finally:
+                version = file.kernel_has.pop(handle, None)
+            self.handles.released(node, handle)
+            if file.refused and node not in self.handles.of:
+                self._give_up(file)
+            elif version is not None:
+                _remember(self._cached, node, version)
+
+    async def take_news(self, inode: Inode | None) -> None:
+        """After a lock was taken: what others wrote under it is read here."""
+        inode = self.view(inode)
+        with self.using(inode.node) as file:
+            if inode.version not in file.kernel_has.values() or len(set(file.kernel_has.values())) > 1:
+                await asyncio.to_thread(self.kernel.invalidate_pages, inode.node)
+                file.kernel_has = dict.fromkeys(self.handles.of.get(inode.node, ()), inode.version)
+
+    # ---- beside the requests
+
+    def flush_beside(self, file: OpenFile) -> None:
+        async def flush() -> None:
+            with self.using(file.node) as mine:
+                await self._flush_or_say(mine)
+                if mine.refused and mine.node not in self.handles.of:
+                    self._give_up(mine)
+
+        self.start(flush())
+
+    async def flush_all(self) -> None:
+        """What is refused stays."""
+        for node in [node for node, file in self.files.items() if file.stages]:
+            with self.using(node) as file:
+                await self._flush_or_say(file)
+
+    async def _flush_or_say(self, file: OpenFile) -> None:
+        try:
+            await file.flush()
+        except (OSError, CurveError) as error:
+            _log.warning("writes to a file cannot be stored", node=file.node, reason=str(error))
+
+    def _give_up(self, file: OpenFile) -> None:
+        if self.partitions.calls.dead is None and not file.flushing.locked():  # else they are a successor's
+            _log.error("writes to a closed file are lost", node=file.node, bytes=sum(s.size for s in file.stages))
+            file.discard()
+            self._cached.pop(file.node, None)
+            self.kernel.invalidate_attributes(file.node)
+
+    def start(self, work: Coroutine[Any, Any, None]) -> None:
+        """Until it ends or `stop` is called."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def stop(self) -> None:
+        """Neither the cluster nor the folder is changed from here on."""
+        self.partitions.stop()
+        self.objects.stop()
+        for task in self._tasks:
+            task.cancel()
+
+    @contextmanager
+    def using(self, node: int) -> Iterator[OpenFile]:
+        file = self._file(node)
+        file.users += 1
+        try:
+            yield file
+        finally:
+            file.users -= 1
+            if not (file.users or file.stages or node in self.handles.of):
+                del self.files[node]
+
+    def _file(self, node: int) -> OpenFile:
+        file = self.files.get(node)
+        if file is None:
+            file = self.files[node] = OpenFile(node, self._staged, self.partitions, self.objects, self._changed)
+        return file
+
+    def _changed(self, inode: Inode) -> None:
+        _remember(self._written, inode.node, inode)
+
+
+def _remember(known: OrderedDict[int, T], node: int, value: T) -> None:
+    known.pop(node, None)
+    known[node] = value
+    if len(known) > _REMEMBERED:
+        known.popitem(last=False)

@@ -1,0 +1,53 @@
+"""What the MDS has given for a file system: where it is, and a token that is renewed in time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound
+from curve_storage.objectstore.api import ObjectStore
+from curve_storage.objectstore.location import open_store
+from curve_storage.proto import filesystems_pb2 as pb
+
+_SOONEST = 0.1
+_LATEST = 20.0
+"""Seconds between renewals: so soon a mount learns that it was released."""
+
+
+class FileGrant:
+    """Implements group_caller.Grant. again: asks the MDS anew. generation: of the data process, 0 for administrators.
+    on_lost: told when the MDS gives no token any more."""
+
+    def __init__(self, access: pb.Access, again: Callable[[], Awaitable[pb.Access]], generation: int = 0) -> None:
+        self.filesystem = access.filesystem
+        self.token = access.token
+        self.generation = generation
+        self.on_lost: Callable[[Fenced], None] = lambda _error: None
+        self._options = dict(access.store_options)
+        self._interval = max(_SOONEST, min(access.token_ttl_ms / 3000, _LATEST))
+        self._again = again
+
+    @property
+    def where(self) -> str:
+        return self.filesystem.name
+
+    def store(self) -> ObjectStore:
+        return open_store(self.filesystem.store, self.filesystem.prefix, self._options)
+
+    async def renew_or_reopen(self, generation: int) -> None:
+        """Raises CurveError."""
+        try:
+            self.token = (await self._again()).token
+        except (NotFound, FailedPrecondition) as error:
+            self.on_lost(Fenced(error.what, where=error.where, todo=error.todo))
+            raise
+
+    async def keep(self) -> None:
+        """Until cancelled. While no MDS answers, the token stays good."""
+        while True:
+            await asyncio.sleep(self._interval)
+            try:
+                await self.renew_or_reopen(self.generation)
+            except CurveError:
+                continue

@@ -1,0 +1,83 @@
+"""Locks of one mount. They also carry data from one mount to the next: what was written is stored before a lock goes,
+and what the kernel has cached is dropped when one is taken."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from contextlib import suppress
+
+from curve_storage.client.files.filesystem import Filesystem
+from curve_storage.client.retry import Backoff
+from curve_storage.errors import CurveError
+from curve_storage.files.model import Lock
+from curve_storage.files.requests import CloseLocks, GetLock, SetLock
+
+
+class Locking:
+    """Methods raise as those of `Filesystem`."""
+
+    def __init__(self, filesystem: Filesystem) -> None:
+        self._filesystem = filesystem
+        self._partitions = filesystem.partitions
+        self._handles = filesystem.handles
+        self.session = filesystem.partitions.session
+
+    async def in_the_way(self, node: int, wanted: Lock) -> Lock | None:
+        return (await self._partitions.ask(node, GetLock(node, wanted))).lock
+
+    async def take(self, node: int, handle: int, lock: Lock) -> None:
+        """EAGAIN when another has it."""
+        self._handles.locked(node, handle, lock.owner)
+        if not lock.exclusive:
+            await self._store(node)  # it may take the place of an exclusive one
+        reply = await self._partitions.change(node, SetLock(node, lock))
+        await self._filesystem.take_news(reply.inode)
+
+    async def wait_for(self, node: int, handle: int, lock: Lock) -> None:
+        """When cancelled it has the lock and returns, or has not and raises that."""
+        backoff = Backoff(0.002, 0.1)
+        while True:
+            attempt = asyncio.ensure_future(self.take(node, handle, lock))
+            cancelled = None
+            while not attempt.done():
+                try:
+                    await asyncio.wait([attempt])
+                except asyncio.CancelledError as error:
+                    cancelled = error
+            failure = attempt.exception()
+            if not isinstance(failure, OSError) or failure.errno != errno.EAGAIN:
+                return attempt.result()
+            if cancelled is not None:
+                raise cancelled
+            if lock.whole:  # as flock(2) has it; else two that share it and both want it alone would wait for ever
+                await self.give_up(node, lock)
+            await asyncio.sleep(backoff.next())
+            while await self.in_the_way(node, lock) is not None:
+                await asyncio.sleep(backoff.next())
+
+    async def give_up(self, node: int, lock: Lock) -> None:
+        if self._handles.has_locked(node, lock.owner):
+            await self._store(node)
+            await self._partitions.change(node, SetLock(node, lock, release=True))
+
+    async def closed(self, node: int, owner: int) -> None:
+        """A process has closed one of its descriptors: all its locks of fcntl(2) go."""
+        if self._handles.has_locked(node, owner):
+            await self._store(node)
+            await self._partitions.change(node, CloseLocks(node, [owner], last=False))
+            self._handles.unlocked(node, owner)
+
+    async def released(self, node: int, handle: int) -> None:
+        """The last descriptor of an open file has gone, and with it the locks that belong to that."""
+        if node not in self._handles.ever_locked or handle not in self._handles.of[node]:
+            return
+        await self._store(node)
+        owners = list(self._handles.of[node][handle])
+        last = len(self._handles.of[node]) == 1
+        if owners or last:
+            await self._partitions.change(node, CloseLocks(node, owners, last))
+
+    async def _store(self, node: int) -> None:
+        with suppress(OSError, CurveError):  # said at close and fsync; a lock that could not go would help nobody
+            await self._filesystem.flush(node)

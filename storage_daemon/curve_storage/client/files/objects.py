@@ -1,0 +1,136 @@
+"""The data of records in the store: written with checksums, read against them, waited for while it is away."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, Final, TypeVar
+
+from crc32c import crc32c
+
+from curve_storage.client.files.partitions import Partitions
+from curve_storage.client.retry import Backoff
+from curve_storage.client.stall import StallMonitor
+from curve_storage.errors import Corruption, Unavailable
+from curve_storage.files.model import BLOCK, PIECE, Objects, Record
+from curve_storage.objectstore.api import ObjectStore
+
+T = TypeVar("T")
+_UPLOADS: Final = 6
+_READ_AHEAD: Final = 8
+"""Blocks kept for programs that read on."""
+_COUNT_BITS: Final = 36
+
+
+async def together(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Their results; the first error is raised when the others have been ended."""
+    tasks = [asyncio.ensure_future(work) for work in works]
+    try:
+        return await asyncio.gather(*tasks)
+    except BaseException:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        raise
+
+
+class RecordObjects:
+    """Of one data process, whose generation keeps its names apart from those of its predecessors."""
+
+    def __init__(self, store: ObjectStore, partitions: Partitions, stall: StallMonitor, generation: int) -> None:
+        self.store = store
+        self._session = partitions.session
+        self._calls = partitions.calls
+        self._stall = stall
+        self._count = generation << _COUNT_BITS
+        self._uploads = asyncio.Semaphore(_UPLOADS)
+        self._blocks: OrderedDict[str, asyncio.Task[bytes]] = OrderedDict()
+
+    async def write(self, node: int, offset: int, length: int, read: Callable[[int, int], bytes]) -> Record:
+        """read: the bytes at an offset of the file. Raises NoSpace, what `read` raises."""
+        self._count += 1
+        objects = Objects(self._session, self._count)
+
+        async def put(block: int) -> bytes:
+            async with self._uploads:
+                data = read(offset + block * BLOCK, min(BLOCK, length - block * BLOCK))
+                await self._patiently(lambda: self.store.put(objects.name(node, block), data))
+                return _checksums(data)
+
+        checksums = await together(put(block) for block in range(-(-length // BLOCK)))
+        return Record(offset, length, Objects(objects.session, objects.number, b"".join(checksums)))
+
+    async def delete(self, records: Iterable[tuple[int, Record]]) -> None:
+        """Each with its node. Once: raises Unavailable."""
+        names = [name for node, one in records if one.objects for name in one.objects.names(node, one.length)]
+        if names:
+            await self.store.delete(names)
+
+    async def read(self, node: int, record: Record, start: int, end: int, *, ahead: bool) -> bytes:
+        """Bytes of the file in this record. ahead: what follows is wanted, too. Raises NotFound, Corruption."""
+        start, end = start - record.offset, end - record.offset
+        if record.objects is None:
+            return record.data[start:end] or bytes(end - start)
+        parts = []
+        for block in range(start // BLOCK, (end - 1) // BLOCK + 1):
+            low, high = max(start, block * BLOCK), min(end, (block + 1) * BLOCK)
+            whole = self._block(node, record, block, fetch=ahead)
+            if ahead and (block + 1) * BLOCK < record.length:
+                self._block(node, record, block + 1, fetch=True)
+            first = low // PIECE * PIECE if whole is None else block * BLOCK
+            data = await (self._get(node, record, first, high) if whole is None else asyncio.shield(whole))
+            parts.append(data[low - first : high - first])
+        return b"".join(parts)
+
+    def _block(self, node: int, record: Record, block: int, *, fetch: bool) -> asyncio.Task[bytes] | None:
+        assert record.objects is not None
+        name = record.objects.name(node, block)
+        if name in self._blocks:
+            self._blocks.move_to_end(name)
+        elif fetch:
+            if len(self._blocks) >= _READ_AHEAD:
+                oldest = next((known for known, task in self._blocks.items() if task.done()), None)
+                if oldest is None:
+                    return None
+                del self._blocks[oldest]
+            task = self._blocks[name] = asyncio.ensure_future(
+                self._get(node, record, block * BLOCK, (block + 1) * BLOCK)
+            )
+            task.add_done_callback(lambda _: (task.cancelled() or task.exception()) and self._blocks.pop(name, None))
+        return self._blocks.get(name)
+
+    async def _get(self, node: int, record: Record, start: int, end: int) -> bytes:
+        """Whole pieces of one block, from `start` of the record to `end` at least."""
+        assert record.objects is not None
+        end, name = min(-(-end // PIECE) * PIECE, record.length), record.objects.name(node, start // BLOCK)
+        data = await self._patiently(lambda: self.store.get(name, start % BLOCK, end - start))
+        if len(data) != end - start or not record.objects.checksums.startswith(_checksums(data), start // PIECE * 4):
+            raise Corruption(
+                "an object is not as it was written", where=f"{self.store.where}/{name}", todo="Restore it in the store"
+            )
+        return data
+
+    async def _patiently(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        key, backoff = self._calls.next_key(), Backoff(0.05, 2.0)
+        try:
+            while self._calls.dead is None:
+                try:
+                    return await attempt()
+                except Unavailable as error:
+                    self._stall.waiting(key, str(error))
+                await asyncio.sleep(backoff.next())
+            raise self._calls.dead
+        finally:
+            self._stall.done(key)
+
+    def stop(self) -> None:
+        for task in list(self._blocks.values()):
+            task.cancel()
+
+
+def _checksums(data: bytes) -> bytes:
+    view = memoryview(data)
+    sums = [crc32c(view[at : at + PIECE]) for at in range(0, len(data), PIECE)]
+    return struct.pack(f"<{len(sums)}I", *sums)

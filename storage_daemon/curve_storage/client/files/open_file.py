@@ -1,0 +1,194 @@
+"""One file while it is open here, or has writes that the store lacks.
+
+A write goes to the newest stage. A flush takes the stages that are there, puts their data into the store, has the
+records committed, and only then removes them; writes meanwhile begin a new stage. Whatever else changes the content
+flushes first, so that the order of changes is the same here and for everybody.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from curve_storage.client.files.content import Content
+from curve_storage.client.files.objects import RecordObjects, together
+from curve_storage.client.files.partitions import Partitions
+from curve_storage.client.files.staging import Stage
+from curve_storage.errors import CurveError
+from curve_storage.files.model import CHUNK, INLINE, Inode, Record
+from curve_storage.files.requests import MOST_RECORDS, Allocate, Append, SetAttributes, Write
+from curve_storage.units import MiB
+
+FLUSH_AT: Final = 32 * MiB
+"""Bytes of a stage from which on it is flushed unasked; at twice as much writes wait."""
+_MOST_PARTS: Final = 16384
+_CHUNKS_AT_ONCE: Final = 8
+"""In one command: their checksums take room."""
+
+
+class OpenFile:
+    """users: requests in hand. since: monotonic seconds of the oldest write that is staged. refused: the last flush has
+    failed. kernel_has: by handle, the version of which the kernel's pages were when it was opened, or made since.
+    on_changed: told of each inode that this mount's changes result in."""
+
+    def __init__(
+        self,
+        node: int,
+        folder: Path,
+        partitions: Partitions,
+        objects: RecordObjects,
+        on_changed: Callable[[Inode], None],
+    ) -> None:
+        self.node = node
+        self.content = Content(node, partitions, objects)
+        self.stages: list[Stage] = []
+        self.users = 0
+        self.since = 0.0
+        self.refused = False
+        self.kernel_has: dict[int, int] = {}
+        self.flushing = asyncio.Lock()
+        self._folder = folder
+        self._partitions = partitions
+        self._objects = objects
+        self._on_changed = on_changed
+        self._growing: Stage | None = None
+
+    def view(self, inode: Inode) -> Inode:
+        """With what is staged."""
+        inode = self.content.learn(inode)
+        if not self.stages:
+            return inode
+        time = self.stages[-1].time or inode.mtime
+        size = max(inode.size, *(stage.extents.end for stage in self.stages))
+        stored = inode.stored + sum(stage.size for stage in self.stages)
+        return replace(inode, size=size, stored=stored, mtime=time, ctime=max(inode.ctime, time))
+
+    @property
+    def fullness(self) -> float:
+        """From 1 on it is time for a flush."""
+        stage = self._growing
+        return 0.0 if stage is None else max(stage.size / FLUSH_AT, len(stage.extents) / _MOST_PARTS)
+
+    def write(self, offset: int, data: memoryview, time: int) -> None:
+        """Raises OSError of the node's own disk."""
+        if self._growing is None:
+            self._growing = Stage(self._folder, self.node, self.stages[-1].number + 1 if self.stages else 1)
+            self.stages.append(self._growing)
+        self._growing.write(offset, data, time)
+
+    async def read(self, offset: int, size: int) -> bytes | bytearray:
+        # What is staged first: a flush that ends meanwhile takes it away, after the content has got it.
+        staged = [part for stage in self.stages for part in stage.parts(offset, offset + size)]
+        end = min(offset + size, max((stage.extents.end for stage in self.stages), default=0))
+        if staged and len(staged[-1][1]) == size:
+            return staged[-1][1]
+        data = await self.content.read(offset, size)
+        data += bytes(max(0, end - offset - len(data)))
+        for start, part in staged:
+            data[start - offset : start - offset + len(part)] = part
+        return data
+
+    async def flush(self) -> None:
+        """All that was written before is durable, and seen by who opens the file. Raises OSError, CurveError: it stays
+        staged then."""
+        async with self.flushing:
+            await self._flush()
+
+    async def _flush(self) -> None:
+        self._growing, self.refused = None, False
+        try:
+            for stage in list(self.stages):
+                await self._store(stage)
+                stage.remove()
+                self.stages.remove(stage)
+        except Exception:
+            self.refused = True
+            self._growing = self.stages[-1]  # else each further attempt would begin another one
+            raise
+
+    async def _store(self, stage: Stage) -> None:
+        for ranges in _batches(stage):
+            records = await together(self._record(start, end - start, stage.read) for start, end in ranges)
+            await self._commit(Write(self.node, records, stage.time), 0)
+
+    async def _record(self, offset: int, length: int, read: Callable[[int, int], bytes]) -> Record:
+        if offset + length <= INLINE:
+            return Record(offset, length, data=read(offset, length))
+        return await self._objects.write(self.node, offset, length, read)
+
+    async def _commit(self, command: Write | Append, unique: int) -> bool:
+        """False: an append does not fit. Its objects stay, since a late copy of the command still may."""
+        try:
+            reply = await self._partitions.change(self.node, command, unique, expected=(errno.ERANGE,))
+        except OSError:
+            with suppress(CurveError):
+                await self._objects.delete((self.node, record) for record in command.records)
+            raise
+        if reply.errno:
+            self.content.learn(reply.inode)
+        else:
+            self._changed(reply.inode, by_the_kernel=isinstance(command, Write))
+        return not reply.errno
+
+    async def append(self, unique: int, data: bytes, time: int) -> None:
+        """At the end that the file has for all mounts; durable when it returns."""
+        async with self.flushing:
+            await self._flush()
+            while True:
+                end = (await self.content.known()).size
+                records = [
+                    await self._record(start, stop - start, lambda at, size, end=end: data[at - end : at - end + size])  # type: ignore[misc]
+                    for start, stop in _by_chunks(end, end + len(data))
+                ]
+                if await self._commit(Append(self.node, records, time), unique):
+                    return
+
+    async def alter(self, unique: int, command: SetAttributes | Allocate) -> Inode:
+        async with self.flushing:
+            await self._flush()
+            while True:
+                reply = await self._partitions.change(self.node, command, unique, expected=(errno.EINPROGRESS,))
+                if not reply.errno:
+                    content = isinstance(command, Allocate) or command.size is not None
+                    return self._changed(reply.inode, by_the_kernel=content)
+
+    def _changed(self, inode: Inode | None, *, by_the_kernel: bool) -> Inode:
+        """by_the_kernel: the kernel's pages have this change, which has made a new version."""
+        assert inode is not None
+        if by_the_kernel:
+            for handle, version in self.kernel_has.items():
+                self.kernel_has[handle] = version + (version == inode.version - 1)
+        self._on_changed(inode)
+        return self.view(inode)
+
+    def discard(self) -> None:
+        """What is staged is lost."""
+        self._growing = None
+        self.kernel_has.clear()
+        while self.stages:
+            self.stages.pop().remove()
+
+
+def _by_chunks(start: int, end: int) -> list[tuple[int, int]]:
+    return list(itertools.pairwise([start, *range((start // CHUNK + 1) * CHUNK, end, CHUNK), end]))
+
+
+def _batches(stage: Stage) -> Iterator[list[tuple[int, int]]]:
+    """The ranges of its records, for one command after the other."""
+    batch: list[tuple[int, int]] = []
+    size = 0
+    for start, end in (part for run in stage.extents.runs() for part in _by_chunks(*run)):
+        batch.append((start, end))
+        size += end - start
+        if len(batch) == MOST_RECORDS or size >= _CHUNKS_AT_ONCE * CHUNK:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch

@@ -1,0 +1,89 @@
+"""Requests to the partitions of one file system, repeated until answered; see `metaserver.sessions` for the numbers."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import Callable, Container
+from typing import Final
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.files.grant import FileGrant
+from curve_storage.client.group_caller import ANY_LENGTH, GroupCaller
+from curve_storage.client.sequence import Sequence
+from curve_storage.client.stall import StallMonitor
+from curve_storage.errors import Cancelled, CurveError
+from curve_storage.files.model import NODE_BITS, ROOT
+from curve_storage.files.requests import META_OP, META_READ, Command, Head, Query, Reply, decode_reply, encode
+from curve_storage.wire.messages import group_id
+
+_WORDS: Final = {META_OP: "change", META_READ: "question"}
+
+
+class Partitions:
+    """session: the mount's id, 0 for an administrator. patience: seconds for a request, None without end. settled: see
+    `Head`. Requests raise OSError for an errno that is not `expected`, and what `GroupCaller.call` raises."""
+
+    def __init__(
+        self, cluster: Cluster, grant: FileGrant, stall: StallMonitor, *, session: int = 0, patience: float | None
+    ) -> None:
+        self.session = session
+        self.settled: Callable[[], bool] = lambda: False
+        self._grant = grant
+        self._groups = {each.number: group_id(each.pool_id, each.copyset_id) for each in grant.filesystem.partitions}
+        self._sequences = {number: Sequence() for number in self._groups}
+        self.calls = GroupCaller(cluster, grant, stall, patience=patience, words=_WORDS)
+        self.calls.start()
+        grant.on_lost = self.calls.die
+
+    @property
+    def firsts(self) -> list[int]:
+        """A node's number for each partition, by which requests find it."""
+        return [number << NODE_BITS | ROOT for number in self._groups]
+
+    async def ask(self, node: int, query: Query, *, expected: Container[int] = ()) -> Reply:
+        """node: any of the partition."""
+        head = self._head(node)
+        packed = head.pack()
+        reply = await self.calls.call(META_READ, head.group, lambda *_: packed, encode(query), length=ANY_LENGTH)
+        return _checked(decode_reply(reply.payload), expected)
+
+    async def change(self, node: int, command: Command, unique: int = 0, *, expected: Container[int] = ()) -> Reply:
+        """unique: the kernel's name for the request that the present task serves, and has answered when it ends."""
+        head = self._head(node)
+        sequence = self._sequences[head.partition]
+        number = sequence.begin()
+
+        def pack(generation: int, _failed: CurveError | None) -> bytes:
+            return head._replace(
+                generation=generation, number=number, low=sequence.low, unique=unique, settled=self.settled()
+            ).pack()
+
+        if unique and (task := asyncio.current_task()) is not None:
+            task.add_done_callback(lambda _: sequence.end(number))
+        try:
+            reply = await self.calls.call(META_OP, head.group, pack, encode(command), length=ANY_LENGTH)
+        finally:
+            if not unique:
+                sequence.end(number)
+        return _checked(decode_reply(reply.payload), expected)
+
+    def _head(self, node: int) -> Head:
+        partition = node >> NODE_BITS
+        if partition not in self._groups:
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        return Head(self._groups[partition], self._grant.filesystem.id, partition, self.session)
+
+    def stop(self) -> None:
+        """Nothing more is sent: answers that this process has not passed on stay for its successor."""
+        self.calls.die(Cancelled("the file system is closed", where=self._grant.where))
+
+    async def close(self) -> None:
+        await self.calls.close(Cancelled("the file system is closed", where=self._grant.where))
+
+
+def _checked(reply: Reply, expected: Container[int]) -> Reply:
+    if reply.errno and reply.errno not in expected:
+        raise OSError(reply.errno, os.strerror(reply.errno))
+    return reply

@@ -1,0 +1,112 @@
+"""One mount in one data process: opened, served, and handed over or finished."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from pathlib import Path
+from typing import Any
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.files.administration import check_store
+from curve_storage.client.files.chores import Chores
+from curve_storage.client.files.filesystem import Filesystem
+from curve_storage.client.files.grant import FileGrant
+from curve_storage.client.files.objects import RecordObjects
+from curve_storage.client.files.partitions import Partitions
+from curve_storage.client.stall import StallMonitor
+from curve_storage.errors import CurveError
+from curve_storage.filemount.requests import FileRequests
+from curve_storage.files.requests import Leave
+from curve_storage.fuse import abi
+from curve_storage.fuse.ops import Operations
+from curve_storage.fuse.session import Session
+from curve_storage.proto import filesystems_pb2 as pb
+
+_MDS_TIMEOUT = 5.0
+_RETRY = 0.5
+
+
+class Mount:
+    """`open` changes nothing that a predecessor still serves; `take_over` does, and comes when that one has stopped."""
+
+    def __init__(self, cluster: Cluster, grant: FileGrant, mount: pb.Mount) -> None:
+        self._cluster = cluster
+        self._grant = grant
+        self._read_only = mount.read_only
+        self.stall = StallMonitor(cluster.clock, grant.where)
+        self._partitions = Partitions(cluster, grant, self.stall, session=mount.id, patience=None)
+        self._objects = RecordObjects(grant.store(), self._partitions, self.stall, grant.generation)
+        self._filesystem: Filesystem | None = None
+
+    @classmethod
+    async def open(cls, cluster: Cluster, name: str, mount: pb.Mount, generation: int, *, again: bool) -> Mount:
+        """again: it has been served before. Raises CurveError; NotFound when it was released since."""
+
+        async def ask(again: bool = True) -> pb.Access:
+            request = pb.MountRequest(name=name, mount=mount, again=again)
+            access: pb.Access = await cluster.mds.filesystems.OpenMount(request, timeout=_MDS_TIMEOUT)
+            return access
+
+        grant = FileGrant(await ask(again), ask, generation)
+        if not again:
+            await check_store(grant.store(), grant.filesystem)
+        return cls(cluster, grant, mount)
+
+    @property
+    def lost(self) -> CurveError | None:
+        """Why nothing works any more."""
+        return self._partitions.calls.dead
+
+    async def take_over(self, folder: Path) -> FileRequests:
+        """Raises CurveError, OSError."""
+        self._filesystem = filesystem = Filesystem(self._partitions, self._objects, folder, self._cluster.clock)
+        filesystem.start(self._grant.keep())
+        self._chores = Chores(filesystem)
+        await self._chores.begin()
+        return FileRequests(filesystem)
+
+    def served_by(self, session: Session) -> None:
+        assert self._filesystem is not None
+        self._filesystem.kernel = session
+        self._partitions.settled = lambda: session.settled
+        self._chores.start(read_only=self._read_only)
+
+    async def finish(self) -> None:
+        """The kernel has ended the connection: what is staged is stored, the locks go, the MDS is told. Waits for the
+        cluster as long as that takes."""
+        assert self._filesystem is not None
+        await self._filesystem.flush_all()
+        while True:
+            try:
+                for first in self._partitions.firsts if self.lost is None else ():
+                    await self._partitions.change(first, Leave())
+                request = pb.ReleaseRequest(mount_id=self._partitions.session)
+                await self._cluster.mds.filesystems.ReleaseMount(request, timeout=_MDS_TIMEOUT)
+                return
+            except CurveError:
+                await asyncio.sleep(_RETRY)
+
+    def stop(self) -> None:
+        """Nothing is changed from here on."""
+        if self._filesystem is not None:
+            self._filesystem.stop()
+
+    async def close(self) -> None:
+        self.stop()
+        await self._partitions.close()
+
+
+async def _stale(*_: Any) -> Any:
+    raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+
+
+class LostMount(Operations):
+    """For a mount that has no file system any more: its users must get errors, not silence."""
+
+    ordinary = (errno.ESTALE,)
+    handlers = dict.fromkeys(
+        {*FileRequests.handlers, abi.Opcode.FSYNC, abi.Opcode.FSYNCDIR, abi.Opcode.FALLOCATE}, _stale
+    )
+    read = write = _stale  # type: ignore[assignment]

@@ -1,0 +1,294 @@
+"""The kernel's requests for a file system: decoded, given to the client, and their replies encoded.
+
+The kernel's number of a node is the file system's own, and handles carry no state: a successor needs no table of
+either.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import stat
+from typing import Final
+
+from curve_storage.client.files.filesystem import Filesystem, may_write
+from curve_storage.client.files.locking import Locking
+from curve_storage.filemount import replies
+from curve_storage.files import requests as r
+from curve_storage.files.model import LARGEST, ROOT, Inode, Lock
+from curve_storage.fuse import abi, handshake
+from curve_storage.fuse.abi import Init, Opcode, SetAttr
+from curve_storage.fuse.ops import Buffer, Operations, Request
+
+_DOT, _DOT_DOT = 1, 2
+"""Their positions in a listing."""
+_SHORT_ENTRY: Final = abi.DIRENT.size + 16
+_CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
+_NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
+
+
+def _error(number: int) -> OSError:
+    return OSError(number, os.strerror(number))
+
+
+def _names(body: memoryview, start: int = 0) -> list[bytes]:
+    return bytes(body[start:]).split(b"\0")
+
+
+def _time(seconds: int, nanoseconds: int) -> int:
+    return max(-LARGEST, min(seconds * 10**9 + nanoseconds, LARGEST))
+
+
+class FileRequests(Operations):
+    """granted: the flags that INIT has negotiated."""
+
+    wanted = (handshake.WANTED & ~Init.EXPLICIT_INVAL_DATA) | (
+        Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
+        | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP
+    )  # fmt: skip
+    ordinary = frozenset(errno.errorcode) - {errno.EIO}
+
+    def __init__(self, filesystem: Filesystem) -> None:
+        self.granted = 0
+        self._files = filesystem
+        self._partitions = filesystem.partitions
+        self._locking = Locking(filesystem)
+
+    # ---- names
+
+    async def _lookup(self, request: Request, node: int, body: memoryview) -> bytes:
+        return replies.entry(await self._files.ask(node, r.Lookup(node, _names(body)[0])))
+
+    async def _make(
+        self, request: Request, parent: int, name: bytes | None, mode: int, umask: int, **more: int | bytes
+    ) -> Inode:
+        command = r.Make(parent, name, mode, umask, request.uid, request.gid, self._files.now(), **more)  # type: ignore[arg-type]
+        return await self._files.change(parent, command, request.unique)
+
+    async def _mknod(self, request: Request, node: int, body: memoryview) -> bytes:
+        mode, device, umask, _ = abi.MKNOD_IN.unpack_from(body)
+        name = _names(body, abi.MKNOD_IN.size)[0]
+        return replies.entry(await self._make(request, node, name, mode, umask, device=device))
+
+    async def _mkdir(self, request: Request, node: int, body: memoryview) -> bytes:
+        mode, umask = abi.MKDIR_IN.unpack_from(body)
+        name = _names(body, abi.MKDIR_IN.size)[0]
+        return replies.entry(await self._make(request, node, name, stat.S_IFDIR | stat.S_IMODE(mode), umask))
+
+    async def _symlink(self, request: Request, node: int, body: memoryview) -> bytes:
+        name, target = _names(body)[:2]
+        return replies.entry(await self._make(request, node, name, stat.S_IFLNK | 0o777, 0, target=target))
+
+    async def _create(self, request: Request, node: int, body: memoryview) -> bytes:
+        """Another mount may have made it since the kernel has looked. ESTALE lets the kernel look again."""
+        flags, mode, umask, _ = abi.CREATE_IN.unpack_from(body)
+        name, or_open = _names(body, abi.CREATE_IN.size)[0], not flags & os.O_EXCL
+        try:
+            inode = await self._make(request, node, name, mode, umask, or_open=or_open)
+        except FileExistsError:
+            if not or_open:
+                raise
+            raise _error(errno.ESTALE) from None
+        if inode.size and flags & os.O_TRUNC:
+            inode = await self._files.alter(0, r.SetAttributes(inode.node, self._files.now(), size=0))
+        return self._made_and_opened(request, inode, flags)
+
+    async def _tmpfile(self, request: Request, node: int, body: memoryview) -> bytes:
+        flags, mode, umask, _ = abi.CREATE_IN.unpack_from(body)
+        inode = await self._make(request, node, None, mode, umask)
+        return self._made_and_opened(request, inode, flags, links=1)  # the kernel takes that one away
+
+    def _made_and_opened(self, request: Request, inode: Inode, flags: int, links: int = 0) -> bytes:
+        handle = self._files.opened(request.unique, inode, flags)
+        return replies.entry(inode, links) + _opened(handle, flags, keep=False)
+
+    async def _link(self, request: Request, node: int, body: memoryview) -> bytes:
+        command = r.Link(abi.LINK_IN.unpack_from(body)[0], node, _names(body, abi.LINK_IN.size)[0], self._files.now())
+        return replies.entry(await self._files.change(node, command, request.unique))
+
+    async def _unlink(self, request: Request, node: int, body: memoryview, directory: bool = False) -> bytes:
+        command = r.Remove(node, _names(body)[0], directory, self._files.now())
+        await self._partitions.change(node, command, request.unique)
+        return b""
+
+    async def _rmdir(self, request: Request, node: int, body: memoryview) -> bytes:
+        return await self._unlink(request, node, body, directory=True)
+
+    async def _rename(self, request: Request, node: int, body: memoryview) -> bytes:
+        return await self._move(request, node, abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size), 0)
+
+    async def _rename2(self, request: Request, node: int, body: memoryview) -> bytes:
+        target, flags, _ = abi.RENAME2_IN.unpack_from(body)
+        return await self._move(request, node, target, _names(body, abi.RENAME2_IN.size), flags)
+
+    async def _move(self, request: Request, source: int, target: int, names: list[bytes], flags: int) -> bytes:
+        if flags & ~(abi.RENAME_NOREPLACE | abi.RENAME_EXCHANGE):
+            raise _error(errno.EINVAL)
+        how = bool(flags & abi.RENAME_NOREPLACE), bool(flags & abi.RENAME_EXCHANGE)
+        command = r.Rename(source, names[0], target, names[1], self._files.now(), *how)
+        await self._partitions.change(source, command, request.unique)
+        return b""
+
+    async def _readlink(self, request: Request, node: int, body: memoryview) -> bytes:
+        return (await self._files.ask(node, r.GetInode(node))).target
+
+    async def _readdir(self, request: Request, node: int, body: memoryview, plus: bool = False) -> bytes:
+        _, after, size = abi.IO_IN_START.unpack_from(body)
+        limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), r.PAGE))
+        reply = await self._partitions.ask(node, r.List(node, min(after, LARGEST - 1), limit))
+        assert reply.inode is not None
+        dots = [(b".", _DOT, node, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
+        found = [(each.name, each.position, each.inode.node, self._files.view(each.inode)) for each in reply.entries]
+        return replies.listing([*dots, *found], size, plus=plus)
+
+    async def _readdirplus(self, request: Request, node: int, body: memoryview) -> bytes:
+        return await self._readdir(request, node, body, plus=True)
+
+    # ---- attributes
+
+    async def _getattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        return replies.attributes(await self._files.ask(node, r.GetInode(node)))
+
+    async def _setattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
+        now = self._files.now()
+        command = r.SetAttributes(
+            node,
+            now,
+            mode if valid & SetAttr.MODE else None,
+            uid if valid & SetAttr.UID else None,
+            gid if valid & SetAttr.GID else None,
+            size if valid & SetAttr.SIZE else None,
+            now if valid & SetAttr.ATIME_NOW else _time(atime, ans) if valid & SetAttr.ATIME else None,
+            now if valid & SetAttr.MTIME_NOW else _time(mtime, mns) if valid & SetAttr.MTIME else None,
+        )
+        return replies.attributes(await self._files.alter(request.unique, command))
+
+    async def _getxattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        return _sized(await self._files.xattr(node, _xattr_name(body, abi.XATTR_SIZE.size)), body)
+
+    async def _listxattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        names = (await self._files.xattr(node, None)).split(b"\0")[:-1]
+        return _sized(b"".join(n + b"\0" for n in names if not (request.uid and n.startswith(b"trusted."))), body)
+
+    async def _setxattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        (size, flags), start, more = abi.SETXATTR_IN.unpack_from(body), abi.SETXATTR_IN.size, 0
+        if self.granted & Init.SETXATTR_EXT:
+            more, start = abi.SETXATTR_IN_EXT.unpack_from(body, start)[0], start + abi.SETXATTR_IN_EXT.size
+        value, drop = bytes(body[len(body) - size :]), bool(more & abi.SETXATTR_ACL_KILL_SGID)
+        command = r.SetXattr(node, _xattr_name(body, start), value, self._files.now(), flags, drop)
+        await self._files.change(node, command, request.unique)
+        return b""
+
+    async def _removexattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        await self._files.change(node, r.SetXattr(node, _xattr_name(body, 0), None, self._files.now()), request.unique)
+        return b""
+
+    async def _statfs(self, request: Request, node: int, body: memoryview) -> bytes:
+        usage = (await self._partitions.ask(ROOT, r.GetUsage())).usage
+        assert usage is not None
+        return replies.space(usage)
+
+    # ---- contents
+
+    async def _open(self, request: Request, node: int, body: memoryview) -> bytes:
+        flags = abi.OPEN_IN.unpack_from(body)[0]
+        handle, keep = await self._files.open(request.unique, node, flags)
+        return _opened(handle, flags, keep=keep)
+
+    async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
+        return await self._files.read(inode, offset, size, request.flags)
+
+    async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
+        if request.write_flags & abi.WRITE_KILL_SUIDGID:
+            await self._files.drop_privileges(inode)
+        await self._files.write(request.unique, inode, offset, data, request.flags)
+        return len(data)
+
+    async def _flush(self, request: Request, node: int, body: memoryview) -> bytes:
+        handle, _, _, owner = abi.FLUSH_IN.unpack_from(body)
+        try:
+            if may_write(handle):
+                await self._files.flush(node)
+        finally:
+            await self._locking.closed(node, owner)
+        return b""
+
+    async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:
+        await self._files.flush(inode)
+
+    async def release(self, request: Request, inode: int, handle: int) -> None:
+        await self._locking.released(inode, handle)
+        await self._files.release(inode, handle)
+
+    async def fallocate(
+        self, request: Request, inode: int, handle: int, offset: int, length: int, mode: abi.Fallocate
+    ) -> None:
+        if int(mode) & ~int(_CLEARING | abi.Fallocate.KEEP_SIZE):
+            raise _error(errno.EOPNOTSUPP)
+        how = bool(mode & _CLEARING), bool(mode & abi.Fallocate.KEEP_SIZE)
+        await self._files.alter(request.unique, r.Allocate(inode, offset, length, *how, self._files.now()))
+
+    async def _lseek(self, request: Request, node: int, body: memoryview) -> bytes:
+        _, offset, whence, _ = abi.LSEEK_IN.unpack_from(body)
+        return abi.LSEEK_OUT.pack(await self._files.seek(node, offset, data=whence == os.SEEK_DATA))
+
+    # ---- locks
+
+    def _lock(self, body: memoryview) -> tuple[int, int, Lock]:
+        """The handle, the type, the lock."""
+        handle, owner, start, last, kind, pid, flags, _ = abi.LK_IN.unpack_from(body)
+        whole = bool(flags & abi.LK_FLOCK)
+        return handle, kind, Lock(self._locking.session, owner, start, last, kind == fcntl.F_WRLCK, whole, pid)
+
+    async def _getlk(self, request: Request, node: int, body: memoryview) -> bytes:
+        found = await self._locking.in_the_way(node, self._lock(body)[2])
+        if found is None:
+            return abi.LK_OUT.pack(0, 0, fcntl.F_UNLCK, 0)
+        pid = found.pid if found.session == self._locking.session else 0
+        return abi.LK_OUT.pack(found.start, found.last, fcntl.F_WRLCK if found.exclusive else fcntl.F_RDLCK, pid)
+
+    async def _setlk(self, request: Request, node: int, body: memoryview, wait: bool = False) -> bytes:
+        handle, kind, lock = self._lock(body)
+        if kind == fcntl.F_UNLCK:
+            await self._locking.give_up(node, lock)
+        else:
+            await (self._locking.wait_for if wait else self._locking.take)(node, handle, lock)
+        return b""
+
+    async def _setlkw(self, request: Request, node: int, body: memoryview) -> bytes:
+        return await self._setlk(request, node, body, wait=True)
+
+    handlers = {
+        Opcode.LOOKUP: _lookup, Opcode.MKNOD: _mknod, Opcode.MKDIR: _mkdir, Opcode.SYMLINK: _symlink,
+        Opcode.CREATE: _create, Opcode.TMPFILE: _tmpfile, Opcode.LINK: _link, Opcode.UNLINK: _unlink,
+        Opcode.RMDIR: _rmdir, Opcode.RENAME: _rename, Opcode.RENAME2: _rename2, Opcode.READLINK: _readlink,
+        Opcode.READDIR: _readdir, Opcode.READDIRPLUS: _readdirplus, Opcode.GETATTR: _getattr, Opcode.SETATTR: _setattr,
+        Opcode.GETXATTR: _getxattr, Opcode.LISTXATTR: _listxattr, Opcode.SETXATTR: _setxattr,
+        Opcode.REMOVEXATTR: _removexattr, Opcode.STATFS: _statfs, Opcode.OPEN: _open, Opcode.FLUSH: _flush,
+        Opcode.LSEEK: _lseek, Opcode.GETLK: _getlk, Opcode.SETLK: _setlk, Opcode.SETLKW: _setlkw,
+    }  # fmt: skip
+
+
+def _opened(handle: int, flags: int, *, keep: bool) -> bytes:
+    """Appends go past the page cache: only the metaserver knows where they land."""
+    how = (abi.Open.KEEP_CACHE if keep else 0) | (abi.Open.DIRECT_IO if flags & os.O_APPEND else 0)
+    return abi.OPEN_OUT.pack(handle, how, 0)
+
+
+def _xattr_name(body: memoryview, start: int) -> bytes:
+    """The kernel guards no other names."""
+    name = bytes(body[start : start + 256]).partition(b"\0")[0]
+    if not name.startswith(_NAMESPACES):
+        raise _error(errno.EOPNOTSUPP)
+    return name
+
+
+def _sized(value: bytes, body: memoryview) -> bytes:
+    room = abi.XATTR_SIZE.unpack_from(body)[0]
+    if not room:
+        return abi.XATTR_SIZE.pack(len(value), 0)
+    if len(value) > room:
+        raise _error(errno.ERANGE)
+    return value
