@@ -38,3 +38,7 @@ class VolumeHostConfig(ConfigModel):
     @property
     def volumes(self) -> Path:
         return self.root / "volumes"
+
+    @property
+    def mounts(self) -> Path:
+        return self.root / "mounts"

@@ -48,6 +48,7 @@ class DataProcess:
     @classmethod
     def spawn(
         cls,
+        program: str,
         arguments: Sequence[str],
         control: Path,
         descriptor: int | None,
@@ -55,7 +56,7 @@ class DataProcess:
         clock: Clock,
         spare: Spare | None,
     ) -> DataProcess:
-        """Start `curve-volume`, from the spare if there is one, with these arguments and a copy of the descriptor."""
+        """Start that module, from the spare if there is one, with these arguments and a copy of the descriptor."""
         log = _open_log(log_file)
         command = ["--control", str(control), *arguments]
         try:
@@ -64,7 +65,7 @@ class DataProcess:
                 if descriptor is not None:
                     command += ["--descriptor", str(descriptor)]
                 child = subprocess.Popen(
-                    [sys.executable, "-m", "curve_storage.volumehost.volume_process", *command],
+                    [sys.executable, "-m", program, *command],
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -161,7 +162,7 @@ class DataProcess:
         while True:
             left = deadline - self._clock.monotonic()
             if left <= 0:
-                raise DeadlineExceeded(f"the volume was not opened within {timeout:g} s", where=str(self.control))
+                raise DeadlineExceeded(f"it was not opened within {timeout:g} s", where=str(self.control))
             if not self.alive:
                 raise Unavailable(f"the data process {self.status}", where=str(self.control.parent / "process.log"))
             try:

@@ -22,9 +22,12 @@ from curve_storage.proto import mds_pb2
 from curve_storage.rpc.leader import MdsClient
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import leftovers, machine
-from curve_storage.volumehost.attachment import Attachment, Node, Upgraded
+from curve_storage.volumehost.attachment import Attachment, Node
 from curve_storage.volumehost.config import VolumeHostConfig
+from curve_storage.volumehost.file_mount import FileMount
+from curve_storage.volumehost.file_mounts import FileMounts
 from curve_storage.volumehost.packet_client import KeeperClient
+from curve_storage.volumehost.served import Served, Upgraded
 from curve_storage.volumehost.spare import Spare
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
 
@@ -32,6 +35,7 @@ _log = logs.get("host")
 _KEEPER_EVERY = 2.0
 _MDS_TIMEOUT = 10.0
 T = TypeVar("T")
+ServedT = TypeVar("ServedT", bound=Served)
 
 
 class VolumeHost:
@@ -46,6 +50,7 @@ class VolumeHost:
         self._node = Node(
             config, StateStore(config.volumes), keeper, clock, Spare(config.root), machine.identity(config.root)
         )
+        self.mounts = FileMounts(config, keeper, clock, self._client)
         self._mds: MdsClient | None = None
         self._keeper_check: asyncio.Task[None] | None = None
         self._running: set[asyncio.Task[Any]] = set()
@@ -77,6 +82,7 @@ class VolumeHost:
                 self.problems.append(f"volume {attachment.volume_id}: {result}")
                 _log.error("a volume cannot be resumed", volume=attachment.volume_id, reason=repr(result))
         self.problems += await leftovers.clean(self._node, set(self.attachments) | unreadable)
+        self.problems += await self.mounts.start()
         self._node.spare.start()
         self._keeper_check = asyncio.get_running_loop().create_task(self._watch_keeper())
 
@@ -96,6 +102,7 @@ class VolumeHost:
             await asyncio.wait(self._running, timeout=5.0)
         for attachment in self.attachments.values():
             await attachment.release()
+        await self.mounts.stop()
         if self._mds is not None:
             await self._mds.close()
 
@@ -116,9 +123,9 @@ class VolumeHost:
             try:
                 names = await self._node.keeper.names()
                 self.keeper_problem = None
-                for attachment in list(self.attachments.values()):
-                    if not attachment.lock.locked():
-                        await attachment.ensure_kept(names)
+                for served in [*self.attachments.values(), *self.mounts.all.values()]:
+                    if not served.lock.locked():
+                        await served.ensure_kept(names)
             except (CurveError, OSError) as error:
                 self.keeper_problem = str(error)
                 _log.warning("the keeper is not in order", reason=str(error))
@@ -197,18 +204,30 @@ class VolumeHost:
         """One after another: the outcome per volume. volume_id 0: all."""
         self._node.spare.renew()
         chosen = [self.get(volume_id)] if volume_id else list(self.attachments.values())
-        return await self._run(self._upgrade(chosen))
+        return [(each.volume_id, outcome) for each, outcome in await self._run(self._upgrade(chosen))]
 
-    async def _upgrade(self, chosen: list[Attachment]) -> list[tuple[int, Upgraded | CurveError]]:
-        outcomes: list[tuple[int, Upgraded | CurveError]] = []
-        for attachment in chosen:
-            async with attachment.lock:
+    async def _upgrade(self, chosen: list[ServedT]) -> list[tuple[ServedT, Upgraded | CurveError]]:
+        outcomes: list[tuple[ServedT, Upgraded | CurveError]] = []
+        for served in chosen:
+            async with served.lock:
                 try:
-                    outcomes.append((attachment.volume_id, await attachment.upgrade()))
+                    outcomes.append((served, await served.upgrade()))
                 except CurveError as error:
-                    _log.error("upgrade failed", volume=attachment.volume_id, reason=str(error))
-                    outcomes.append((attachment.volume_id, error))
+                    _log.error("upgrade failed", reason=str(error))
+                    outcomes.append((served, error))
         return outcomes
+
+    async def mount(self, filesystem: str, path: str, *, read_only: bool) -> FileMount:
+        """See `FileMounts`."""
+        return await self._run(self.mounts.mount(filesystem, path, read_only=read_only))
+
+    async def unmount(self, path: str, *, force: bool) -> None:
+        await self._run(self.mounts.unmount(path, force=force))
+
+    async def upgrade_mounts(self) -> list[tuple[FileMount, Upgraded | CurveError]]:
+        if self.mounts.all:
+            self.mounts.spare.renew()
+        return await self._run(self._upgrade(list(self.mounts.all.values())))
 
     def _refuse_newer(self, volume_id: int) -> None:
         error = self._newer.get(volume_id)
@@ -234,16 +253,19 @@ class VolumeHost:
         if not task.cancelled():
             task.exception()  # seen: the caller may have left
 
+    def _client(self) -> MdsClient:
+        if self._mds is None:
+            client = load_client_config(self.config.client)
+            self._mds = MdsClient(list(client.mds), tls=client.tls, deadline=_MDS_TIMEOUT)
+        return self._mds
+
     async def _resolve(self, path: str) -> int:
         if not path:
             raise InvalidArgument("neither a volume id nor a path", todo="Give one of them")
         if self.config.device_files is not None:
             raise InvalidArgument("with device_files, volumes have ids only", where=path)
-        if self._mds is None:
-            client = load_client_config(self.config.client)
-            self._mds = MdsClient(list(client.mds), tls=client.tls, deadline=_MDS_TIMEOUT)
         request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path=path))
-        reply = await self._mds.namespace.GetVolume(request, timeout=_MDS_TIMEOUT)
+        reply = await self._client().namespace.GetVolume(request, timeout=_MDS_TIMEOUT)
         if reply.volume.directory:
             raise InvalidArgument("this is a directory", where=path, todo="Name a volume")
         return int(reply.volume.id)

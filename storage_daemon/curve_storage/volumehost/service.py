@@ -6,12 +6,14 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage import __version__
-from curve_storage.errors import InvalidArgument, Unavailable
+from curve_storage.errors import CurveError, InvalidArgument, Unavailable
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.proto import volumehost_pb2_grpc
-from curve_storage.volumehost.attachment import Attachment, Condition, Upgraded
+from curve_storage.volumehost.attachment import Attachment
+from curve_storage.volumehost.file_mount import FileMount
 from curve_storage.volumehost.host import VolumeHost, kernel_resends
 from curve_storage.volumehost.probe import probe
+from curve_storage.volumehost.served import Condition, Upgraded
 from curve_storage.volumehost.state import Backend
 
 _STATFS = 5.0
@@ -22,6 +24,28 @@ _HEALTH = {
     Condition.FENCED: pb.HEALTH_FENCED,
     Condition.FAILED: pb.HEALTH_FAILED,
 }
+
+
+def _tell(one: pb.UpgradeReply.One, outcome: Upgraded | CurveError) -> None:
+    if isinstance(outcome, Upgraded):
+        one.old_pid, one.new_pid, one.stall_ms = outcome.old_pid, outcome.new_pid, round(outcome.stall * 1000)
+    else:
+        one.error = str(outcome)
+
+
+def _mount(mount: FileMount) -> pb.Mount:
+    state, process, (condition, message) = mount.state, mount.process, mount.condition()
+    return pb.Mount(
+        id=state.id,
+        filesystem=state.filesystem,
+        path=state.path,
+        read_only=state.read_only,
+        pid=process.pid if process is not None and process.alive else 0,
+        takeovers=state.takeovers,
+        version=str(mount.report.get("version", "")),
+        health=_HEALTH[condition],
+        message=message,
+    )
 
 
 class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
@@ -48,12 +72,23 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
     async def Upgrade(self, request: pb.UpgradeRequest, context: Any) -> pb.UpgradeReply:
         reply = pb.UpgradeReply()
         for volume_id, outcome in await self._host.upgrade(request.volume_id):
-            one = reply.upgraded.add(volume_id=volume_id)
-            if isinstance(outcome, Upgraded):
-                one.old_pid, one.new_pid = outcome.old_pid, outcome.new_pid
-                one.stall_ms = round(outcome.stall * 1000)
-            else:
-                one.error = str(outcome)
+            _tell(reply.upgraded.add(volume_id=volume_id), outcome)
+        return reply
+
+    async def MountFilesystem(self, request: pb.MountRequest, context: Any) -> pb.Mount:
+        return _mount(await self._host.mount(request.filesystem, request.path, read_only=request.read_only))
+
+    async def UnmountFilesystem(self, request: pb.UnmountRequest, context: Any) -> pb.Empty:
+        await self._host.unmount(request.path, force=request.force)
+        return pb.Empty()
+
+    async def ListMounts(self, request: pb.ListRequest, context: Any) -> pb.ListMountsReply:
+        return pb.ListMountsReply(mounts=sorted(map(_mount, self._host.mounts.all.values()), key=lambda one: one.path))
+
+    async def UpgradeMounts(self, request: pb.Empty, context: Any) -> pb.UpgradeReply:
+        reply = pb.UpgradeReply()
+        for mount, outcome in await self._host.upgrade_mounts():
+            _tell(reply.upgraded.add(path=mount.state.path), outcome)
         return reply
 
     async def List(self, request: pb.ListRequest, context: Any) -> pb.ListReply:

@@ -21,9 +21,10 @@ _REFILL = 2.0  # seconds after a use: the process that takes over comes first
 
 
 class Spare:
-    """One spare for all volumes of a host. root: only to tell hosts apart in a list of processes."""
+    """One spare of a program for the whole host. root: only to tell hosts apart in a list of processes."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, program: str = "curve_storage.volumehost.volume_process") -> None:
+        self.program = program
         self._root = root
         self._child: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
@@ -38,10 +39,7 @@ class Spare:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             self._child = subprocess.Popen(
-                [
-                    sys.executable, "-m", "curve_storage.volumehost.volume_process",
-                    "--spare", str(theirs.fileno()), "--root", str(self._root),
-                ],
+                [sys.executable, "-m", self.program, "--spare", str(theirs.fileno()), "--root", str(self._root)],
                 stdin=subprocess.DEVNULL, pass_fds=(theirs.fileno(),), start_new_session=True, cwd="/",
             )  # fmt: skip
         except OSError as error:

@@ -94,13 +94,8 @@ class StateStore:
     def nbd_socket(self, volume_id: int) -> Path:
         return self.folder(volume_id) / "nbd.sock"
 
-    def control(self, volume_id: int, generation: int) -> Path:
-        return self.folder(volume_id) / f"control.{generation}"
-
     def controls(self, volume_id: int) -> list[Path]:
-        """Sockets of data processes, alive or not, the newest first."""
-        found = self.folder(volume_id).glob("control.*")
-        return sorted(found, key=lambda path: int(path.suffix[1:] or 0), reverse=True)
+        return controls_in(self.folder(volume_id))
 
     def save(self, state: VolumeState) -> None:
         folder = self.folder(state.volume_id)
@@ -152,6 +147,11 @@ class StateStore:
                 entry.unlink(missing_ok=True)
         folder.rmdir()
         _sync_folder(self.root)
+
+
+def controls_in(folder: Path) -> list[Path]:
+    """Sockets of data processes, alive or not, the newest first."""
+    return sorted(folder.glob("control.*"), key=lambda path: int(path.suffix[1:] or 0), reverse=True)
 
 
 def write_whole(path: Path, data: bytes) -> None:

@@ -10,8 +10,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from curve_storage.telemetry import metrics
-from curve_storage.volumehost.attachment import Condition
 from curve_storage.volumehost.host import VolumeHost
+from curve_storage.volumehost.served import Condition
 
 _LABELS = ("volume", "path")
 

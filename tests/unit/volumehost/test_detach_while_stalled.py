@@ -18,7 +18,7 @@ from curve_storage.volumehost import attachment as module
 async def test_a_plain_detach_ends_so_that_a_forced_one_gets_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     flows = threading.Event()
     monkeypatch.setattr(loop, "detach", lambda *_, **__: flows.wait())
-    monkeypatch.setattr(module, "_UNMOUNT", 0.05)
+    monkeypatch.setattr(module, "PROBE", 0.05)
     attachment: Any = module.Attachment(Mock(), Mock(path="/a"))
     attachment.loop_device, attachment._tear_down = AsyncMock(), AsyncMock()
     try:
@@ -41,11 +41,11 @@ async def test_refused_detaches_leave_the_threads_to_other_volumes(monkeypatch: 
     healthy.loop_device, healthy._tear_down, healthy._mount = AsyncMock(), AsyncMock(), lambda: None
     monkeypatch.setattr(loop, "detach", lambda device, **_: device == "stalled" and flows.wait())
     try:
-        monkeypatch.setattr(module, "_UNMOUNT", 0.05)
+        monkeypatch.setattr(module, "PROBE", 0.05)
         for _ in range(3):
             with pytest.raises(InUse, match="I/O waits"):
                 await stalled.detach(force=False)
-        monkeypatch.setattr(module, "_UNMOUNT", 5.0)
+        monkeypatch.setattr(module, "PROBE", 5.0)
         await healthy.detach(force=False)
         healthy._tear_down.assert_awaited_once()
     finally:

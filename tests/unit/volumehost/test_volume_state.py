@@ -92,7 +92,7 @@ def test_controls_are_newest_first_and_all_is_removed(tmp_path: Path) -> None:
     store = StateStore(tmp_path)
     store.save(STATE)
     for generation in (2, 11, 9):
-        store.control(7, generation).touch()
+        (store.folder(7) / f"control.{generation}").touch()
     store.mount_point(7).mkdir()
     assert [path.name for path in store.controls(7)] == ["control.11", "control.9", "control.2"]
     store.remove(7)
