@@ -208,14 +208,19 @@ def upgrade(
             reply = await host.call("Upgrade", request, timeout=UPGRADE_TIMEOUT)
             return [plain(one) for one in reply.upgraded]
 
-    rows = run(work())
+    first = Column("ID", lambda r: str(r["volume_id"]), right=True)
+    show_upgraded(run(work()), first, output, empty="No volume is attached to this node.")
+
+
+def show_upgraded(rows: list[dict[str, Any]], first: Column, output: Format, *, empty: str) -> None:
+    """Ends the command with status 1 when one has failed."""
     columns = (
-        Column("ID", lambda r: str(r["volume_id"]), right=True),
+        first,
         Column("OLD PID", lambda r: str(r["old_pid"]), right=True),
         Column("NEW PID", lambda r: str(r["new_pid"]), right=True),
         Column("STALL", lambda r: f"{r['stall_ms']} ms", right=True),
         Column("ERROR", lambda r: r["error"]),
     )
-    show_rows(rows, columns, output, empty="No volume is attached to this node.")
+    show_rows(rows, columns, output, empty=empty)
     if any(row["error"] for row in rows):
         raise typer.Exit(1)

@@ -1,4 +1,4 @@
-"""The `curve` command: one program for volumes, cluster and playground.
+"""The `curve` command: one program for volumes, file systems, cluster and playground.
 
 Exit status: 0 done; 1 failed; 2 wrong usage or argument; 3 not found; 4 the cluster or volume host cannot be reached
 or is not ready in time; 5 refused in the present state (in use, fenced, exists already); 6 no permission; 7 no space.
@@ -13,18 +13,28 @@ from rich.console import Console
 from rich.text import Text
 
 from curve_storage import errors
-from curve_storage.cli import attach, feature_level, playground_commands, scheduler, status, topology, volume
+from curve_storage.cli import (
+    attach,
+    feature_level,
+    filesystem,
+    playground_commands,
+    scheduler,
+    status,
+    topology,
+    volume,
+)
 from curve_storage.errors import CurveError
 
 app = typer.Typer(
     name="curve",
-    help="Replicated block volumes. `curve playground up` starts a cluster on this machine.",
+    help="Replicated block volumes and shared file systems. `curve playground up` starts a cluster on this machine.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
 )
 attach.register(volume.app)
 app.add_typer(volume.app, name="volume")
+app.add_typer(filesystem.app, name="fs")
 app.add_typer(topology.servers, name="server")
 app.add_typer(topology.chunkservers, name="chunkserver")
 app.add_typer(topology.pools, name="pool")

@@ -83,6 +83,7 @@ def up(
         bool | None,
         typer.Option("--volumehost/--no-volumehost", help="To attach volumes; default: where root runs it."),
     ] = None,
+    files: Annotated[bool, typer.Option("--files", help="With three metaservers, for shared file systems.")] = False,
     timeout: Annotated[float, typer.Option(help="Seconds to wait until it is healthy.")] = 90.0,
 ) -> None:
     """Start etcd, three MDS, chunkservers, keeper and volume host, and wait until the cluster is healthy.
@@ -93,6 +94,7 @@ def up(
         chunkservers=chunkservers,
         pool_size=parse_size(pool_size) if pool_size is not None else None,
         volumehost=volumehost,
+        files=files,
     )
     playground, steps = _playground(directory)
     try:
@@ -102,6 +104,7 @@ def up(
     out = Console(highlight=False, soft_wrap=True)
     out.print(
         f"The playground is [bold green]healthy[/bold green]: etcd, 3 MDS, {layout.state.chunkservers} chunkservers"
+        f"{f', {layout.state.metaservers} metaservers' if layout.state.metaservers else ''}"
         f"{', volume host' if layout.state.volumehost else ''} ({seconds:.1f} s). It keeps running."
     )
     at_default = playground.directory == playground_directory().absolute()
@@ -113,6 +116,8 @@ def up(
     out.print("  curve volume create /demo --size 1Gi")
     if layout.state.volumehost:
         out.print("  curve volume attach /demo          # prints a block device: mkfs.ext4, mount")
+    if layout.state.metaservers:
+        out.print("  curve fs create shared && curve fs mount shared /mnt/shared")
     out.print(f"  curve playground down{'' if at_default else f' --dir {playground.directory}'}")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from datetime import datetime
+from enum import StrEnum
 from typing import Annotated, Any
 
 import typer
@@ -56,6 +57,11 @@ def _ago(text: str | None) -> str:
         return "never"
     seconds = max(0.0, time.time() - datetime.fromisoformat(text).timestamp())
     return f"{seconds:.0f} s ago" if seconds < 120 else f"{seconds / 60:.0f} min ago"
+
+
+class Kind(StrEnum):
+    BLOCK = "block"
+    META = "meta"
 
 
 @servers.command("list")
@@ -140,6 +146,7 @@ def create_pool(
         int, typer.Option("--scatter-width", help="On how many others the data of one disk lie; 0: the fewest.")
     ] = 0,
     zones: Annotated[int, typer.Option(help="Distinct zones needed; 0: one per replica.")] = 0,
+    kind: Annotated[Kind, typer.Option(help="block: chunkservers, for volumes; meta: metaservers.")] = Kind.BLOCK,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -154,6 +161,7 @@ def create_pool(
         copysets=copysets,
         scatter_width=scatter_width,
         zones=zones,
+        kind=mds_pb2.POOL_KIND_META if kind is Kind.META else mds_pb2.POOL_KIND_BLOCK,
     )
 
     async def work() -> dict[str, Any]:

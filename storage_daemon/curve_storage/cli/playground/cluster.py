@@ -17,9 +17,9 @@ from pathlib import Path
 from grpc.aio import AioRpcError
 
 from curve_storage.cli.playground import node, state
+from curve_storage.cli.playground.attachments import let_go
 from curve_storage.cli.playground.layout import (
     DEFAULT_POOL_SIZE,
-    NODE,
     Layout,
     Program,
     choose_ports,
@@ -50,8 +50,9 @@ from curve_storage.units import GiB, MiB, format_size
 POOL = "default"
 MIN_POOL_SIZE = 512 * MiB
 POLL = 0.1
-DETACH_TIMEOUT = 20.0
 WRITE_BACK_TIMEOUT = 60.0
+METASERVERS = 3
+META_POOL = "files"
 
 Progress = Callable[[str], None]
 
@@ -59,12 +60,14 @@ Progress = Callable[[str], None]
 @dataclass(frozen=True)
 class PlaygroundOptions:
     """None: as the playground was made, else the default. volumehost None: where root runs it. places: by name of
-    process, where it lives; whoever starts the playground must reach those addresses."""
+    process, where it lives; whoever starts the playground must reach those addresses. files: with metaservers, from
+    now on."""
 
     chunkservers: int | None = None
     pool_size: int | None = None
     log_size: int = state.LOG_SIZE
     volumehost: bool | None = None
+    files: bool = False
     places: Mapping[str, state.Place] | None = None
 
 
@@ -143,13 +146,16 @@ class Playground:
             ) from error
         with state.exclusive(self.directory):
             layout = self._prepare(options)
+            began = time.time()
             self._started = set(self.start_missing(layout))
             deadline = time.monotonic() + timeout
             client = MdsClient(layout.mds_addresses, deadline=2.0)
             try:
                 await self._until_mds(layout, client, deadline)
                 await self._until_pool(layout, client, deadline)
-                await self._until_healthy(layout, client, deadline)
+                if layout.state.metaservers:
+                    await self._until_meta_pool(layout, client, deadline)
+                await self._until_healthy(layout, client, deadline, began)
             finally:
                 await client.close()
             if layout.state.volumehost:
@@ -204,6 +210,8 @@ class Playground:
                 known.volumehost = options.volumehost
             if options.places is not None:
                 known.places = dict(options.places)
+        adds_files = options.files and not known.metaservers
+        known.metaservers = METASERVERS if adds_files else known.metaservers
         layout = Layout(self.directory, known)
         if known.volumehost:
             if os.geteuid() != 0:
@@ -220,6 +228,8 @@ class Playground:
         choose_ports(known, anew=not running)
         state.save(self.directory, known)
         layout.write()
+        if adds_files:  # they have to read `file_store`
+            end([found for name in running if kind_of(name) == "mds" and (found := known.identity(name))])
         return layout
 
     def _check_same(self, known: state.State, options: PlaygroundOptions) -> None:
@@ -286,7 +296,7 @@ class Playground:
 
         async def registered() -> str | None:
             reply = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
-            online = sum(1 for c in reply.chunkservers if c.online == mds_pb2.ONLINE_STATE_ONLINE)
+            online = _online(reply, mds_pb2.POOL_KIND_BLOCK)
             return None if online >= count else f"{online} of {count} chunkservers are online"
 
         await self._until("the chunkservers to register", layout, deadline, registered)
@@ -303,8 +313,27 @@ class Playground:
 
         await self._until("the pool to be created", layout, deadline, created)
 
-    async def _until_healthy(self, layout: Layout, client: MdsClient, deadline: float) -> None:
+    async def _until_meta_pool(self, layout: Layout, client: MdsClient, deadline: float) -> None:
+        async def created() -> str | None:
+            await client.admin.RaiseFeatureLevel(mds_pb2.Empty(), timeout=5.0)  # no older release comes back here
+            reply = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
+            if (online := _online(reply, mds_pb2.POOL_KIND_META)) < layout.state.metaservers:
+                return f"{online} of {layout.state.metaservers} are online"
+            request = mds_pb2.CreatePoolRequest(name=META_POOL, copysets=METASERVERS, kind=mds_pb2.POOL_KIND_META)
+            await client.topology.CreatePool(request, timeout=max(2.0, min(20.0, deadline - time.monotonic())))
+            return None
+
+        await self._until("the metaservers", layout, deadline, created)
+
+    async def _until_healthy(self, layout: Layout, client: MdsClient, deadline: float, began: float) -> None:
+        """began: the time of day before anything was started. What the MDS knows may be from before a kill."""
+
         async def healthy() -> str | None:
+            known = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
+            heard = {one.address for one in known.chunkservers if one.last_heartbeat_ms >= began * 1000}
+            for name in sorted(self._started):
+                if f"{name}.data" in layout.state.ports and layout.address(f"{name}.data") not in heard:
+                    return f"{name} has not reported yet"
             reply = await client.admin.GetStatus(mds_pb2.Empty(), timeout=2.0)
             if reply.health == "healthy":
                 return None
@@ -379,7 +408,8 @@ class Playground:
                 whole = all(alive(layout.state.identity(name)) for name in names(layout.state))
                 timeout = WRITE_BACK_TIMEOUT if whole else 5.0
                 problems += await asyncio.to_thread(node.unmount_filesystems, layout.host_root, timeout=timeout)
-            problems += await self._detach_all(layout)
+            if alive(layout.state.identity("volumehost")):
+                problems += await let_go(layout, self._progress)
             self._progress("ending processes")
             problems += self._end_all(layout)
             problems += node.clean(layout.host_root)
@@ -390,33 +420,6 @@ class Playground:
                 self._progress("deleting data")
                 self._delete()
             return problems
-
-    async def _detach_all(self, layout: Layout) -> list[str]:
-        if not alive(layout.state.identity("volumehost")):
-            return []
-        problems = []
-        client = MdsClient(layout.mds_addresses, deadline=3.0)
-        try:
-            async with unix_channel(layout.host_socket) as channel:
-                host = volumehost_pb2_grpc.VolumeHostStub(channel)
-                try:
-                    attached = (await host.List(volumehost_pb2.ListRequest(), timeout=5.0)).attachments
-                except AioRpcError as error:
-                    return [str(from_rpc_error(error, where="volume host"))]
-                for one in attached:
-                    self._progress(f"detaching {one.path}")
-                    try:
-                        request = volumehost_pb2.DetachRequest(volume_id=one.volume_id, force=True)
-                        await host.Detach(request, timeout=DETACH_TIMEOUT)
-                        release = mds_pb2.ReleaseVolumeRequest(volume=mds_pb2.VolumeRef(id=one.volume_id), node=NODE)
-                        await client.namespace.ReleaseVolume(release, timeout=3.0)
-                    except AioRpcError as error:
-                        problems.append(f"{one.path}: {from_rpc_error(error, where='volume host')}")
-                    except CurveError as error:
-                        problems.append(f"{one.path}: {error}")
-        finally:
-            await client.close()
-        return problems
 
     def _end_all(self, layout: Layout) -> list[str]:
         """In the reverse order of starting: nothing loses what it depends on before it has ended itself."""
@@ -432,7 +435,7 @@ class Playground:
             known = layout.state.identity(name)
             if known is not None:
                 kinds.setdefault(kind_of(name), []).append(known)
-        for kind in ("keeper", "chunkserver", "mds", "etcd"):
+        for kind in ("keeper", "metaserver", "chunkserver", "mds", "etcd"):
             left += end(kinds.get(kind, []))
         left += end(marked(layout.state.mark))
         return [f"process {known.pid} does not end" for known in left if alive(known)]
@@ -451,6 +454,10 @@ class Playground:
                 shutil.rmtree(entry)
             else:
                 entry.unlink()
+
+
+def _online(reply: mds_pb2.ListChunkServersReply, kind: int) -> int:
+    return sum(1 for c in reply.chunkservers if c.kind == kind and c.online == mds_pb2.ONLINE_STATE_ONLINE)
 
 
 def _check_shape(chunkservers: int, pool_size: int) -> None:

@@ -27,6 +27,7 @@ LOG_SEGMENT = 16 * MiB
 READY_CHUNKS = 4
 LONGEST_SOCKET = 107  # bytes in sun_path
 _NEEDED_SOCKET = "volumehost/volumes/1000000/control.sock.new"
+_MOUNT_SOCKET = "volumehost/mounts/0123456789abcdef/control.10000"
 
 
 @dataclass(frozen=True)
@@ -64,6 +65,7 @@ def names(state: State) -> list[str]:
     """In the order of starting."""
     found = ["etcd", *(f"mds{n}" for n in range(1, MDS_COUNT + 1))]
     found += [f"chunkserver{n}" for n in range(1, state.chunkservers + 1)]
+    found += [f"metaserver{n}" for n in range(1, state.metaservers + 1)]
     if state.volumehost:
         found += ["keeper", "volumehost"]
     return found
@@ -75,6 +77,8 @@ def needed_ports(state: State) -> list[str]:
         found += [f"mds{n}.grpc", f"mds{n}.http"]
     for n in range(1, state.chunkservers + 1):
         found += [f"chunkserver{n}.data", f"chunkserver{n}.http"]
+    for n in range(1, state.metaservers + 1):
+        found += [f"metaserver{n}.data", f"metaserver{n}.http"]
     if state.volumehost:
         found.append("volumehost.http")
     return found
@@ -135,6 +139,7 @@ class Layout:
         self.client_file = directory / "client.yaml"
         self.host_root = directory / "volumehost"
         self.host_socket = self.host_root / "host.sock"
+        self.objects = directory / "objects"
         self.keyring = directory / "keyring.json"
 
     def address(self, port: str) -> str:
@@ -151,7 +156,8 @@ class Layout:
 
     @property
     def socket_too_long(self) -> bool:
-        return len(os.fsencode(self.directory / _NEEDED_SOCKET)) > LONGEST_SOCKET
+        needed = _MOUNT_SOCKET if self.state.metaservers else _NEEDED_SOCKET
+        return len(os.fsencode(self.directory / needed)) > LONGEST_SOCKET
 
     def write(self) -> None:
         """All configuration files and directories, from the present ports. Data is left alone."""
@@ -165,6 +171,10 @@ class Layout:
         for n in range(1, self.state.chunkservers + 1):
             self.chunkserver_data(n).mkdir(exist_ok=True)
             self._yaml(f"config/chunkserver{n}.yaml", self._chunkserver(n))
+        for n in range(1, self.state.metaservers + 1):
+            for folder in (self.objects, self.directory / f"metaserver{n}"):
+                folder.mkdir(exist_ok=True)
+            self._yaml(f"config/metaserver{n}.yaml", self._metaserver(n))
         self._yaml("config/client.yaml", {"mds": self.mds_addresses})
         if self.state.volumehost:
             self.host_root.mkdir(exist_ok=True)
@@ -211,19 +221,26 @@ class Layout:
             "http": self.address(f"mds{n}.http"),
             "etcd": {"endpoints": [self.address("etcd.client")]},
             "keyring": str(self.keyring),
+            **({"file_store": str(self.objects)} if self.state.metaservers else {}),
         }
 
     def _chunkserver(self, n: int) -> dict[str, Any]:
+        pool = {"size": self.state.pool_size, "first_batch": READY_CHUNKS, "ready": READY_CHUNKS}
+        return {**self._with_replicas(f"chunkserver{n}", n, self.chunkserver_data(n)), "pool": pool}
+
+    def _metaserver(self, n: int) -> dict[str, Any]:
+        return self._with_replicas(f"metaserver{n}", n, self.directory / f"metaserver{n}")
+
+    def _with_replicas(self, name: str, n: int, data: Path) -> dict[str, Any]:
         return {
-            "name": f"chunkserver{n}",
-            "data": str(self.chunkserver_data(n)),
-            "listen": self.address(f"chunkserver{n}.data"),
-            "advertise": self.address(f"chunkserver{n}.data"),
-            "http": self.address(f"chunkserver{n}.http"),
+            "name": name,
+            "data": str(data),
+            "listen": self.address(f"{name}.data"),
+            "advertise": self.address(f"{name}.data"),
+            "http": self.address(f"{name}.http"),
             "mds": self.mds_addresses,
             "server": f"server{n}",
             "zone": f"z{n}",
-            "pool": {"size": self.state.pool_size, "first_batch": READY_CHUNKS, "ready": READY_CHUNKS},
             "log": {"segment_size": LOG_SEGMENT, "max_size": self.state.log_size},
             "keyring": str(self.keyring),
         }

@@ -28,7 +28,14 @@ def mounts_of_devices(root: Path) -> list[Mount]:
 
 
 def fuse_mounts(root: Path) -> list[Mount]:
-    return [m for m in reversed(mounts()) if m.filesystem == mount.FILESYSTEM_TYPE and _inside(m.target, root)]
+    """Those of volumes, and those of file systems wherever they are: their source ends with their folder's name."""
+    ours = {folder.name for folder in (root / "mounts").glob("*")}
+    return [
+        m
+        for m in reversed(mounts())
+        if (m.filesystem == mount.FILESYSTEM_TYPE and _inside(m.target, root))
+        or (m.filesystem == mount.SHARED_TYPE and m.source.rpartition(":")[2] in ours)
+    ]
 
 
 def unmount_filesystems(root: Path, *, timeout: float = 30.0) -> list[str]:

@@ -39,6 +39,7 @@ class State(msgspec.Struct, forbid_unknown_fields=True):
     pool_size: int = 0
     log_size: int = LOG_SIZE
     volumehost: bool = True
+    metaservers: int = 0
     ports: dict[str, int] = {}
     processes: dict[str, tuple[int, int]] = {}
     places: dict[str, Place] = {}

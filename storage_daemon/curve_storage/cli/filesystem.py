@@ -1,0 +1,274 @@
+"""`curve fs …`: shared file systems, and their mounts on this node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+import typer
+
+from curve_storage.cli.attach import show_upgraded
+from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, mds, run, volume_host
+from curve_storage.cli.output import Column, Format, plain, show_fields, show_rows, size, word
+from curve_storage.cli.volume import short_time
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import load_client_config
+from curve_storage.client.files import administration
+from curve_storage.client.files.administration import KEEP, LEAST_KEEP
+from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.files.model import LARGEST, Usage
+from curve_storage.files.requests import SetQuota
+from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.proto import volumehost_pb2
+from curve_storage.units import parse_size
+
+app = typer.Typer(help="Shared file systems: create, mount on any number of nodes, delete.", no_args_is_help=True)
+
+T = TypeVar("T")
+HOST_TIMEOUT = 90.0
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Of the file system.")]
+DirectoryArgument = Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The mount point.")]
+_CREDENTIALS = {"access_key_id": "AWS_ACCESS_KEY_ID", "secret_access_key": "AWS_SECRET_ACCESS_KEY"}
+
+COLUMNS = (
+    Column("NAME", lambda r: r["name"]),
+    Column("STATUS", lambda r: r["status"]),
+    Column("STORE", lambda r: r["store"]),
+    Column("MOUNTS", lambda r: str(len(r["mounts"])), right=True),
+    Column("CREATED", lambda r: short_time(r["created"])),
+)
+MOUNT_COLUMNS = (
+    Column("ID", lambda r: r["id"]),
+    Column("NODE", lambda r: r["node"]),
+    Column("PATH", lambda r: r["path"] + " (read-only)" * r["read_only"]),
+    Column("MOUNTED", lambda r: short_time(r["mounted"])),
+)
+LOCAL_COLUMNS = (
+    Column("NAME", lambda r: r["filesystem"]),
+    Column("PATH", lambda r: r["path"] + " (read-only)" * r["read_only"]),
+    Column("HEALTH", lambda r: word(r["health"])),
+    Column("PID", lambda r: str(r["pid"] or "-"), right=True),
+    Column("TAKEOVERS", lambda r: str(r["takeovers"]), right=True),
+    Column("MESSAGE", lambda r: r["message"]),
+)
+
+
+def _on_cluster(config: Path | None, work: Callable[[Cluster], Awaitable[T]]) -> T:
+    async def connected() -> T:
+        cluster = Cluster(load_client_config(config))
+        try:
+            return await work(cluster)
+        finally:
+            await cluster.close()
+
+    return run(connected())
+
+
+def _on_host(socket: Path | None, method: str, request: Any) -> Any:
+    async def connected() -> Any:
+        async with volume_host(socket) as host:
+            return await host.call(method, request, timeout=HOST_TIMEOUT)
+
+    return run(connected())
+
+
+def _get(config: Path | None, name: str) -> pb.Filesystem:
+    return _on_cluster(config, lambda cluster: cluster.mds.filesystems.Get(pb.NameRequest(name=name)))
+
+
+def _plain_mount(mount: pb.Mount | volumehost_pb2.Mount) -> dict[str, Any]:
+    return {**plain(mount), "id": f"{mount.id:016x}"}
+
+
+def _plain(filesystem: pb.Filesystem) -> dict[str, Any]:
+    return {**plain(filesystem), "mounts": [_plain_mount(each) for each in filesystem.mounts]}
+
+
+def _show(filesystem: pb.Filesystem, output: Format) -> None:
+    data = _plain(filesystem)
+    fields = (
+        ("name", data["name"]),
+        ("status", data["status"]),
+        ("objects", f"{data['store'].rstrip('/')}/{data['prefix']}"),
+        ("metadata", ", ".join(f"copyset {each['pool_id']}/{each['copyset_id']}" for each in data["partitions"])),
+        ("mounts", ", ".join(f"{each['node']}:{each['path']}" for each in data["mounts"])),
+        ("created", short_time(data["created"])),
+    )
+    show_fields(data, fields, output)
+
+
+@app.command()
+def create(
+    name: NameArgument,
+    store: Annotated[
+        str, typer.Option(help="For its data: s3://BUCKET[/PATH] or a directory; empty: `file_store` of the MDS.")
+    ] = "",
+    endpoint: Annotated[str, typer.Option(help="URL of the S3 server; empty: Amazon's.")] = "",
+    region: Annotated[str, typer.Option(help="Of the bucket.")] = "",
+    poolset: Annotated[str, typer.Option(help="Of the metaservers; empty: the default one.")] = "",
+    keep: Annotated[
+        int, typer.Option(min=LEAST_KEEP, max=1 << 30, help="Seconds that deleted data stay for who still reads them.")
+    ] = KEEP,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Create a file system. Repeating it is harmless.
+
+    Credentials for S3 are taken from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and kept for its mounts.
+    """
+    options = {"endpoint": endpoint, "region": region}
+    if store.startswith("s3://") or endpoint:
+        options |= {key: os.environ.get(variable, "") for key, variable in _CREDENTIALS.items()}
+    given = {key: value for key, value in options.items() if value}
+
+    def work(cluster: Cluster) -> Awaitable[pb.Filesystem]:
+        return administration.create(cluster, name, store=store, options=given, poolset=poolset, keep=keep)
+
+    _show(_on_cluster(config, work), output)
+
+
+@app.command()
+def delete(
+    name: NameArgument,
+    yes: Annotated[bool, typer.Option("--yes", help="Also when it holds files. There is no way back.")] = False,
+    leave_objects: Annotated[bool, typer.Option("--leave-objects", help="Do not touch its store.")] = False,
+    config: ConfigOption = None,
+) -> None:
+    """Delete a file system that is mounted nowhere, with its objects."""
+
+    async def work(cluster: Cluster) -> None:
+        known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
+        if not yes and known.status == pb.FILESYSTEM_STATUS_READY:
+            held = await administration.usage(cluster, name)
+            if held.files > 1:
+                raise FailedPrecondition(
+                    f"it holds {held.files - 1} files and directories, {size(held.bytes)}",
+                    where=name,
+                    todo="To delete them for good, add --yes",
+                )
+        await administration.delete(cluster, name, leave_objects=leave_objects)
+
+    _on_cluster(config, work)
+    print(f"{name} deleted")
+
+
+@app.command("list")
+def list_(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
+    """List the file systems."""
+    reply = _on_cluster(config, lambda cluster: cluster.mds.filesystems.List(pb.ListRequest()))
+    rows = [_plain(each) for each in reply.filesystems]
+    show_rows(rows, COLUMNS, output, empty="There is no file system. Make one: curve fs create NAME")
+
+
+@app.command()
+def show(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
+    """Where a file system's objects and metadata are, and who has mounted it."""
+    _show(_get(config, name), output)
+
+
+@app.command()
+def mount(
+    name: NameArgument,
+    directory: DirectoryArgument,
+    read_only: Annotated[bool, typer.Option("--read-only", help="Refuse changes.")] = False,
+    host_socket: HostOption = None,
+) -> None:
+    """Mount a file system on this node; the directory is made if it is missing. Mounting twice is harmless."""
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InvalidArgument(
+            f"not a directory to mount on: {error.strerror}",
+            where=str(directory),
+            todo="Choose another one; after a crash, `curve fs umount` it first",
+        ) from error
+    request = volumehost_pb2.MountRequest(filesystem=name, path=str(directory.resolve()), read_only=read_only)
+    print(f"{name} is mounted at {_on_host(host_socket, 'MountFilesystem', request).path}")
+
+
+@app.command()
+def umount(
+    directory: DirectoryArgument,
+    force: Annotated[
+        bool, typer.Option("--force", help="Even while it is in use: what was not closed or synced is lost.")
+    ] = False,
+    host_socket: HostOption = None,
+) -> None:
+    """Unmount a file system, and wait until all that was written is stored."""
+    path = Path(os.path.abspath(directory))
+    # Only the way to it is resolved: a look at the mount point itself may hang.
+    request = volumehost_pb2.UnmountRequest(path=str(path.parent.resolve() / path.name), force=force)
+    _on_host(host_socket, "UnmountFilesystem", request)
+    print(f"{request.path} unmounted")
+
+
+@app.command()
+def mounts(
+    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="A file system.")] = None,
+    config: ConfigOption = None,
+    host_socket: HostOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """List the mounts of this node with their health, or those of one file system on all nodes."""
+    if name is not None:
+        show_rows(_plain(_get(config, name))["mounts"], MOUNT_COLUMNS, output, empty=f"{name} is mounted nowhere.")
+        return
+    rows = [_plain_mount(each) for each in _on_host(host_socket, "ListMounts", volumehost_pb2.ListRequest()).mounts]
+    show_rows(rows, LOCAL_COLUMNS, output, empty="No file system is mounted on this node.")
+
+
+@app.command()
+def release(
+    name: NameArgument,
+    mount_id: Annotated[str, typer.Argument(metavar="ID", help="Of the mount, as `curve fs mounts NAME` shows it.")],
+    config: ConfigOption = None,
+) -> None:
+    """Forget the mount of a node that is gone. If it still runs, its I/O fails within half a minute."""
+
+    async def work() -> None:
+        async with mds(config) as client:
+            known = await client.filesystems.Get(pb.NameRequest(name=name))
+            found = next((each for each in known.mounts if f"{each.id:016x}" == mount_id), None)
+            if found is None:
+                raise NotFound(f"it has no mount {mount_id}", where=name, todo=f"See `curve fs mounts {name}`")
+            await client.filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=found.id))
+
+    run(work())
+    print(f"mount {mount_id} released")
+
+
+@app.command()
+def upgrade(host_socket: HostOption = None, output: OutputOption = Format.TABLE) -> None:
+    """Replace the data processes of this node's mounts by ones of the installed version, without an interruption."""
+    rows = [plain(each) for each in _on_host(host_socket, "UpgradeMounts", volumehost_pb2.Empty()).upgraded]
+    show_upgraded(rows, Column("PATH", lambda r: r["path"]), output, empty="No file system is mounted on this node.")
+
+
+def _show_usage(held: Usage, output: Format) -> None:
+    fields = (
+        ("data", size(held.bytes) + (f" of {size(held.most_bytes)}" if held.most_bytes else "")),
+        ("files", str(held.files) + (f" of {held.most_files}" if held.most_files else "")),
+    )
+    show_fields(msgspec.structs.asdict(held), fields, output)
+
+
+@app.command()
+def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
+    """How much a file system holds, and may hold. Directories count as files."""
+    _show_usage(_on_cluster(config, lambda cluster: administration.usage(cluster, name)), output)
+
+
+@app.command()
+def quota(
+    name: NameArgument,
+    most: Annotated[str | None, typer.Option("--size", "-s", help="Like 10Gi; 0: no limit.")] = None,
+    files: Annotated[int | None, typer.Option(min=0, max=LARGEST, help="Files and directories; 0: no limit.")] = None,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Limit what a file system may hold; what is not named stays as it is."""
+    wanted = SetQuota(None if most is None else 0 if most == "0" else min(parse_size(most), LARGEST), files)
+    _show_usage(_on_cluster(config, lambda cluster: administration.usage(cluster, name, wanted)), output)
