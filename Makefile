@@ -67,8 +67,8 @@ CLUSTERS := $(and $(SEEDS),$(filter cluster,$(KIND)))
 sim: setup $(if $(CLUSTERS),compiled) ## Simulations and crash sweeps as in CI; SEEDS=100000 [KIND=consensus]: so many seeds, resumable
 	$(if $(SEEDS),python tests/sim/run_seeds.py --seeds $(SEEDS) $(if $(KIND),--kind $(KIND)) $(if $(CLUSTERS),--compiled),$(SUITE) sim)
 
-real: tools ## Tests with real processes: etcd, FUSE, loop devices, playgrounds, csi-sanity
-	$(SUITE) services real
+real: tools ## Tests with real processes: etcd, FUSE, loop devices, playgrounds, the file system, csi-sanity
+	$(SUITE) services real files
 
 box: tools ## Tests on a real Kubernetes of three nodes
 	$(SUITE) box

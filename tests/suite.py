@@ -84,6 +84,7 @@ STAGES = (
     ),
     Stage("services", "etcd, MDS, chunkservers, FUSE, csi-sanity", SERVICES, 1500, 2, whole=True, again=True),
     Stage("real", "playgrounds, volumes on loop devices, chaos", PLAYGROUNDS, 3000, again=True),
+    Stage("files", "the shared file system, in two mounts", ("tests/real/files",), 1500, again=True),
     Stage("box", "a real Kubernetes of three nodes", ("e2e/tests",), 2400, again=True),
 )
 

@@ -1,4 +1,4 @@
-"""The Go programs of the box: built from the two pinned modules, kept in $CURVE_CACHE/bin.
+"""The Go programs of the box: built from the pinned modules, kept in $CURVE_CACHE/bin.
 
 Every program carries a stamp, the hash of all that decides its bytes: go.mod, go.sum and sources of its module, build
 flags and Go's version. A program whose stamp still holds is not touched. All are built alike, without cgo, so that
@@ -92,6 +92,7 @@ PROGRAMS = (
         "helm.sh/helm/v4",
         ("helm.sh/helm/v4/internal/version.version",),
     ),
+    Program("versitygw", "s3", "github.com/versity/versitygw/cmd/versitygw", "github.com/versity/versitygw"),
 )
 
 

@@ -1,0 +1,117 @@
+"""`curve fs` as people use it, the way of deleted data, and a real S3 server."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+import socket
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from files_cluster import Files, Mounted, until
+
+from curve_storage.units import MiB
+from e2e.box.places import Places
+
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
+
+KEYS = {"AWS_ACCESS_KEY_ID": "tester", "AWS_SECRET_ACCESS_KEY": "not-so-secret"}
+
+
+@pytest.mark.turns(2, "storage_daemon/curve_storage/cli")
+def test_from_creation_to_deletion(files: Files) -> None:
+    place = files.folder / "cli"
+    assert "no such file system" in files.curve("fs", "mount", "cli", place, status=3).stderr
+    assert "cannot be used" in files.curve("fs", "create", "cli", "--store", "/no/such/place", status=4).stderr
+    made = files.data("fs", "create", "cli")
+    objects = Path(made["store"]) / made["prefix"]
+    files.curve("fs", "mount", "cli", place)
+    files.curve("fs", "mount", "cli", place)
+    with (place / "file").open("wb") as file:
+        file.write(bytes(MiB))
+        assert "in use" in files.curve("fs", "umount", place, status=5).stderr
+    assert f"playground:{place}" in files.curve("fs", "delete", "cli", "--yes", status=5).stderr
+    subprocess.run(["umount", place], check=True)
+    until(lambda: files.mount_at(place) is None)
+    files.curve("fs", "mount", "cli", place, "--read-only")
+    assert (place / "file").read_bytes() == bytes(MiB)
+    with pytest.raises(OSError, match="Read-only"):
+        (place / "file").unlink()
+    files.curve("fs", "umount", place)
+    assert "1 MiB" in files.curve("fs", "delete", "cli", status=5).stderr
+    files.curve("fs", "delete", "cli", "--yes")
+    assert not objects.exists() and "cli" not in [one["name"] for one in files.data("fs", "list")]
+
+
+def test_a_quota_holds_for_all_mounts(files: Files, mounted: Mounted) -> None:
+    files.curve("fs", "quota", mounted.name, "--size", "2Mi", "--files", "3")
+    (mounted.one / "first").write_bytes(bytes(MiB + 1))
+    for what in (lambda: (mounted.other / "second").write_bytes(bytes(MiB)), (mounted.one / "third").mkdir):
+        with pytest.raises(OSError) as raised:
+            what()
+        assert raised.value.errno == errno.ENOSPC
+    space = os.statvfs(mounted.other)
+    assert (space.f_blocks, space.f_bavail, space.f_ffree) == (512, 255, 0)
+    until(lambda: len(list(mounted.objects.glob("*/*"))) == 1)  # what was refused has left nothing
+    (mounted.one / "first").unlink()
+    (mounted.other / "second").write_bytes(bytes(MiB))
+
+
+@pytest.mark.turns(2, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/client/files")
+def test_objects_go_with_their_files_but_not_while_those_are_open(files: Files, mounted: Mounted) -> None:
+    def stored() -> list[int]:
+        return sorted(path.stat().st_size for path in mounted.objects.glob("*/*"))
+
+    for name, size in (("open", 100_000), ("removed", 200_000), ("replaced", 300_000), ("replaced", 400_000)):
+        (mounted.one / name).write_bytes(b"x" * size)
+    with open(mounted.other / "open", "rb") as file:
+        (mounted.one / "open").unlink()
+        (mounted.one / "removed").unlink()
+        files.kill(files.data_process(mounted.other))
+        until(lambda: len(list(mounted.objects.glob("*/*"))) <= 2)
+        assert stored() == [100_000, 400_000]
+        assert file.read() == b"x" * 100_000
+
+
+@pytest.fixture
+def s3(tmp_path: Path) -> Iterator[str]:
+    """The endpoint of a server with the bucket `bucket`, which is the directory of that name."""
+    (tmp_path / "bucket").mkdir()
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    command = [Places.default().bin / "versitygw", "--port", f"127.0.0.1:{port}", "--quiet"]
+    command += ["--access", KEYS["AWS_ACCESS_KEY_ID"], "--secret", KEYS["AWS_SECRET_ACCESS_KEY"], "posix", tmp_path]
+
+    def listens() -> bool:
+        with socket.socket() as client:
+            return client.connect_ex(("127.0.0.1", port)) == 0
+
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+        try:
+            until(listens)
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            server.kill()
+
+
+@pytest.mark.turns(2, "storage_daemon/curve_storage/objectstore")
+def test_data_in_s3(files: Files, s3: str, tmp_path: Path) -> None:
+    create = ("fs", "create", "ins3", "--store", "s3://bucket/below", "--endpoint", s3)
+    wrong = files.curve(*create, status=4, environment={**KEYS, "AWS_SECRET_ACCESS_KEY": "wrong"})
+    assert "credentials" in wrong.stderr
+    assert KEYS["AWS_SECRET_ACCESS_KEY"] not in files.curve(*create, "-o", "json", environment=KEYS).stdout
+    data = random.Random(1).randbytes(9 * MiB)
+    with files.made("ins3", "s3://bucket/below") as mounted:
+        (mounted.one / "file").write_bytes(data)
+        assert (mounted.other / "file").read_bytes() == data
+        stored = sorted((tmp_path / "bucket").glob("below/ins3-*/*/*"))
+        assert b"".join(path.read_bytes() for path in stored) == data
+        stored[1].unlink()
+        with pytest.raises(OSError, match="Input/output"), open(mounted.one / "file", "rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            file.read()
+    files.curve("fs", "delete", "ins3", "--yes")
+    assert not [path for path in (tmp_path / "bucket").glob("below/**/*") if path.is_file()]
