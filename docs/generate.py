@@ -19,6 +19,7 @@ from curve_storage.chunkserver.config import ChunkServerConfig
 from curve_storage.cli import main as cli
 from curve_storage.client.config import ClientConfig
 from curve_storage.mds.config import MdsConfig
+from curve_storage.metaserver.config import MetaServerConfig
 from curve_storage.units import format_size
 from curve_storage.volumehost.config import VolumeHostConfig
 
@@ -34,6 +35,7 @@ FILES: tuple[tuple[str, str, type[BaseModel], str], ...] = (
         ChunkServerConfig,
         "`curve-chunkserver --config FILE`. On Kubernetes: `spec.storage.config`.",
     ),
+    ("Metaserver", "metaserver", MetaServerConfig, "`curve-metaserver --config FILE`."),
     (
         "Volume host",
         "volumehost",
@@ -117,6 +119,15 @@ TEXTS: dict[str, dict[str, str]] = {
     },
     "volumehost": {},
     "client": {},
+}
+TEXTS["metaserver"] = {
+    key: text for key, text in TEXTS["chunkserver"].items() if key.partition(".")[0] in MetaServerConfig.model_fields
+} | {
+    "data": "Its directory",
+    "physical_pool": "Which metaservers a pool may use",
+    "poolset": "Set of pools, chosen when a file system is created",
+    "log.max_size": "Size of all log files together",
+    "max_connections": "Every mount has one to each metaserver that it uses",
 }
 
 

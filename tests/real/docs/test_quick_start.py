@@ -30,12 +30,11 @@ ROOT = Path(__file__).resolve().parents[3]
 LIMIT = 600.0
 
 
-def script() -> str:
+def script(name: str) -> str:
     """All shell blocks of the section, one after the other."""
-    page = (ROOT / "docs" / "playground.md").read_text()
+    page = (ROOT / "docs" / name).read_text()
     section = page.partition("\n## Quick start\n")[2].partition("\n## ")[0]
     blocks = re.findall(r"^```sh\n(.*?)^```$", section, re.M | re.S)
-    assert len(blocks) >= 5
     return "".join(blocks)
 
 
@@ -58,10 +57,8 @@ def home() -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def test_the_quick_start_works_as_written(home: Path) -> None:
-    text = script()
-    for step in ("playground up", "mkfs.ext4", "mount ", "sha256sum --check", "volume recover", "down --delete"):
-        assert step in text
+def run(text: str, home: Path) -> str:
+    """What it has printed."""
     environment = {
         **{key: value for key, value in os.environ.items() if not key.startswith(("CURVE_", "XDG_"))},
         "HOME": str(home),
@@ -98,6 +95,20 @@ def test_the_quick_start_works_as_written(home: Path) -> None:
         assert not node.fuse_mounts(home) and not node.mounts_of_devices(directory / "volumehost")
     assert shell.returncode == 0 and ended_by_itself, output[-1000:]
     assert "healthy" in output
+    return output
+
+
+def test_the_file_systems_quick_start_works_as_written(home: Path) -> None:
+    output = run(script("file-system.md"), home)
+    assert "+ cat there/note\nwritten here\n" in output
+    assert re.search(r"^curve:shared:\w+ +10G ", output, re.M) and "shared deleted" in output
+
+
+def test_the_quick_start_works_as_written(home: Path) -> None:
+    text = script("playground.md")
+    for step in ("playground up", "mkfs.ext4", "mount ", "sha256sum --check", "volume recover", "down --delete"):
+        assert step in text
+    output = run(text, home)
     assert "demo/blob: OK" in output
     assert "\n2147483648\n" in output  # the device, while it was mounted; then the file system
     sizes = re.findall(r"^/dev/loop\d+\s+(\S+)", output, re.M)

@@ -26,8 +26,9 @@ BLOCKS = [block for page in PAGES for block in documents.blocks(page)]
 LANGUAGES = {"sh", "yaml"}
 # Programs of the system that the pages may call.
 SYSTEM = {
-    ".", "base64", "blockdev", "chown", "dd", "df", "docker", "e2fsck", "export", "fuser", "grep", "head", "install",
-    "mkdir", "mkfs.ext4", "mount", "printf", "resize2fs", "sha256sum", "systemctl", "umount", "useradd",
+    ".", "base64", "blockdev", "cat", "chown", "dd", "df", "docker", "e2fsck", "echo", "export", "fuser", "grep",
+    "head", "install", "mkdir", "mkfs.ext4", "mount", "printf", "resize2fs", "sha256sum", "systemctl", "umount",
+    "useradd",
 }  # fmt: skip
 
 
