@@ -138,7 +138,8 @@ def test_every_program_has_a_pinned_version_and_a_place_in_its_module() -> None:
         if program.package.startswith("./"):
             assert (module / program.package / "main.go").exists()
         else:
-            assert f"\t{program.package}\n" in (module / "go.mod").read_text(), f"no tool line for {program.package}"
+            lines = (module / "go.mod").read_text().splitlines()
+            assert {f"\t{program.package}", f"tool {program.package}"} & {*lines}, f"no tool line for {program.package}"
 
 
 def test_kubernetes_carries_its_version() -> None:

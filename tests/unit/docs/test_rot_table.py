@@ -11,7 +11,7 @@ from documents import ROOT
 SOURCES = ("storage_daemon/curve_storage", "operator/curve_operator", "csi/curve_csi")
 WRITES = re.compile(
     r"write_atomic\(|write_whole\(|twin_file\.save\(|O_CREAT|open\([^)]*\"[wax]b?\"|\.write_text\(|\.write_bytes\(|os\.pwrite"
-    r"|_client\.(txn|put|put_operation)\("
+    r"|_client\.(txn|put|put_operation)\(|Rdict\("
 )
 
 WRITERS: dict[str, set[str]] = {
@@ -31,10 +31,15 @@ WRITERS: dict[str, set[str]] = {
     "curve_storage/coordination/guarded.py": {"record of the MDS in etcd"},
     "curve_storage/volumehost/state.py": {"`state.json` of a volume"},
     "curve_storage/volumehost/machine.py": {"`machine.json`"},
+    "curve_storage/volumehost/mount_state.py": {"`state.json` of a file system's mount"},
+    "curve_storage/client/files/staging.py": {"staged write to a file"},
+    "curve_storage/objectstore/directory.py": {"object of a file"},
+    "curve_storage/metaserver/engine.py": {"database of a metaserver's replica"},
     "curve_operator/disk.py": {"`.curve-cluster`, the operator's marker on a disk"},
 }
 NOTHING_TO_LOSE = {
     "curve_storage/attach/file_device.py": "for tests and benchmarks",
+    "curve_storage/client/files/handles.py": "which files are open, as long as they are",
     "curve_storage/replica/atomic_file.py": "only how files are written",
     "curve_storage/replica/disk_state.py": "a file that tries whether there is space",
     "curve_storage/coordination/election.py": "lives as long as a lease, made anew by each candidate",

@@ -10,6 +10,7 @@ import pytest
 from curve_storage.client.files import handles, staging
 from curve_storage.client.files.extents import Extents
 from curve_storage.client.files.handles import Handles
+from curve_storage.volumehost import mount_state
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -46,6 +47,31 @@ def test_a_staged_write_is_whole_or_absent(tmp_path: Path) -> None:
         (again,) = staging.left_in(tmp_path)[7]
         assert again.read(9, 100) == (b">fisecond" if cut == len(whole) else b">first")
         again.close()
+
+
+def test_no_flipped_bit_of_a_staged_write_gets_to_the_store(tmp_path: Path) -> None:
+    stage = staging.Stage(tmp_path, 7, 1)
+    for offset in (0, 10):
+        stage.write(offset, memoryview(b"data"), 1)
+    assert sum(stage.check()) == stage.size
+    whole = (tmp_path / "7.1").read_bytes()
+    for at in range(len(whole)):
+        (tmp_path / "7.1").write_bytes(whole[:at] + bytes((whole[at] ^ 4,)) + whole[at + 1 :])
+        successor = staging.Stage(tmp_path, 7, 1)
+        for each in (stage, successor):
+            with pytest.raises(OSError, match="damaged"):
+                sum(each.check())
+        successor.close()
+    stage.close()
+
+
+def test_a_mounts_state_is_repaired_from_its_copy(tmp_path: Path) -> None:
+    state = mount_state.MountState(77, "shared", "/mnt", generation=5)
+    mount_state.save(tmp_path, state)
+    file = tmp_path / mount_state.STATE
+    whole = file.read_text()
+    file.write_text(whole.replace('"generation": 5', '"generation": 4'))
+    assert mount_state.load(tmp_path) == state and file.read_text() == whole
 
 
 def test_open_files_and_their_locks_are_found_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -114,6 +114,11 @@ class OpenFile:
             raise
 
     async def _store(self, stage: Stage) -> None:
+        checked = 0
+        for size in stage.check():
+            if (checked := checked + size) >= MiB:
+                checked = 0
+                await asyncio.sleep(0)
         for ranges in _batches(stage):
             records = await together(self._record(start, end - start, stage.read) for start, end in ranges)
             await self._commit(Write(self.node, records, stage.time), 0)

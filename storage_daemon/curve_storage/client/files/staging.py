@@ -1,20 +1,25 @@
 """Writes that the store does not have yet, in files of the mount's folder: there they outlive their data process.
 
-`<node>.<number>` is a sequence of writes: offset u64, length u32, time i64 (little-endian), the data. Nothing is
-synced: close and fsync go through to the store, and what a machine that has stopped left here is never read.
+`<node>.<number>` is a sequence of writes: offset u64, length u32, time i64, CRC32C of the data, CRC32C of all that
+(little-endian), the data. Nothing is synced: close and fsync go through to the store, and what a machine that has
+stopped left here is never read.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from struct import Struct
 from typing import Final
 
+from crc32c import crc32c
+
 from curve_storage.client.files.extents import Extents
 
-_WRITE: Final = Struct("<QIq")
+_FIELDS: Final = Struct("<QIqI")
+_HEAD: Final = _FIELDS.size + 4
 
 
 class Stage:
@@ -29,25 +34,45 @@ class Stage:
         self._path = folder / f"{node}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         there = os.fstat(self._file).st_size
-        while self.size + _WRITE.size <= there:
-            offset, length, time = _WRITE.unpack(os.pread(self._file, _WRITE.size, self.size))
-            if self.size + _WRITE.size + length > there:
+        while self.size + _HEAD <= there:
+            fields = self._fields(self.size)
+            if fields is None:
+                self.size = there  # `check` meets it, too
+            elif self.size + _HEAD + fields[1] > there:
                 break
-            self._note(offset, length, time)
+            else:
+                self._note(*fields[:3])
         if self.size != there:
             os.ftruncate(self._file, self.size)
 
+    def _fields(self, at: int) -> tuple[int, ...] | None:
+        """None: damaged."""
+        head = os.pread(self._file, _HEAD, at)
+        return _FIELDS.unpack_from(head) if len(head) == _HEAD and _sealed(head[: _FIELDS.size]) == head else None
+
+    def check(self) -> Iterator[int]:
+        """Compares one write after the other with its checksums: how many bytes that was. EIO for a damaged one."""
+        at = 0
+        while at < self.size:
+            fields = self._fields(at)
+            if fields is None or crc32c(os.pread(self._file, fields[1], at + _HEAD)) != fields[3]:
+                raise OSError(errno.EIO, "staged data are damaged", str(self._path))
+            at += _HEAD + fields[1]
+            yield _HEAD + fields[1]
+
     def write(self, offset: int, data: memoryview, time: int) -> None:
         """All of it or nothing."""
-        written = os.pwritev(self._file, (_WRITE.pack(offset, len(data), time), data), self.size)
-        if written != _WRITE.size + len(data):
+        written = os.pwritev(
+            self._file, (_sealed(_FIELDS.pack(offset, len(data), time, crc32c(data))), data), self.size
+        )
+        if written != _HEAD + len(data):
             os.ftruncate(self._file, self.size)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
         self._note(offset, len(data), time)
 
     def _note(self, offset: int, length: int, time: int) -> None:
-        self.extents.cover(offset, offset + length, self.size + _WRITE.size - offset)
-        self.size += _WRITE.size + length
+        self.extents.cover(offset, offset + length, self.size + _HEAD - offset)
+        self.size += _HEAD + length
         self.time = time
 
     def parts(self, start: int, end: int) -> list[tuple[int, bytes]]:
@@ -71,6 +96,10 @@ class Stage:
         file, self._file = self._file, -1
         if file >= 0:
             os.close(file)
+
+
+def _sealed(fields: bytes) -> bytes:
+    return fields + int(crc32c(fields)).to_bytes(4, "little")
 
 
 def left_in(folder: Path) -> dict[int, list[Stage]]:
