@@ -85,6 +85,13 @@ def test_state_survives_and_refuses_what_it_is_not(tmp_path: Path) -> None:
         state.load(tmp_path)
 
 
+def test_without_metaservers_the_state_has_nothing_that_the_release_before_refuses(tmp_path: Path) -> None:
+    state.save(tmp_path, state.State())
+    assert "metaservers" not in (tmp_path / "state.json").read_text()
+    state.save(tmp_path, state.State(metaservers=3))
+    assert state.load(tmp_path) == state.State(metaservers=3)
+
+
 def test_one_command_at_a_time(tmp_path: Path) -> None:
     with state.exclusive(tmp_path), pytest.raises(errors.InUse), state.exclusive(tmp_path):
         pass

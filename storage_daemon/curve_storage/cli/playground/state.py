@@ -74,7 +74,10 @@ def save(directory: Path, state: State) -> None:
     """Replaces the file atomically."""
     path = directory / "state.json"
     temporary = directory / ".state.json.new"
-    data = json.dumps(msgspec.to_builtins(state), indent=2) + "\n"
+    fields = msgspec.to_builtins(state)
+    if not state.metaservers:
+        del fields["metaservers"]  # release 0.1.0 refuses a state with a field that it does not know
+    data = json.dumps(fields, indent=2) + "\n"
     with temporary.open("w") as file:
         file.write(data)
         file.flush()
