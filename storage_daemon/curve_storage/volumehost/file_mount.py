@@ -100,7 +100,7 @@ class FileMount(Served):
                 if not force:
                     raise
         if not force and (others := self.mounted()):
-            raise InUse(f"it is still mounted at {others[0].target}", where=self._where, todo="Unmount that, too")
+            raise InUse(f"it is still mounted at {others[0].target}", where=self.where, todo="Unmount that, too")
         if self._failure is None and not (force and self.mounted()):
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._gone.wait(), STOP if force else _FINISH)
@@ -109,7 +109,7 @@ class FileMount(Served):
         if not force and self._failure is None:
             raise DeadlineExceeded(
                 f"it is unmounted, but not finished: {self.condition()[1] or 'a file of it is still open'}",
-                where=self._where,
+                where=self.where,
                 todo="That ends by itself; --force gives up what was not closed or synced",
             )
         await self.release()

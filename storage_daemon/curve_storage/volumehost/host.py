@@ -213,7 +213,7 @@ class VolumeHost:
                 try:
                     outcomes.append((served, await served.upgrade()))
                 except CurveError as error:
-                    _log.error("upgrade failed", reason=str(error))
+                    _log.error("upgrade failed", path=served.where, reason=str(error))
                     outcomes.append((served, error))
         return outcomes
 

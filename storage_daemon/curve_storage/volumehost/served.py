@@ -66,7 +66,7 @@ class Served(ABC):
         self._spare = spare
         self._folder = folder
         self._mount_point = mount_point
-        self._where = where
+        self.where = where
         self._kept = kept
         self._facts: dict[str, Any] | None = None
         self._failure: str | None = None
@@ -276,5 +276,5 @@ class Served(ABC):
     def _living(self) -> DataProcess:
         if self.process is None or not self.process.alive:
             condition, message = self.condition()
-            raise FailedPrecondition(f"{condition.value}: {message}", where=self._where, todo="Try again")
+            raise FailedPrecondition(f"{condition.value}: {message}", where=self.where, todo="Try again")
         return self.process
