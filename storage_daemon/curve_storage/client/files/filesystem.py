@@ -225,6 +225,11 @@ class Filesystem:
             with self.using(node) as file:
                 await self._flush_or_say(file)
 
+    def drop_refused(self, node: int) -> None:
+        """After a flush, when the last handle goes."""
+        if (file := self.files.get(node)) is not None and file.refused:
+            self._give_up(file)
+
     async def _flush_or_say(self, file: OpenFile) -> None:
         try:
             await file.flush()

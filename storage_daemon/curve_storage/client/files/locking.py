@@ -75,6 +75,8 @@ class Locking:
         await self._store(node)
         owners = list(self._handles.of[node][handle])
         last = len(self._handles.of[node]) == 1
+        if last:  # before the metaserver forgets that a lock was lost: it would take those writes then
+            self._filesystem.drop_refused(node)
         if owners or last:
             await self._partitions.change(node, CloseLocks(node, owners, last))
 
