@@ -219,8 +219,10 @@ class FileRequests(Operations):
         await self._files.flush(inode)
 
     async def release(self, request: Request, inode: int, handle: int) -> None:
-        await self._locking.released(inode, handle)
-        await self._files.release(inode, handle)
+        with self._files.using(inode) as file:
+            async with file.releasing:
+                await self._locking.released(inode, handle)
+                await self._files.release(inode, handle)
 
     async def fallocate(
         self, request: Request, inode: int, handle: int, offset: int, length: int, mode: abi.Fallocate

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 from typing import Any
 
 import pytest
 
+from curve_storage.files import requests as r
 from curve_storage.files.requests import SESSION_TTL
 
 
@@ -33,3 +35,29 @@ async def test_what_was_written_under_a_lost_lock_is_not_stored_at_the_release(w
     assert await winner.read(os.O_DIRECT) == b"winner"
     await loser.open()
     await loser.write(b"afresh", flags=os.O_DSYNC)
+
+
+async def test_a_lost_lock_is_forgotten_when_two_handles_go_at_once(world: Any) -> None:
+    loser = world.mount(1)
+    handles = [await loser.open(), await loser.open()]
+    await lose_the_lock(world, loser, handles[0])
+    await asyncio.gather(*map(loser.release, handles))
+    await loser.open()
+    await loser.write(b"afresh", flags=os.O_DSYNC)
+
+
+async def test_a_release_that_is_held_up_takes_no_later_lock_away(world: Any) -> None:
+    one, other = world.mount(1), world.mount(2)
+    old = await one.open()
+    await one.lock(old, exclusive=False)
+
+    async def to_a_former_leader(command: r.Command) -> None:
+        await asyncio.sleep(0.05 if isinstance(command, r.CloseLocks) else 0)
+
+    one.calls.before = to_a_former_leader
+    releasing = asyncio.create_task(one.release(old))
+    await asyncio.sleep(0.01)
+    await one.lock(await one.open(), exclusive=False)
+    await releasing
+    with pytest.raises(BlockingIOError):
+        await other.lock(await other.open())

@@ -28,7 +28,9 @@ class Locking:
 
     async def take(self, node: int, handle: int, lock: Lock) -> None:
         """EAGAIN when another has it."""
-        self._handles.locked(node, handle, lock.owner)
+        with self._filesystem.using(node) as file:
+            async with file.releasing:
+                self._handles.locked(node, handle, lock.owner)
         if not lock.exclusive:
             await self._store(node)  # it may take the place of an exclusive one
         reply = await self._partitions.change(node, SetLock(node, lock))

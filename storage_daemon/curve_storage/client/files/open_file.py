@@ -36,6 +36,7 @@ _CHUNKS_AT_ONCE: Final = 8
 class OpenFile:
     """users: requests in hand. since: monotonic seconds of the oldest write that is staged. refused: the last flush has
     failed. kernel_has: by handle, the version of which the kernel's pages were when it was opened, or made since.
+    releasing: held while a handle goes, so that one of them knows itself the last, and no new lock overtakes that.
     on_changed: told of each inode that this mount's changes result in."""
 
     def __init__(
@@ -54,6 +55,7 @@ class OpenFile:
         self.refused = False
         self.kernel_has: dict[int, int] = {}
         self.flushing = asyncio.Lock()
+        self.releasing = asyncio.Lock()
         self._folder = folder
         self._partitions = partitions
         self._objects = objects
