@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from curve_storage.files import requests as r
+from curve_storage.files.model import INLINE
 from curve_storage.files.requests import SESSION_TTL
 
 
@@ -61,3 +64,19 @@ async def test_a_release_that_is_held_up_takes_no_later_lock_away(world: Any) ->
     await releasing
     with pytest.raises(BlockingIOError):
         await other.lock(await other.open())
+
+
+async def test_locks_that_wait_for_a_read_leave_it_the_threads_of_the_store(world: Any) -> None:
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
+    writer, reader = world.mount(1), world.mount(2)
+    handles = [await reader.open() for _ in range(2)]
+    await writer.write(b"x" * 2 * INLINE, flags=os.O_DSYNC)
+    answered = threading.Event()
+    reader.files.kernel.invalidate_pages = lambda _: answered.wait()  # as the kernel does for a page that is being read
+    locks = asyncio.gather(*(reader.lock(handle, exclusive=False) for handle in handles))
+    await asyncio.sleep(0.01)
+    try:
+        assert await asyncio.wait_for(reader.read(), 5) == b"x" * 2 * INLINE
+    finally:
+        answered.set()
+        await locks

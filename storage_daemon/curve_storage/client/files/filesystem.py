@@ -13,6 +13,7 @@ import os
 import stat
 from collections import OrderedDict
 from collections.abc import Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
@@ -67,6 +68,8 @@ class Filesystem:
         self._cached: OrderedDict[int, int] = OrderedDict()
         """By node the version that the kernel's pages are of."""
         self._tasks: set[asyncio.Task[None]] = set()
+        self._dropping = ThreadPoolExecutor(thread_name_prefix="pages")
+        """Not the loop's threads: these wait for reads, which need those for a store that is a directory."""
         for node, stages in staging.left_in(self._staged).items():
             self._file(node).stages = stages
 
@@ -205,7 +208,8 @@ class Filesystem:
         inode = self.view(inode)
         with self.using(inode.node) as file:
             if inode.version not in file.kernel_has.values() or len(set(file.kernel_has.values())) > 1:
-                await asyncio.to_thread(self.kernel.invalidate_pages, inode.node)
+                loop = asyncio.get_running_loop()
+                await loop.run_in_executor(self._dropping, self.kernel.invalidate_pages, inode.node)
                 file.kernel_has = dict.fromkeys(self.handles.of.get(inode.node, ()), inode.version)
 
     # ---- beside the requests
