@@ -80,3 +80,12 @@ async def test_locks_that_wait_for_a_read_leave_it_the_threads_of_the_store(worl
     finally:
         answered.set()
         await locks
+
+
+async def test_who_reads_what_it_opened_for_appending_sees_the_appends_of_others(world: Any) -> None:
+    one, other = world.mount(1), world.mount(2)
+    await one.open(os.O_RDWR | os.O_APPEND)
+    await one.write(b"one", flags=os.O_APPEND)
+    assert await one.read(os.O_APPEND) == b"one"
+    await other.write(b"two", flags=os.O_APPEND)
+    assert await one.read(os.O_APPEND) == b"onetwo"

@@ -129,7 +129,7 @@ class Filesystem:
 
     async def read(self, node: int, offset: int, size: int, flags: int) -> bytes | bytearray:
         with self.using(node) as file:
-            if flags & os.O_DIRECT:
+            if flags & (os.O_DIRECT | os.O_APPEND):  # past the page cache: the kernel never asks for attributes
                 await file.content.refresh()
             return await file.read(offset, size)
 
