@@ -68,9 +68,10 @@ class Mount:
         return FileRequests(filesystem)
 
     def served_by(self, session: Session) -> None:
-        assert self._filesystem is not None
-        self._filesystem.kernel = session
-        self._partitions.settled = lambda: session.settled
+        filesystem = self._filesystem
+        assert filesystem is not None
+        filesystem.kernel = session
+        self._partitions.settled = lambda: session.settled and filesystem.settled
         self._chores.start(read_only=self._read_only)
 
     async def finish(self) -> None:

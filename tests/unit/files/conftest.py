@@ -67,7 +67,7 @@ class Mount:
     def __init__(self, world: World, session: int, generation: int) -> None:
         self.calls = Calls(world, generation)
         partitions: Any = Partitions.__new__(Partitions)
-        partitions.session, partitions.calls, partitions.settled = session, self.calls, lambda: True
+        partitions.session, partitions.calls, partitions.settled = session, self.calls, lambda: self.files.settled
         partitions._grant = SimpleNamespace(filesystem=SimpleNamespace(id=1), where="test")
         partitions._groups, partitions._sequences = {0: 1}, {0: Sequence()}
         folder, clock = world.folder / f"mount{session}", SystemClock()

@@ -89,3 +89,21 @@ async def test_who_reads_what_it_opened_for_appending_sees_the_appends_of_others
     assert await one.read(os.O_APPEND) == b"one"
     await other.write(b"two", flags=os.O_APPEND)
     assert await one.read(os.O_APPEND) == b"onetwo"
+
+
+@pytest.mark.parametrize("size", [3, 2 * INLINE])
+async def test_a_successor_does_not_store_again_what_was_committed(world: Any, size: int) -> None:
+    async def killed(_: r.Command) -> None:
+        raise asyncio.CancelledError
+
+    first, other = world.mount(1), world.mount(2)
+    await first.open()
+    await first.write(b"a" * size)
+    first.calls.after = killed
+    with pytest.raises(asyncio.CancelledError):
+        await first.flush()
+    assert await other.read() == b"a" * size
+    await other.write(b"b" * size, flags=os.O_DSYNC)
+    successor = world.mount(1, generation=2)
+    await successor.flush()
+    assert await other.read(os.O_DIRECT) == await successor.read() == b"b" * size

@@ -72,6 +72,14 @@ class Filesystem:
         """Not the loop's threads: these wait for reads, which need those for a store that is a directory."""
         for node, stages in staging.left_in(self._staged).items():
             self._file(node).stages = stages
+        self._inherited = [stage for file in self.files.values() for stage in file.stages]
+
+    @property
+    def settled(self) -> bool:
+        """No stage is left that a process before this one may have had committed."""
+        while self._inherited and self._inherited[-1].answered:
+            self._inherited.pop()
+        return not self._inherited
 
     def now(self) -> int:
         return int(self.clock.wall() * 1e9)

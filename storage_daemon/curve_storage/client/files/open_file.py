@@ -107,9 +107,7 @@ class OpenFile:
         self._growing, self.refused = None, False
         try:
             for stage in list(self.stages):
-                await self._store(stage)
-                stage.remove()
-                self.stages.remove(stage)
+                await asyncio.create_task(self._store(stage))  # its answers are kept for as long as their task lives
         except Exception:
             self.refused = True
             self._growing = self.stages[-1]  # else each further attempt would begin another one
@@ -121,9 +119,15 @@ class OpenFile:
             if (checked := checked + size) >= MiB:
                 checked = 0
                 await asyncio.sleep(0)
-        for ranges in _batches(stage):
+        for batch, ranges in enumerate(_batches(stage)):
             records = await together(self._record(start, end - start, stage.read) for start, end in ranges)
-            await self._commit(Write(self.node, records, stage.time), 0)
+            try:
+                await self._commit(Write(self.node, records, stage.time), stage.name(batch))
+            except OSError:
+                stage.answered = True
+                raise
+        stage.remove()
+        self.stages.remove(stage)
 
     async def _record(self, offset: int, length: int, read: Callable[[int, int], bytes]) -> Record:
         if offset + length <= INLINE:

@@ -8,6 +8,7 @@ stopped left here is never read.
 from __future__ import annotations
 
 import errno
+import hashlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,13 +25,15 @@ _HEAD: Final = _FIELDS.size + 4
 
 class Stage:
     """extents: of the file, each with what has to be added to an offset in it to find its data here. size: bytes of
-    this; time: of the last write. All methods raise OSError."""
+    this; time: of the last write; answered: the metaservers have refused it, or it is gone. All methods raise
+    OSError."""
 
     def __init__(self, folder: Path, node: int, number: int) -> None:
         """What is there already is read; a write that was cut short was never answered, and goes."""
         self.number = number
         self.extents: Extents[int] = Extents()
         self.size = self.time = 0
+        self.answered = False
         self._path = folder / f"{node}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         there = os.fstat(self._file).st_size
@@ -88,7 +91,14 @@ class Stage:
         """Of a range without gaps."""
         return b"".join(data for _, data in self.parts(offset, offset + length))
 
+    def name(self, batch: int) -> int:
+        """For the command that commits this part of it: the same in a successor, and far above the kernel's names.
+        0 after a refusal, which would only be given again."""
+        digest = hashlib.blake2b(f"{self._path.name} {self.time} {self.size} {batch}".encode(), digest_size=8).digest()
+        return 0 if self.answered else 1 << 62 | int.from_bytes(digest) >> 2
+
     def remove(self) -> None:
+        self.answered = True
         self._path.unlink(missing_ok=True)
         self.close()
 
