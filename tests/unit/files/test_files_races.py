@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
+from curve_storage.errors import NoSpace
 from curve_storage.files import requests as r
-from curve_storage.files.model import INLINE
+from curve_storage.files.model import BLOCK, INLINE
 from curve_storage.files.requests import SESSION_TTL
 
 
@@ -107,3 +108,25 @@ async def test_a_successor_does_not_store_again_what_was_committed(world: Any, s
     successor = world.mount(1, generation=2)
     await successor.flush()
     assert await other.read(os.O_DIRECT) == await successor.read() == b"b" * size
+
+
+async def test_a_flush_that_the_store_has_no_room_for_leaves_no_objects(world: Any) -> None:
+    mount = world.mount(1)
+    store = mount.files.objects.store
+    put, stored = store.put, asyncio.Semaphore(0)
+
+    async def room_for_two(name: str, data: bytes) -> None:
+        if len(data) == 7:
+            await stored.acquire()
+            await stored.acquire()
+            raise NoSpace("the store is full")
+        await put(name, data)
+        stored.release()
+
+    store.put = room_for_two
+    await mount.open()
+    await mount.write(b"x", INLINE)
+    await mount.write(bytes(BLOCK + 7), BLOCK)
+    with pytest.raises(NoSpace):
+        await mount.flush()
+    assert list(world.store.glob("*/*")) == []

@@ -6,6 +6,7 @@ import asyncio
 import struct
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from crc32c import crc32c
@@ -13,7 +14,7 @@ from crc32c import crc32c
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.retry import Backoff
 from curve_storage.client.stall import StallMonitor
-from curve_storage.errors import Corruption, Unavailable
+from curve_storage.errors import Corruption, CurveError, Unavailable
 from curve_storage.files.model import BLOCK, PIECE, Objects, Record
 from curve_storage.objectstore.api import ObjectStore
 
@@ -34,6 +35,18 @@ async def together(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         raise
+
+
+async def all_or_undone(works: Iterable[Coroutine[Any, Any, T]], undo: Callable[[list[T]], Awaitable[None]]) -> list[T]:
+    """Their results. When all have ended and one has failed, `undo` gets those of the others, and that is raised."""
+    ends = await asyncio.gather(*works, return_exceptions=True)
+    results = [end for end in ends if not isinstance(end, BaseException)]
+    for end in ends:
+        if isinstance(end, BaseException):
+            with suppress(CurveError):
+                await undo(results)
+            raise end
+    return results
 
 
 class RecordObjects:
@@ -59,7 +72,8 @@ class RecordObjects:
                 await self._patiently(lambda: self.store.put(objects.name(node, block), data))
                 return _checksums(data)
 
-        checksums = await together(put(block) for block in range(-(-length // BLOCK)))
+        names = objects.names(node, length)
+        checksums = await all_or_undone(map(put, range(len(names))), lambda _: self.store.delete(names))
         return Record(offset, length, Objects(objects.session, objects.number, b"".join(checksums)))
 
     async def delete(self, records: Iterable[tuple[int, Record]]) -> None:

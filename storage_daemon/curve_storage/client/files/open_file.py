@@ -18,7 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from curve_storage.client.files.content import Content
-from curve_storage.client.files.objects import RecordObjects, together
+from curve_storage.client.files.objects import RecordObjects, all_or_undone
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.files.staging import Stage
 from curve_storage.errors import CurveError
@@ -120,7 +120,9 @@ class OpenFile:
                 checked = 0
                 await asyncio.sleep(0)
         for batch, ranges in enumerate(_batches(stage)):
-            records = await together(self._record(start, end - start, stage.read) for start, end in ranges)
+            records = await all_or_undone(
+                (self._record(low, high - low, stage.read) for low, high in ranges), self._undo
+            )
             try:
                 await self._commit(Write(self.node, records, stage.time), stage.name(batch))
             except OSError:
@@ -128,6 +130,9 @@ class OpenFile:
                 raise
         stage.remove()
         self.stages.remove(stage)
+
+    async def _undo(self, records: list[Record]) -> None:
+        await self._objects.delete((self.node, record) for record in records)
 
     async def _record(self, offset: int, length: int, read: Callable[[int, int], bytes]) -> Record:
         if offset + length <= INLINE:
@@ -140,7 +145,7 @@ class OpenFile:
             reply = await self._partitions.change(self.node, command, unique, expected=(errno.ERANGE,))
         except OSError:
             with suppress(CurveError):
-                await self._objects.delete((self.node, record) for record in command.records)
+                await self._undo(command.records)
             raise
         if reply.errno:
             self.content.learn(reply.inode)
