@@ -20,6 +20,8 @@ from curve_storage.metaserver.partition import Partition, refuse
 
 STEP: Final = 512
 """Records after which a command begins no further chunk: all others wait for it."""
+CROWD: Final = 8192
+"""Records that one command takes from a chunk that goes as a whole: a log has one for each line."""
 _LOOKED_AT: Final = 32
 """So many of a chunk's newest records go when a new one covers them. Older ones are left to compaction."""
 
@@ -127,8 +129,21 @@ def _clear(partition: Partition, inode: Inode, start: int, end: int, size: int =
         if dropped >= STEP:
             return min(before * CHUNK, size)
         before = keys.numbers(last[0][0], 2)[1]
+        if start <= before * CHUNK and (before + 1) * CHUNK <= end and _thin(partition, inode, before):
+            return min(before * CHUNK + 1, size)  # not its start: that might look like the last step
         dropped += _clear_chunk(partition, inode, before, max(start, before * CHUNK), min(end, (before + 1) * CHUNK))
     return start
+
+
+def _thin(partition: Partition, inode: Inode, chunk: int) -> bool:
+    """Whether it has too many records for one command. The oldest have gone then, and a hole hides the others."""
+    found = partition.below(keys.key(keys.RECORD, inode.node, chunk), CROWD)
+    if len(found) < CROWD:
+        return False
+    for key, value in found:
+        _drop(partition, inode, key, decode_record(value))
+    _put(partition, inode, Record(chunk * CHUNK, CHUNK))
+    return True
 
 
 def _clear_chunk(partition: Partition, inode: Inode, chunk: int, start: int, end: int) -> int:

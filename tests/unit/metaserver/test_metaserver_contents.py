@@ -48,6 +48,7 @@ def test_what_shows_is_what_was_written_last_and_no_object_is_forgotten(
     replica: Any, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(contents, "STEP", 2)
+    monkeypatch.setattr(contents, "CROWD", 3)
     rng = random.Random(seed)
     nodes = [replica.make(name) for name in (b"a", b"b", b"c")]
     models: dict[int, list[int]] = {node: [] for node in nodes}
@@ -90,6 +91,14 @@ def test_a_large_file_is_cut_in_steps(replica: Any) -> None:
     for first in range(0, 1280, 128):
         replica.do(r.Write(node, [record(n * CHUNK, 1, n) for n in range(first, first + 128)], 1))
     assert finish(replica, r.SetAttributes(node, 1, size=0)) == 3
+
+
+def test_a_chunk_of_many_small_records_is_cut_in_steps(replica: Any) -> None:
+    node = replica.make(b"log")
+    for first in range(0, 9216, 128):
+        replica.do(r.Write(node, [record(n, 1, n) for n in range(first, first + 128)], 1))
+    assert finish(replica, r.SetAttributes(node, 1, size=0)) == 2
+    assert not records_of(replica, node, 1) and replica.ask(r.GetInode(node)).inode.stored == 0
 
 
 @pytest.mark.parametrize(
