@@ -191,7 +191,8 @@ def mount(
 
 @app.command()
 def umount(
-    directory: DirectoryArgument,
+    # No Path: the parser would look at it.
+    directory: Annotated[str, typer.Argument(metavar="DIRECTORY", help="The mount point.")],
     force: Annotated[
         bool, typer.Option("--force", help="Even while it is in use: what was not closed or synced is lost.")
     ] = False,

@@ -209,3 +209,10 @@ def test_io_waits_for_a_store_that_is_away_and_says_so(files: Files, mounted: Mo
         away.rename(mounted.objects)
     assert writer.wait(60) == 0
     assert (mounted.other / "file").read_bytes() == bytes(102_400)
+
+
+def test_a_mount_that_waits_for_the_metaservers_can_be_unmounted_by_force(files: Files, mounted: Mounted) -> None:
+    files.kill("metaserver1", "metaserver2")
+    until(lambda: files.mount_at(mounted.one).message)
+    files.curve("fs", "umount", "--force", mounted.one)
+    assert files.mount_at(mounted.one) is None
