@@ -15,6 +15,7 @@ from typing import Final
 from curve_storage.client.files.filesystem import Filesystem, may_write
 from curve_storage.client.files.locking import Locking
 from curve_storage.filemount import replies
+from curve_storage.filemount.sizes import Sizes
 from curve_storage.files import requests as r
 from curve_storage.files.model import LARGEST, ROOT, Inode, Lock
 from curve_storage.fuse import abi, handshake
@@ -54,17 +55,18 @@ class FileRequests(Operations):
         self._files = filesystem
         self._partitions = filesystem.partitions
         self._locking = Locking(filesystem)
+        self._sizes = Sizes(filesystem.clock)
 
     # ---- names
 
     async def _lookup(self, request: Request, node: int, body: memoryview) -> bytes:
-        return replies.entry(await self._files.ask(node, r.Lookup(node, _names(body)[0])))
+        return replies.entry(self._sizes.told(await self._files.ask(node, r.Lookup(node, _names(body)[0]))))
 
     async def _make(
         self, request: Request, parent: int, name: bytes | None, mode: int, umask: int, **more: int | bytes
     ) -> Inode:
         command = r.Make(parent, name, mode, umask, request.uid, request.gid, self._files.now(), **more)  # type: ignore[arg-type]
-        return await self._files.change(parent, command, request.unique)
+        return self._sizes.told(await self._files.change(parent, command, request.unique))
 
     async def _mknod(self, request: Request, node: int, body: memoryview) -> bytes:
         mode, device, umask, _ = abi.MKNOD_IN.unpack_from(body)
@@ -89,6 +91,7 @@ class FileRequests(Operations):
         except FileExistsError:
             if not or_open:
                 raise
+            self._sizes.refused(request.pid)
             raise _error(errno.ESTALE) from None
         if inode.size and flags & os.O_TRUNC:
             inode = await self._files.alter(0, r.SetAttributes(inode.node, self._files.now(), size=0))
@@ -105,7 +108,7 @@ class FileRequests(Operations):
 
     async def _link(self, request: Request, node: int, body: memoryview) -> bytes:
         command = r.Link(abi.LINK_IN.unpack_from(body)[0], node, _names(body, abi.LINK_IN.size)[0], self._files.now())
-        return replies.entry(await self._files.change(node, command, request.unique))
+        return replies.entry(self._sizes.told(await self._files.change(node, command, request.unique)))
 
     async def _unlink(self, request: Request, node: int, body: memoryview, directory: bool = False) -> bytes:
         command = r.Remove(node, _names(body)[0], directory, self._files.now())
@@ -140,6 +143,8 @@ class FileRequests(Operations):
         assert reply.inode is not None
         dots = [(b".", _DOT, node, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
         found = [(each.name, each.position, each.inode.node, self._files.view(each.inode)) for each in reply.entries]
+        for *_, inode in found if plus else ():
+            self._sizes.told(inode)
         return replies.listing([*dots, *found], size, plus=plus)
 
     async def _readdirplus(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -148,7 +153,7 @@ class FileRequests(Operations):
     # ---- attributes
 
     async def _getattr(self, request: Request, node: int, body: memoryview) -> bytes:
-        return replies.attributes(await self._files.ask(node, r.GetInode(node)))
+        return replies.attributes(self._sizes.told(await self._files.ask(node, r.GetInode(node))))
 
     async def _setattr(self, request: Request, node: int, body: memoryview) -> bytes:
         valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
@@ -163,7 +168,7 @@ class FileRequests(Operations):
             now if valid & SetAttr.ATIME_NOW else _time(atime, ans) if valid & SetAttr.ATIME else None,
             now if valid & SetAttr.MTIME_NOW else _time(mtime, mns) if valid & SetAttr.MTIME else None,
         )
-        return replies.attributes(await self._files.alter(request.unique, command))
+        return replies.attributes(self._sizes.told(await self._files.alter(request.unique, command)))
 
     async def _getxattr(self, request: Request, node: int, body: memoryview) -> bytes:
         return _sized(await self._files.xattr(node, _xattr_name(body, abi.XATTR_SIZE.size)), body)
@@ -194,7 +199,14 @@ class FileRequests(Operations):
 
     async def _open(self, request: Request, node: int, body: memoryview) -> bytes:
         flags = abi.OPEN_IN.unpack_from(body)[0]
-        handle, keep = await self._files.open(request.unique, node, flags)
+        again = self._sizes.tries_again(request.pid) or request.repeated
+        believed = None if again else self._sizes.believed(node)
+        try:
+            handle, keep = await self._files.open(request.unique, node, flags, believed)
+        except OSError as error:
+            if error.errno == errno.ESTALE and not again:
+                self._sizes.refused(request.pid)
+            raise
         return _opened(handle, flags, keep=keep)
 
     async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
@@ -204,6 +216,7 @@ class FileRequests(Operations):
         if request.write_flags & abi.WRITE_KILL_SUIDGID:
             await self._files.drop_privileges(inode)
         await self._files.write(request.unique, inode, offset, data, request.flags)
+        self._sizes.written(inode, offset + len(data))
         return len(data)
 
     async def _flush(self, request: Request, node: int, body: memoryview) -> bytes:

@@ -107,6 +107,16 @@ def test_a_shorter_content_is_seen_whole_by_the_next_open_anywhere(here: Path, t
         assert (there / "file").read_bytes() == (here / "file").read_bytes() == content
 
 
+@pytest.mark.parametrize("call", ["sendfile", "copy_file_range"])
+def test_a_longer_content_is_copied_whole_after_the_next_open_anywhere(here: Path, there: Path, call: str) -> None:
+    (here / "file").write_bytes(b"1")
+    with opened(there / "copy") as copy:
+        assert (there / "file").read_bytes() == b"1"
+        (here / "file").write_bytes(b"12345")
+        with opened(there / "file", os.O_RDONLY) as file:
+            assert (os.sendfile(copy, file, 0, 99) if call == "sendfile" else os.copy_file_range(file, copy, 99)) == 5
+
+
 def test_a_file_that_was_replaced_is_the_new_one_at_once(here: Path, there: Path) -> None:
     for number in range(5):
         (here / "new").write_text(str(number))

@@ -113,11 +113,14 @@ class Filesystem:
 
     # ---- open files
 
-    async def open(self, unique: int, node: int, flags: int) -> tuple[int, bool]:
-        """The handle, and whether the kernel may keep its pages."""
+    async def open(self, unique: int, node: int, flags: int, believed: int | None = None) -> tuple[int, bool]:
+        """The handle, and whether the kernel may keep its pages. believed: the size that the kernel knows."""
         inode = await self.ask(node, r.GetInode(node))
         if not inode.links and node not in self.handles.of:
             # Another mount has replaced it: the kernel looks its name up anew.
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        if believed is not None and believed < inode.size:
+            self.kernel.invalidate_attributes(node)
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
         keep = self._cached.get(node) == inode.version
         if not keep:
