@@ -60,6 +60,19 @@ def test_a_quota_holds_for_all_mounts(files: Files, mounted: Mounted) -> None:
     (mounted.other / "second").write_bytes(bytes(MiB))
 
 
+@pytest.mark.parametrize("size", [0, MiB])
+def test_writes_beyond_the_quota_can_be_cut_off(files: Files, mounted: Mounted, size: int) -> None:
+    files.curve("fs", "quota", mounted.name, "--size", "1Mi")
+    with (mounted.one / "log").open("wb", buffering=0) as file:
+        file.write(b"x" * MiB)
+        os.fsync(file.fileno())
+        file.write(b"too much")
+        with pytest.raises(OSError, match="No space"):
+            os.fsync(file.fileno())
+        os.truncate(mounted.one / "log", size)
+    assert (mounted.other / "log").read_bytes() == b"x" * size
+
+
 @pytest.mark.turns(2, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/client/files")
 def test_objects_go_with_their_files_but_not_while_those_are_open(files: Files, mounted: Mounted) -> None:
     def stored() -> list[int]:

@@ -168,7 +168,14 @@ class OpenFile:
 
     async def alter(self, unique: int, command: SetAttributes | Allocate) -> Inode:
         async with self.flushing:
-            await self._flush()
+            try:
+                await self._flush()
+            except OSError as error:
+                size = command.size if isinstance(command, SetAttributes) else None
+                if error.errno != errno.ENOSPC or size is None or any(s.extents.within(0, size) for s in self.stages):
+                    raise
+                self.discard()  # all that has no room is cut off anyway
+                self.refused = False
             while True:
                 reply = await self._partitions.change(self.node, command, unique, expected=(errno.EINPROGRESS,))
                 if not reply.errno:
