@@ -364,7 +364,8 @@ class Session:
         number = error_number(error)
         if number not in self._ops.ordinary:
             self.statistics.errors += 1
-            self._log.warning("request failed", errno=errno.errorcode.get(number, number), reason=repr(error))
+            reason = f"{type(error).__name__}: {error}"
+            self._log.warning("request failed", errno=errno.errorcode.get(number, number), reason=reason)
         self._send_error(unique, number)
 
     # -- answering
