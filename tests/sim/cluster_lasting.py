@@ -152,7 +152,7 @@ class LastingFault:
         if self.over:
             return
         now = self.world.scheduler.time
-        full = [each.process.name for each in self.world.chunkservers if each.serving and each.host.engine.log.stalled]
+        full = [each.process.name for each in self.world.chunkservers if each.log_is_stuck()]
         full_since = {name: full_since.get(name, now) for name in full}
         for name, since in full_since.items():
             if now - since > LONGEST:

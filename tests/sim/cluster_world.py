@@ -350,8 +350,15 @@ class StorageMachine:
 
     def _held_by_its_format(self) -> bool:
         """At feature level 1, what is not applied yet moves to the log's end only if it fits into one segment."""
-        if not self.serving or self.host.level.allows(Feature.LOG_COPIES):
+        return self.serving and not self.host.level.allows(Feature.LOG_COPIES) and self._held_by_much()
+
+    def log_is_stuck(self) -> bool:
+        """It is full, but not where it would have to grow for that format, on a file system without room."""
+        if not self.serving or not self.host.engine.log.stalled:
             return False
+        return self.disk.room is None or not self._held_by_its_format()
+
+    def _held_by_much(self) -> bool:
         engine = self.host.engine
         oldest = [engine.groups[number] for number in engine.log.needed()[1] if number in engine.groups]
         return any(
