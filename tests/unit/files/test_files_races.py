@@ -17,6 +17,10 @@ from curve_storage.files.model import BLOCK, INLINE
 from curve_storage.files.requests import SESSION_TTL
 
 
+async def killed(_: r.Command) -> None:
+    raise asyncio.CancelledError
+
+
 async def lose_the_lock(world: Any, loser: Any, handle: int) -> Any:
     """The mount that has taken it, and written."""
     await loser.lock(handle)
@@ -94,9 +98,6 @@ async def test_who_reads_what_it_opened_for_appending_sees_the_appends_of_others
 
 @pytest.mark.parametrize("size", [3, 2 * INLINE])
 async def test_a_successor_does_not_store_again_what_was_committed(world: Any, size: int) -> None:
-    async def killed(_: r.Command) -> None:
-        raise asyncio.CancelledError
-
     first, other = world.mount(1), world.mount(2)
     await first.open()
     await first.write(b"a" * size)
@@ -130,3 +131,22 @@ async def test_a_flush_that_the_store_has_no_room_for_leaves_no_objects(world: A
     with pytest.raises(NoSpace):
         await mount.flush()
     assert list(world.store.glob("*/*")) == []
+
+
+@pytest.mark.parametrize("answer_seen", [False, True])
+@pytest.mark.parametrize("size", [3, 2 * INLINE])
+async def test_a_synced_write_that_the_kernel_repeats_is_done_once(world: Any, size: int, answer_seen: bool) -> None:
+    def write(mount: Any) -> asyncio.Task[None]:
+        return asyncio.create_task(mount.files.write(1000, world.node, 0, memoryview(b"a" * size), os.O_DSYNC))
+
+    first, other = world.mount(1), world.mount(2)
+    await first.open()
+    if not answer_seen:
+        first.calls.after = killed
+    await asyncio.wait([write(first)])
+    assert await other.read() == b"a" * size
+    await other.write(b"b" * size, flags=os.O_DSYNC)
+    successor = world.mount(1, generation=2)
+    await write(successor)
+    await successor.flush()
+    assert await other.read(os.O_DIRECT) == await successor.read(os.O_DIRECT) == b"b" * size

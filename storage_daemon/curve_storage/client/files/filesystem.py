@@ -149,12 +149,13 @@ class Filesystem:
             if flags & os.O_APPEND:
                 await file.append(unique, bytes(data), self.now())
                 return
+            if flags & _IN_STEP:
+                await file.write_through(unique, offset, data, self.now())
+                return
             if file.fullness >= 2 or (file.refused and not file.flushing.locked()):
                 await file.flush()
             await self._stage(file, offset, data)
-            if flags & _IN_STEP:
-                await file.flush()
-            elif file.fullness >= 1 and not file.flushing.locked():
+            if file.fullness >= 1 and not file.flushing.locked():
                 self.flush_beside(file)
 
     async def _stage(self, file: OpenFile, offset: int, data: memoryview) -> None:

@@ -153,6 +153,16 @@ class OpenFile:
             self._changed(reply.inode, by_the_kernel=isinstance(command, Write))
         return not reply.errno
 
+    async def write_through(self, unique: int, offset: int, data: memoryview, time: int) -> None:
+        """Durable when it returns. Not staged: only under the kernel's name is a repeated request known again."""
+
+        def read(at: int, size: int) -> bytes:
+            return bytes(data[at - offset : at - offset + size])
+
+        await self.flush()
+        parts = (self._record(low, high - low, read) for low, high in _by_chunks(offset, offset + len(data)))
+        await self._commit(Write(self.node, await all_or_undone(parts, self._undo), time), unique)
+
     async def append(self, unique: int, data: bytes, time: int) -> None:
         """At the end that the file has for all mounts; durable when it returns."""
         async with self.flushing:
