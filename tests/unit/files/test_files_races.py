@@ -150,3 +150,22 @@ async def test_a_synced_write_that_the_kernel_repeats_is_done_once(world: Any, s
     await write(successor)
     await successor.flush()
     assert await other.read(os.O_DIRECT) == await successor.read(os.O_DIRECT) == b"b" * size
+
+
+async def test_a_successor_does_not_store_again_what_was_committed_after_a_refusal(world: Any) -> None:
+    first, other = world.mount(1), world.mount(2)
+    await first.open()
+    await first.write(b"aaa")
+    world.apply(r.Head(1, 1, 0), r.SetQuota(1, None))
+    with pytest.raises(OSError, match="No space"):
+        await first.flush()
+    world.apply(r.Head(1, 1, 0), r.SetQuota(0, None))
+    first.calls.after = killed
+    with pytest.raises(asyncio.CancelledError):
+        await first.flush()
+    assert await other.read() == b"aaa"
+    await other.write(b"bbb", flags=os.O_DSYNC)
+    successor = world.mount(1, generation=2)
+    await successor.files.partitions.change(world.node, r.Renew())
+    await successor.flush()
+    assert await other.read(os.O_DIRECT) == b"bbb"

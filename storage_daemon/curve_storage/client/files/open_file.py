@@ -126,7 +126,7 @@ class OpenFile:
             try:
                 await self._commit(Write(self.node, records, stage.time), stage.name(batch))
             except OSError:
-                stage.answered = True
+                stage.refuse()
                 raise
         stage.remove()
         self.stages.remove(stage)

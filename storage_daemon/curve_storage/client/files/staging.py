@@ -92,10 +92,15 @@ class Stage:
         return b"".join(data for _, data in self.parts(offset, offset + length))
 
     def name(self, batch: int) -> int:
-        """For the command that commits this part of it: the same in a successor, and far above the kernel's names.
-        0 after a refusal, which would only be given again."""
-        digest = hashlib.blake2b(f"{self._path.name} {self.time} {self.size} {batch}".encode(), digest_size=8).digest()
-        return 0 if self.answered else 1 << 62 | int.from_bytes(digest) >> 2
+        """For the command that commits this part of it: the same in a successor, and far above the kernel's names."""
+        facts = f"{self._path.name} {self.time} {self.size} {os.fstat(self._file).st_mtime_ns} {batch}"
+        return 1 << 62 | int.from_bytes(hashlib.blake2b(facts.encode(), digest_size=8).digest()) >> 2
+
+    def refuse(self) -> None:
+        """It has new names from here on: under the old ones the refusal would only be given again."""
+        self.answered = True
+        later = os.fstat(self._file).st_mtime + 1  # this takes no space, and a successor sees it
+        os.utime(self._file, (later, later))
 
     def remove(self) -> None:
         self.answered = True
