@@ -13,7 +13,7 @@ import pytest
 
 from curve_storage.errors import NoSpace
 from curve_storage.files import requests as r
-from curve_storage.files.model import BLOCK, INLINE
+from curve_storage.files.model import BLOCK, INLINE, Lock
 from curve_storage.files.requests import SESSION_TTL
 
 
@@ -169,3 +169,18 @@ async def test_a_successor_does_not_store_again_what_was_committed_after_a_refus
     await successor.files.partitions.change(world.node, r.Renew())
     await successor.flush()
     assert await other.read(os.O_DIRECT) == b"bbb"
+
+
+@pytest.mark.parametrize("slow", [r.SetLock, r.CloseLocks])
+async def test_a_lock_that_is_taken_while_another_thread_closes_can_be_given_up(world: Any, slow: type) -> None:
+    one, other = world.mount(1), world.mount(2)
+    handle, lock = await one.open(), Lock(0, 7, 0, 9, True, False)
+    await one.locking.take(world.node, handle, lock)
+
+    async def held_up(command: r.Command) -> None:
+        await asyncio.sleep(0.02 if isinstance(command, slow) else 0)
+
+    setattr(one.calls, "before" if slow is r.SetLock else "after", held_up)
+    await asyncio.gather(one.locking.closed(world.node, lock.owner), one.locking.take(world.node, handle, lock))
+    await one.locking.give_up(world.node, lock)
+    await other.locking.take(world.node, await other.open(), lock)

@@ -28,13 +28,17 @@ class Locking:
 
     async def take(self, node: int, handle: int, lock: Lock) -> None:
         """EAGAIN when another has it."""
-        with self._filesystem.using(node) as file:
-            async with file.releasing:
-                self._handles.locked(node, handle, lock.owner)
+        await self._note(node, handle, lock)
         if not lock.exclusive:
             await self._store(node)  # it may take the place of an exclusive one
         reply = await self._partitions.change(node, SetLock(node, lock))
+        await self._note(node, handle, lock)  # a close by another thread may have taken the first note away
         await self._filesystem.take_news(reply.inode)
+
+    async def _note(self, node: int, handle: int, lock: Lock) -> None:
+        with self._filesystem.using(node) as file:
+            async with file.releasing:
+                self._handles.locked(node, handle, lock.owner)
 
     async def wait_for(self, node: int, handle: int, lock: Lock) -> None:
         """When cancelled it has the lock and returns, or has not and raises that."""
@@ -66,9 +70,11 @@ class Locking:
     async def closed(self, node: int, owner: int) -> None:
         """A process has closed one of its descriptors: all its locks of fcntl(2) go."""
         if self._handles.has_locked(node, owner):
-            await self._store(node)
-            await self._partitions.change(node, CloseLocks(node, [owner], last=False))
-            self._handles.unlocked(node, owner)
+            with self._filesystem.using(node) as file:
+                async with file.releasing:
+                    await self._store(node)
+                    await self._partitions.change(node, CloseLocks(node, [owner], last=False))
+                    self._handles.unlocked(node, owner)
 
     async def released(self, node: int, handle: int) -> None:
         """The last descriptor of an open file has gone, and with it the locks that belong to that."""
