@@ -184,3 +184,17 @@ async def test_a_lock_that_is_taken_while_another_thread_closes_can_be_given_up(
     await asyncio.gather(one.locking.closed(world.node, lock.owner), one.locking.take(world.node, handle, lock))
     await one.locking.give_up(world.node, lock)
     await other.locking.take(world.node, await other.open(), lock)
+
+
+async def test_writes_that_the_store_has_no_room_for_can_be_cut_off(world: Any) -> None:
+    async def full(name: str, data: bytes) -> None:
+        raise NoSpace("the store is full")
+
+    mount = world.mount(1)
+    mount.files.objects.store.put = full
+    await mount.open()
+    await mount.write(bytes(2 * INLINE))
+    with pytest.raises(NoSpace):
+        await mount.files.alter(0, r.SetAttributes(world.node, 1, size=1))
+    assert (await mount.files.alter(0, r.SetAttributes(world.node, 1, size=0))).size == 0
+    await mount.flush()

@@ -21,7 +21,7 @@ from curve_storage.client.files.content import Content
 from curve_storage.client.files.objects import RecordObjects, all_or_undone
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.files.staging import Stage
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, NoSpace
 from curve_storage.files.model import CHUNK, INLINE, Inode, Record
 from curve_storage.files.requests import MOST_RECORDS, Allocate, Append, SetAttributes, Write
 from curve_storage.units import MiB
@@ -180,9 +180,10 @@ class OpenFile:
         async with self.flushing:
             try:
                 await self._flush()
-            except OSError as error:
+            except (OSError, NoSpace) as error:
+                full = isinstance(error, NoSpace) or error.errno == errno.ENOSPC
                 size = command.size if isinstance(command, SetAttributes) else None
-                if error.errno != errno.ENOSPC or size is None or any(s.extents.within(0, size) for s in self.stages):
+                if not full or size is None or any(s.extents.within(0, size) for s in self.stages):
                     raise
                 self.discard()  # all that has no room is cut off anyway
                 self.refused = False
