@@ -20,6 +20,7 @@ from curve_storage.fuse.handshake import SessionFacts
 from curve_storage.proto import filesystems_pb2
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import serving
+from curve_storage.volumehost.control_server import Reply
 from curve_storage.volumehost.mount_state import FINISHED
 from curve_storage.volumehost.serving import Serving
 
@@ -98,6 +99,11 @@ class FilesystemProcess(Serving):
             await self._mount.close()
         if self._cluster is not None:
             await self._cluster.close()
+
+    async def _handle(self, message: dict[str, Any]) -> Reply:
+        if message.get("op") == "prepare":  # a successor on standby causes no errors here, so none is withheld
+            return {"withheld": 0}, []
+        return await super()._handle(message)
 
     def _report(self) -> dict[str, Any]:
         mount = self._mount
