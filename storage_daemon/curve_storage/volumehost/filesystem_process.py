@@ -22,7 +22,7 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost import serving
 from curve_storage.volumehost.control_server import Reply
 from curve_storage.volumehost.mount_state import FINISHED
-from curve_storage.volumehost.serving import Serving
+from curve_storage.volumehost.serving import Serving, Stage
 
 _SLABS = 8
 _log = logs.get("filesystem")
@@ -36,6 +36,7 @@ class FilesystemProcess(Serving):
         self._requests: FileRequests | None = None
         self._lost: CurveError | None = None
         self._finishing: asyncio.Task[None] | None = None
+        self._awaits_go: bool = arguments.standby
 
     async def _open(self) -> None:
         arguments = self._arguments
@@ -59,6 +60,7 @@ class FilesystemProcess(Serving):
                     await self._wait_after(error)
 
     async def _serve(self) -> None:
+        self._awaits_go = False
         if self._mount is not None:
             try:
                 self._requests = await self._mount.take_over(self._arguments.folder)
@@ -110,6 +112,8 @@ class FilesystemProcess(Serving):
         lost = self._lost or (mount.lost if mount is not None else None)
         return {
             **super()._report(),
+            # A host goes on with the newest that is opening, and would never tell this one to go.
+            "stage": Stage.STANDBY if self._awaits_go and self._stage is Stage.OPENING else self._stage,
             "stalled": mount.stall.reason() if mount is not None else self._waiting,
             "oldest": 0.0,  # a program may wait for a lock as long as it likes
             "lost": str(lost or ""),

@@ -9,11 +9,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from curve_storage.clock import SystemClock
 from curve_storage.fuse import abi
+from curve_storage.volumehost.config import VolumeHostConfig
+from curve_storage.volumehost.file_mount import FileMount
 from curve_storage.volumehost.filesystem_process import FilesystemProcess
+from curve_storage.volumehost.mount_state import MountState
 
 
 @pytest.fixture
@@ -44,3 +49,17 @@ async def test_errors_are_answered_although_the_successor_never_comes(tmp_path: 
     finally:
         old._session.stop_reading()
     assert abi.OUT_HEADER.unpack(answer)[1:] == (-errno.ESTALE, 2)
+
+
+async def test_the_next_host_goes_on_with_who_serves_not_with_a_successor_that_is_still_opening(tmp_path: Path) -> None:
+    serving = process(tmp_path)
+    serving._serving()
+    new, old = [
+        Mock(report=(await each._handle({"op": "ping"}))[0], end=AsyncMock())
+        for each in (process(tmp_path, standby=True), serving)
+    ]
+    config, state = VolumeHostConfig(root=tmp_path, node="node"), MountState(1, "shared", "/mnt", served=True)
+    mount: Any = FileMount(config, Mock(), SystemClock(), Mock(), state, Mock())
+    mount._find_processes, mount._supervise = AsyncMock(return_value=[new, old]), Mock()
+    await mount.resume()
+    assert mount.process is old and new.kill.called and not old.kill.called
