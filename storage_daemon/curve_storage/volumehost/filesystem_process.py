@@ -68,6 +68,10 @@ class FilesystemProcess(Serving):
                 if not self._arguments.takeover:
                     raise
                 self._lost = error
+            except (CurveError, OSError):
+                if self._arguments.standby:  # its predecessor has stopped, and only who has ended is replaced
+                    self._finished.set()
+                raise
         session = self._start_session(self._requests or LostMount(), self._ended, _SLABS)
         if self._mount is not None and self._requests is not None:
             self._mount.served_by(session)

@@ -19,6 +19,7 @@ from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.file_mount import FileMount
 from curve_storage.volumehost.filesystem_process import FilesystemProcess
 from curve_storage.volumehost.mount_state import MountState
+from curve_storage.volumehost.serving import Stage
 
 
 @pytest.fixture
@@ -63,3 +64,12 @@ async def test_the_next_host_goes_on_with_who_serves_not_with_a_successor_that_i
     mount._find_processes, mount._supervise = AsyncMock(return_value=[new, old]), Mock()
     await mount.resume()
     assert mount.process is old and new.kill.called and not old.kill.called
+
+
+async def test_a_successor_that_cannot_take_over_ends_so_that_it_is_replaced(tmp_path: Path) -> None:
+    new = process(tmp_path, standby=True)
+    new._stage = Stage.STANDBY
+    new._mount = Mock(take_over=AsyncMock(side_effect=OSError(errno.ENOMEM, "not now")))
+    with pytest.raises(OSError, match="not now"):
+        await new._handle({"op": "go"})
+    assert new._finished.is_set()
