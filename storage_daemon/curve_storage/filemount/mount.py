@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -67,7 +68,8 @@ class Mount:
         await self._chores.begin()
         return FileRequests(filesystem)
 
-    def served_by(self, session: Session) -> None:
+    def served_by(self, session: Session, on_fenced: Callable[[CurveError], None]) -> None:
+        self._partitions.calls.on_fenced = on_fenced
         filesystem = self._filesystem
         assert filesystem is not None
         filesystem.kernel = session

@@ -22,7 +22,7 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost import serving
 from curve_storage.volumehost.control_server import Reply
 from curve_storage.volumehost.mount_state import FINISHED
-from curve_storage.volumehost.serving import Serving, Stage
+from curve_storage.volumehost.serving import Serving
 
 _SLABS = 8
 _log = logs.get("filesystem")
@@ -36,7 +36,6 @@ class FilesystemProcess(Serving):
         self._requests: FileRequests | None = None
         self._lost: CurveError | None = None
         self._finishing: asyncio.Task[None] | None = None
-        self._awaits_go: bool = arguments.standby
 
     async def _open(self) -> None:
         arguments = self._arguments
@@ -60,7 +59,6 @@ class FilesystemProcess(Serving):
                     await self._wait_after(error)
 
     async def _serve(self) -> None:
-        self._awaits_go = False
         if self._mount is not None:
             try:
                 self._requests = await self._mount.take_over(self._arguments.folder)
@@ -68,13 +66,9 @@ class FilesystemProcess(Serving):
                 if not self._arguments.takeover:
                     raise
                 self._lost = error
-            except (CurveError, OSError):
-                if self._arguments.standby:  # its predecessor has stopped, and only who has ended is replaced
-                    self._finished.set()
-                raise
         session = self._start_session(self._requests or LostMount(), self._ended, _SLABS)
         if self._mount is not None and self._requests is not None:
-            self._mount.served_by(session)
+            self._mount.served_by(session, self._fenced)
         else:
             _log.error("the file system is lost to this mount", reason=str(self._lost))
 
@@ -82,6 +76,12 @@ class FilesystemProcess(Serving):
         if self._requests is not None:
             self._requests.granted = facts.flags
         super()._negotiated(facts)
+
+    def _fenced(self, error: CurveError) -> None:
+        """Another process serves the mount, or it was released: a successor learns which."""
+        if self._finishing is None:
+            _log.warning("this process may not serve the mount any more", reason=str(error))
+            self._give_way()
 
     def _ended(self) -> None:
         self._finishing = asyncio.get_running_loop().create_task(self._finish())
@@ -116,8 +116,6 @@ class FilesystemProcess(Serving):
         lost = self._lost or (mount.lost if mount is not None else None)
         return {
             **super()._report(),
-            # A host goes on with the newest that is opening, and would never tell this one to go.
-            "stage": Stage.STANDBY if self._awaits_go and self._stage is Stage.OPENING else self._stage,
             "stalled": mount.stall.reason() if mount is not None else self._waiting,
             "oldest": 0.0,  # a program may wait for a lock as long as it likes
             "lost": str(lost or ""),

@@ -10,6 +10,7 @@ import asyncio
 import json
 import os
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
@@ -48,6 +49,12 @@ class Upgraded:
     old_pid: int
     new_pid: int
     stall: float
+
+
+async def _go_on(process: DataProcess) -> None:
+    """No successor comes after all: it answers with errors again. Raises CurveError."""
+    if (await process.ask("resume", timeout=STOP)).get("withheld"):
+        process.kill()  # those requests are repeated to the process that takes over
 
 
 class Served(ABC):
@@ -154,6 +161,8 @@ class Served(ABC):
         if serving:
             self.process = serving[0]
             self._observe(self.process.report)
+            with suppress(CurveError):  # one that does not answer is replaced anyway
+                await _go_on(self.process)  # that host may have been upgrading it
         self._supervise()
 
     def _supervise(self) -> None:
@@ -244,21 +253,20 @@ class Served(ABC):
         descriptor = None
         if self._kept:
             descriptor, _ = await self._keeper.get(self._kept)
-        await old.ask("prepare", timeout=STOP)
+        new = None
         try:
+            await old.ask("prepare", timeout=STOP)
             new = self._spawn(descriptor, takeover=True, standby=True)
+            await new.wait_ready(self._config.open_timeout)
+        except BaseException:
+            if new is not None:
+                new.kill()
+                await new.end(STOP)
+            await _go_on(old)
+            raise
         finally:
             if descriptor is not None:
                 os.close(descriptor)
-        try:
-            await new.wait_ready(self._config.open_timeout)
-        except BaseException:
-            new.kill()
-            await new.end(STOP)
-            reply = await old.ask("resume", timeout=STOP)
-            if reply.get("withheld"):
-                old.kill()  # its requests are repeated to the process that takes over
-            raise
         stopped = self._clock.monotonic()
         try:
             await old.ask("stop", timeout=STOP)

@@ -60,6 +60,7 @@ class Serving(ABC):
         self._error: CurveError | None = None
         self._session: Session | None = None
         self._facts = SessionFacts.from_dict(json.loads(arguments.facts)) if arguments.facts else None
+        self._awaits_go: bool = arguments.standby
         self._ready = asyncio.Event()
         self._finished = asyncio.Event()
         self._control = ControlServer(arguments.control, self._handle)
@@ -149,6 +150,13 @@ class Serving(ABC):
         self._ready.set()
         asyncio.get_running_loop().call_later(10.0, self._finished.set)  # time for the host to ask why
 
+    def _give_way(self) -> None:
+        """Ends without failing a request: a successor gets them again."""
+        if self._session is not None:
+            self._session.stop_reading()
+            self._session.withhold_errors = True
+        self._finished.set()
+
     async def _stop(self) -> int:
         """Hand over: the number of requests left for the successor."""
         if self._stage is Stage.STOPPING:
@@ -182,8 +190,12 @@ class Serving(ABC):
         if operation == "go":
             if self._stage is not Stage.STANDBY:
                 raise FailedPrecondition(f"this process is {self._stage}, not on standby")
-            self._stage = Stage.OPENING
-            await self._serve()
+            self._stage, self._awaits_go = Stage.OPENING, False
+            try:
+                await self._serve()
+            except Exception:
+                self._finished.set()  # its predecessor has stopped, and only who has ended is replaced
+                raise
             return self._report(), []
         if operation == "descriptor" and self._arguments.descriptor >= 0:
             return {}, [self._arguments.descriptor]
@@ -193,7 +205,8 @@ class Serving(ABC):
         return {
             "pid": os.getpid(),
             "version": __version__,
-            "stage": self._stage,
+            # A new host goes on with the newest that is opening, and would never tell this one to go.
+            "stage": Stage.STANDBY if self._awaits_go and self._stage is Stage.OPENING else self._stage,
             "stalled": self._waiting,
             "error": encode_error(self._error) if self._error is not None else None,
             "facts": self._facts.as_dict() if self._facts is not None else None,

@@ -96,10 +96,7 @@ class VolumeProcess(Serving):
             _log.error("fenced: all I/O fails from now on", volume=self._arguments.volume_id)
             return
         _log.warning("a newer writer has the volume: a successor opens it anew", volume=self._arguments.volume_id)
-        if self._session is not None:
-            self._session.stop_reading()
-            self._session.withhold_errors = True
-        self._finished.set()
+        self._give_way()
 
     async def _stopped(self) -> None:
         if self._nbd is not None:

@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -117,6 +118,21 @@ def test_live_upgrade_under_io(make_node: Callable[..., Any], tmp_path: Path) ->
     print(f"upgrade stalls {stalls} ms, longest write {longest * 1e3:.0f} ms")
     assert node.one(1).takeovers == 0
     assert node.data_processes() == [pid]
+    finish(node, attachment, folder)
+
+
+def test_host_killed_during_an_upgrade(make_node: Callable[..., Any], tmp_path: Path) -> None:
+    """The next host finds two data processes, and goes on with the one that serves."""
+    node = make_node()
+    attachment, folder = prepare(node, tmp_path)
+    fio = node.fio(folder, 6)
+    with ThreadPoolExecutor(1) as caller:
+        caller.submit(node.call, "Upgrade", pb.UpgradeRequest())
+        node.until(lambda: len(node.data_processes()) == 2, "the successor is started")
+        node.kill_host()
+    node.start_host()
+    node.until(lambda: node.data_processes() == [node.healthy(1).pid], "one data process is left")
+    node.fio_result(fio)
     finish(node, attachment, folder)
 
 

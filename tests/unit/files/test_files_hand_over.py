@@ -56,7 +56,7 @@ async def test_the_next_host_goes_on_with_who_serves_not_with_a_successor_that_i
     serving = process(tmp_path)
     serving._serving()
     new, old = [
-        Mock(report=(await each._handle({"op": "ping"}))[0], end=AsyncMock())
+        Mock(report=(await each._handle({"op": "ping"}))[0], end=AsyncMock(), ask=AsyncMock(return_value={}))
         for each in (process(tmp_path, standby=True), serving)
     ]
     config, state = VolumeHostConfig(root=tmp_path, node="node"), MountState(1, "shared", "/mnt", served=True)
