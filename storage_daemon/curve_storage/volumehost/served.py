@@ -52,9 +52,11 @@ class Upgraded:
 
 
 async def _go_on(process: DataProcess) -> None:
-    """No successor comes after all: it answers with errors again. Raises CurveError."""
-    if (await process.ask("resume", timeout=STOP)).get("withheld"):
-        process.kill()  # those requests are repeated to the process that takes over
+    """No successor comes after all: it answers with errors again, or is replaced."""
+    with suppress(CurveError):
+        if not (await process.ask("resume", timeout=STOP)).get("withheld"):
+            return
+    process.kill()  # what it has withheld is repeated to the process that takes over
 
 
 class Served(ABC):
@@ -153,17 +155,27 @@ class Served(ABC):
     async def _adopt(self) -> None:
         """Goes on with the process that a host before this one has left, if there is one."""
         found = await self._find_processes()
-        serving = [process for process in found if process.report.get("stage") in ("serving", "opening")]
+        ranks: dict[Any, int] = {"serving": 0, "opening": 1, "standby": 2}
+        self.process = best = min(found, key=lambda each: ranks.get(each.report.get("stage"), 3), default=None)
+        if best is not None:
+            self._observe(best.report)
+            with suppress(CurveError, OSError):  # before any is killed: it may be the last with the descriptor
+                await self.ensure_kept(await self._keeper.names())
+            if best.report.get("stage") not in ("serving", "opening"):
+                self.process = None
         for process in found:
-            if process is not serving[0] if serving else True:
+            if process is not self.process:
                 process.kill()
                 await process.end(STOP)
-        if serving:
-            self.process = serving[0]
-            self._observe(self.process.report)
-            with suppress(CurveError):  # one that does not answer is replaced anyway
-                await _go_on(self.process)  # that host may have been upgrading it
+        # That host may have been upgrading it. Processes of the first release do not tell.
+        if self.process is not None and self.report.get("prepared", len(found) > 1):
+            await _go_on(self.process)
         self._supervise()
+
+    def _watched(self, report: dict[str, Any]) -> None:
+        self._observe(report)
+        if report.get("stage") == "standby" and self.process is not None:
+            self.process.kill()  # no upgrade is under way, so nobody will tell it to go
 
     def _supervise(self) -> None:
         self._supervision = asyncio.get_running_loop().create_task(self._keep_served())
@@ -182,7 +194,7 @@ class Served(ABC):
         while self._wanted():
             process = self.process
             if process is not None and process.alive:
-                await process.watch(_PING_EVERY, self._config.watchdog, self._observe)
+                await process.watch(_PING_EVERY, self._config.watchdog, self._watched)
                 if not self._wanted():
                     return
                 if process.alive:

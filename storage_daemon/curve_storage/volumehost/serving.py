@@ -182,9 +182,15 @@ class Serving(ABC):
                 raise self._error
             return self._report(), []
         if operation in ("prepare", "resume"):
-            if session is not None:
-                session.withhold_errors = operation == "prepare"
-            return {"withheld": session.withheld if session is not None else 0}, []
+            if session is None:
+                return {"withheld": 0}, []
+            if operation == "prepare":
+                session.withhold_errors = True
+            elif session.withheld:
+                self._give_way()  # only a successor gets those requests again
+            elif not self._finished.is_set() and self._stage is not Stage.STOPPING:
+                session.withhold_errors = False
+            return {"withheld": session.withheld}, []
         if operation == "stop":
             return {"left": await self._stop()}, []
         if operation == "go":
@@ -207,6 +213,7 @@ class Serving(ABC):
             "version": __version__,
             # A new host goes on with the newest that is opening, and would never tell this one to go.
             "stage": Stage.STANDBY if self._awaits_go and self._stage is Stage.OPENING else self._stage,
+            "prepared": self._session is not None and self._session.withhold_errors,
             "stalled": self._waiting,
             "error": encode_error(self._error) if self._error is not None else None,
             "facts": self._facts.as_dict() if self._facts is not None else None,

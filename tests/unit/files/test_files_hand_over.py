@@ -60,7 +60,7 @@ async def test_the_next_host_goes_on_with_who_serves_not_with_a_successor_that_i
         for each in (process(tmp_path, standby=True), serving)
     ]
     config, state = VolumeHostConfig(root=tmp_path, node="node"), MountState(1, "shared", "/mnt", served=True)
-    mount: Any = FileMount(config, Mock(), SystemClock(), Mock(), state, Mock())
+    mount: Any = FileMount(config, AsyncMock(), SystemClock(), Mock(), state, Mock())
     mount._find_processes, mount._supervise = AsyncMock(return_value=[new, old]), Mock()
     await mount.resume()
     assert mount.process is old and new.kill.called and not old.kill.called

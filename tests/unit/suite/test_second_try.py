@@ -73,7 +73,7 @@ def test_many_failures_have_none() -> None:
 
 
 def test_only_tests_of_real_processes_have_one() -> None:
-    assert [stage.name for stage in suite.STAGES if stage.again] == ["compiled", "services", "real", "box"]
+    assert [stage.name for stage in suite.STAGES if stage.again] == ["compiled", "services", "real", "files", "box"]
 
 
 # What the report says last is not all that happened.

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from curve_storage.errors import DeadlineExceeded
 from curve_storage.volumehost.attachment import Attachment
+from curve_storage.volumehost.state import Backend, Phase
 from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
 
 
@@ -23,6 +26,16 @@ async def found(served: Any) -> Mock:
     return Mock(report=await ask("ping"), ask=ask, end=AsyncMock())
 
 
+async def adopting(*processes: Mock) -> Any:
+    """processes: the newest first. The keeper is new, too."""
+    node = Mock(keeper=AsyncMock(names=AsyncMock(return_value={})))
+    attachment: Any = Attachment(node, Mock(path="/a", phase=Phase.ATTACHED, backend=Backend.LOOP))
+    attachment._find_processes = AsyncMock(return_value=processes)
+    attachment._supervise = attachment._observe = attachment._blob = Mock()
+    await attachment._adopt()
+    return attachment
+
+
 @pytest.mark.parametrize("withheld", [0, 2])
 async def test_the_next_host_lets_it_answer_again_or_has_its_requests_repeated(tmp_path: Path, withheld: int) -> None:
     serving = process(tmp_path)
@@ -30,10 +43,38 @@ async def test_the_next_host_lets_it_answer_again_or_has_its_requests_repeated(t
     serving._session = Mock(withheld=withheld)
     await serving._handle({"op": "prepare"})
     new, old = await found(process(tmp_path, "--takeover", "--standby")), await found(serving)
-    attachment: Any = Attachment(Mock(), Mock(path="/a"))
-    attachment._find_processes = AsyncMock(return_value=[new, old])
-    attachment._supervise = attachment._observe = Mock()
-    await attachment._adopt()
-    assert attachment.process is old and new.kill.called
-    assert not serving._session.withhold_errors
-    assert old.kill.called == bool(withheld)
+    assert (await adopting(new, old)).process is old and new.kill.called
+    assert serving._session.withhold_errors == old.kill.called == serving._finished.is_set() == bool(withheld)
+
+
+async def test_who_has_given_way_answers_no_error_whatever_it_is_told(tmp_path: Path) -> None:
+    serving = process(tmp_path)
+    serving._session = Mock(withheld=0)
+    serving._fenced()
+    await serving._handle({"op": "resume"})
+    assert serving._session.withhold_errors
+
+
+async def test_one_that_does_not_say_what_it_has_withheld_is_replaced() -> None:
+    old = Mock(report={"stage": "serving", "prepared": True}, ask=AsyncMock(side_effect=DeadlineExceeded("late")))
+    await adopting(old)
+    assert old.kill.called
+
+
+async def test_a_successor_of_the_first_release_that_nobody_tells_to_go_is_replaced() -> None:
+    new, old = (AsyncMock(report={"stage": stage}, kill=Mock()) for stage in ("opening", "serving"))
+    old.ask.return_value = {}
+    assert (await adopting(new, old)).process is old and not old.kill.called
+    alone = AsyncMock(report={"stage": "opening"}, kill=Mock())
+    attachment = await adopting(alone)
+    assert not alone.kill.called
+    attachment._watched({"stage": "standby"})
+    assert alone.kill.called
+
+
+async def test_the_last_holder_of_the_descriptor_gives_it_to_the_keeper_before_it_is_killed() -> None:
+    last = AsyncMock(report={"stage": "standby", "facts": {}}, kill=Mock())
+    last.descriptor.side_effect = lambda **_: -1 if last.kill.called else os.open(os.devnull, os.O_RDONLY)
+    attachment = await adopting(last)
+    attachment._keeper.store.assert_awaited_once()
+    assert last.kill.called and attachment.process is None
