@@ -78,6 +78,10 @@ class NbdServer:
         deadline = self.clock.monotonic() + patience
         while self.inflight and self.clock.monotonic() < deadline:
             await asyncio.sleep(0.005)
+        self.hang_up()
+
+    def hang_up(self) -> None:
+        """What is in hand gets no answer, so that clients repeat it when they have connected anew."""
         for connection in list(self._connections):
             connection.hang_up()
 

@@ -21,7 +21,7 @@ from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import packet
 from curve_storage.volumehost.packet_client import request
-from curve_storage.volumehost.spare import Spare
+from curve_storage.volumehost.spare import Spare, child_environment
 
 _log = logs.get("data_process")
 _START = 60.0  # seconds until a new process answers on its socket, on the most loaded machine
@@ -72,6 +72,7 @@ class DataProcess:
                     pass_fds=() if descriptor is None else (descriptor,),
                     start_new_session=True,
                     cwd="/",
+                    env=child_environment(),
                 )
         finally:
             os.close(log)

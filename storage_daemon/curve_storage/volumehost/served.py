@@ -167,9 +167,11 @@ class Served(ABC):
             if process is not self.process:
                 process.kill()
                 await process.end(STOP)
-        # That host may have been upgrading it. Processes of the first release do not tell.
-        if self.process is not None and self.report.get("prepared", len(found) > 1):
-            await _go_on(self.process)
+        if self.process is not None:  # that host may have been upgrading it
+            if self.report.get("prepared"):
+                await _go_on(self.process)
+            elif "prepared" not in self.report and len(found) > 1:
+                self.process.kill()  # of the first release: it would answer errors even after it has given way
         self._supervise()
 
     def _watched(self, report: dict[str, Any]) -> None:

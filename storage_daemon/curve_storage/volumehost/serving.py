@@ -31,7 +31,7 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost.control_server import ControlServer, Reply
 from curve_storage.volumehost.packet_client import encode_error
 from curve_storage.volumehost.resilience import name_process
-from curve_storage.volumehost.spare import await_arguments
+from curve_storage.volumehost.spare import await_arguments, orphaned
 
 DRAIN = 1.0  # seconds a predecessor answers what it holds; the rest is repeated to its successor
 _CLOSE = 3.0
@@ -86,6 +86,10 @@ class Serving(ABC):
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, lambda: loop.create_task(self._stop()))
         self._control.start()
+        if orphaned():  # the next host may have looked before the socket was there, and started another one
+            _log.warning("the host has ended before this process could be found; it serves nothing")
+            self._control.stop()
+            return 0
         opening = loop.create_task(self._begin())
         await self._finished.wait()
         opening.cancel()
@@ -196,6 +200,8 @@ class Serving(ABC):
         if operation == "go":
             if self._stage is not Stage.STANDBY:
                 raise FailedPrecondition(f"this process is {self._stage}, not on standby")
+            if self._finished.is_set():
+                raise FailedPrecondition("this process is ending")
             self._stage, self._awaits_go = Stage.OPENING, False
             try:
                 await self._serve()

@@ -18,6 +18,17 @@ from curve_storage.volumehost import packet
 
 _log = logs.get("spare")
 _REFILL = 2.0  # seconds after a use: the process that takes over comes first
+_HOST = "CURVE_HOST_PID"
+
+
+def child_environment() -> dict[str, str]:
+    """Of a data process, which learns from it who has started it."""
+    return {**os.environ, _HOST: str(os.getpid())}
+
+
+def orphaned() -> bool:
+    """In a data process: whether the host that has started it has ended."""
+    return os.environ.get(_HOST, str(os.getppid())) != str(os.getppid())
 
 
 class Spare:
@@ -41,6 +52,7 @@ class Spare:
             self._child = subprocess.Popen(
                 [sys.executable, "-m", self.program, "--spare", str(theirs.fileno()), "--root", str(self._root)],
                 stdin=subprocess.DEVNULL, pass_fds=(theirs.fileno(),), start_new_session=True, cwd="/",
+                env=child_environment(),
             )  # fmt: skip
         except OSError as error:
             _log.warning("no spare data process", reason=str(error))

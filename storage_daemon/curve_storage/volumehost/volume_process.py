@@ -96,6 +96,8 @@ class VolumeProcess(Serving):
             _log.error("fenced: all I/O fails from now on", volume=self._arguments.volume_id)
             return
         _log.warning("a newer writer has the volume: a successor opens it anew", volume=self._arguments.volume_id)
+        if self._nbd is not None:
+            self._nbd.hang_up()
         self._give_way()
 
     async def _stopped(self) -> None:

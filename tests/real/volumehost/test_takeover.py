@@ -136,6 +136,24 @@ def test_host_killed_during_an_upgrade(make_node: Callable[..., Any], tmp_path: 
     finish(node, attachment, folder)
 
 
+def test_a_successor_that_is_slower_than_the_next_host_serves_nothing(make_node: Callable[..., Any]) -> None:
+    """Nobody would watch it, and what it had read when it ended would never be answered."""
+    node = make_node()
+    node.create(1, 16 * MiB)
+    node.attach(1)
+    known = node.data_processes(spares=True)
+    for pid in sorted(known, key=lambda pid: pid == node.one(1).pid):  # the spare first
+        os.kill(pid, signal.SIGKILL)
+    (slow,) = node.until(lambda: set(node.data_processes()) - set(known), "a successor is started")
+    os.kill(slow, signal.SIGSTOP)
+    node.kill_host()
+    node.start_host()
+    serving = node.healthy(1).pid
+    with contextlib.suppress(ProcessLookupError):  # it was listening already, and has been replaced
+        os.kill(slow, signal.SIGCONT)
+    node.until(lambda: node.data_processes() == [serving], "one data process is left")
+
+
 def test_keeper_restarted(make_node: Callable[..., Any], tmp_path: Path) -> None:
     """A new keeper gets the descriptor from the data process, and the next crash is survived again."""
     node = make_node()

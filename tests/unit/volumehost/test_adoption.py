@@ -63,8 +63,8 @@ async def test_one_that_does_not_say_what_it_has_withheld_is_replaced() -> None:
 
 async def test_a_successor_of_the_first_release_that_nobody_tells_to_go_is_replaced() -> None:
     new, old = (AsyncMock(report={"stage": stage}, kill=Mock()) for stage in ("opening", "serving"))
-    old.ask.return_value = {}
-    assert (await adopting(new, old)).process is old and not old.kill.called
+    await adopting(new, old)
+    assert new.kill.called and old.kill.called and not old.ask.called
     alone = AsyncMock(report={"stage": "opening"}, kill=Mock())
     attachment = await adopting(alone)
     assert not alone.kill.called

@@ -1,0 +1,40 @@
+"""The successor of an upgrade fences the process that still serves: its NBD clients must repeat, not fail."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from pathlib import Path
+from typing import Any
+
+from curve_storage.attach.file_device import FileDevice
+from curve_storage.errors import Fenced
+from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
+
+
+async def test_a_write_in_hand_gets_no_error(tmp_path: Path) -> None:
+    file, socket = tmp_path / "d", tmp_path / "n"
+    file.write_bytes(bytes(4096))
+    process: Any = VolumeProcess(
+        parse_arguments(["--control=c", "--volume-id=1", "--backend=nbd", f"--nbd-socket={socket}"])
+    )
+
+    class Superseded(FileDevice):
+        async def write(self, offset: int, data: Any) -> None:
+            process._fenced()
+            raise Fenced("a newer writer")
+
+    process._device = Superseded(file)
+    await process._serve()
+    reader, writer = await asyncio.open_unix_connection(socket)
+    try:
+        async with asyncio.timeout(10):
+            await reader.readexactly(18)
+            writer.write(struct.pack(">I8sII", 3, b"IHAVEOPT", 1, 1) + b"1")  # NBD_OPT_EXPORT_NAME
+            await reader.readexactly(10)
+            writer.write(struct.pack(">IHHQQI", 0x25609513, 0, 1, 7, 0, 4096) + bytes(4096))  # NBD_CMD_WRITE
+            assert await reader.read(16) == b""
+    finally:
+        writer.close()
+        await process._close()
+    assert process._finished.is_set()
