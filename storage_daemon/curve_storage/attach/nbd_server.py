@@ -51,6 +51,7 @@ class NbdServer:
         self._server: asyncio.AbstractServer | None = None
         self._connections: set[_Connection] = set()
         self._pool: list[bytearray] = []
+        self._hung_up = False
         self.log = logs.get("nbd")
 
     def export(self) -> nbd.Export:
@@ -81,7 +82,8 @@ class NbdServer:
         self.hang_up()
 
     def hang_up(self) -> None:
-        """What is in hand gets no answer, so that clients repeat it when they have connected anew."""
+        """What is in hand gets no answer, so that clients repeat it when they have connected anew. For good."""
+        self._hung_up = True
         for connection in list(self._connections):
             connection.hang_up()
 
@@ -110,6 +112,8 @@ class NbdServer:
 
     def add(self, connection: _Connection) -> None:
         self._connections.add(connection)
+        if self._hung_up:
+            connection.hang_up()
 
     def remove(self, connection: _Connection) -> None:
         self._connections.discard(connection)

@@ -258,15 +258,33 @@ class Served(ABC):
         """Replace the data process by one of the program installed now, without an error or a lost request."""
         old = self._living()
         await self.release()
-        try:
-            return await self._hand_over(old)
-        finally:
-            self._supervise()
-
-    async def _hand_over(self, old: DataProcess) -> Upgraded:
         descriptor = None
-        if self._kept:
-            descriptor, _ = await self._keeper.get(self._kept)
+        try:
+            if self._kept:
+                descriptor, _ = await self._keeper.get(self._kept)
+            return await self._hand_over(old, descriptor)
+        finally:
+            try:
+                if descriptor is not None:
+                    await self._let_go(descriptor)
+            finally:
+                self._supervise()
+
+    async def _let_go(self, descriptor: int) -> None:
+        """Closes it when the keeper has it: that may have been restarted, and both data processes may have ended."""
+        until = self._clock.monotonic() + PROBE
+        try:
+            while self._clock.monotonic() < until:
+                with suppress(CurveError, OSError):
+                    if self._kept not in await self._keeper.names():
+                        await self._keeper.store(self._kept, self._blob(), descriptor)
+                    return
+                await asyncio.sleep(0.2)
+            self._log.warning("the keeper has not confirmed that it holds the descriptor")
+        finally:
+            os.close(descriptor)
+
+    async def _hand_over(self, old: DataProcess, descriptor: int | None) -> Upgraded:
         new = None
         try:
             await old.ask("prepare", timeout=STOP)
@@ -278,9 +296,6 @@ class Served(ABC):
                 await new.end(STOP)
             await _go_on(old)
             raise
-        finally:
-            if descriptor is not None:
-                os.close(descriptor)
         stopped = self._clock.monotonic()
         try:
             await old.ask("stop", timeout=STOP)

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from curve_storage.clock import SystemClock
 from curve_storage.errors import DeadlineExceeded
 from curve_storage.volumehost.attachment import Attachment
 from curve_storage.volumehost.state import Backend, Phase
@@ -28,7 +29,7 @@ async def found(served: Any) -> Mock:
 
 async def adopting(*processes: Mock) -> Any:
     """processes: the newest first. The keeper is new, too."""
-    node = Mock(keeper=AsyncMock(names=AsyncMock(return_value={})))
+    node = Mock(clock=SystemClock(), keeper=AsyncMock(names=AsyncMock(return_value={})))
     attachment: Any = Attachment(node, Mock(path="/a", phase=Phase.ATTACHED, backend=Backend.LOOP))
     attachment._find_processes = AsyncMock(return_value=processes)
     attachment._supervise = attachment._observe = attachment._blob = Mock()
@@ -70,6 +71,19 @@ async def test_a_successor_of_the_first_release_that_nobody_tells_to_go_is_repla
     assert not alone.kill.called
     attachment._watched({"stage": "standby"})
     assert alone.kill.called
+
+
+async def test_a_keeper_restarted_during_an_upgrade_that_fails_gets_the_descriptor_from_the_host() -> None:
+    attachment = await adopting()
+    attachment.process = Mock(ask=AsyncMock(return_value={"withheld": 1}))
+    attachment._spawn = Mock(side_effect=OSError("no successor"))
+    keeper = attachment._keeper
+    keeper.get.return_value = os.open(os.devnull, os.O_RDONLY), {}
+    keeper.names.side_effect = [DeadlineExceeded("not back yet"), {}]
+    keeper.store.side_effect = lambda _name, _blob, descriptor: os.fstat(descriptor)
+    with pytest.raises(OSError, match="no successor"):
+        await attachment.upgrade()
+    keeper.store.assert_awaited_once()
 
 
 async def test_the_last_holder_of_the_descriptor_gives_it_to_the_keeper_before_it_is_killed() -> None:
