@@ -156,13 +156,14 @@ class Served(ABC):
         """Goes on with the process that a host before this one has left, if there is one."""
         found = await self._find_processes()
         ranks: dict[Any, int] = {"serving": 0, "opening": 1, "standby": 2}
-        self.process = best = min(found, key=lambda each: ranks.get(each.report.get("stage"), 3), default=None)
+        best = min(found, key=lambda each: ranks.get(each.report.get("stage"), 3), default=None)
         if best is not None:
             self._observe(best.report)
-            with suppress(CurveError, OSError):  # before any is killed: it may be the last with the descriptor
+        for process in found:  # before any is killed: it may be the last with the descriptor
+            self.process = process
+            with suppress(CurveError, OSError):
                 await self.ensure_kept(await self._keeper.names())
-            if best.report.get("stage") not in ("serving", "opening"):
-                self.process = None
+        self.process = best if best is not None and best.report.get("stage") in ("serving", "opening") else None
         for process in found:
             if process is not self.process:
                 process.kill()

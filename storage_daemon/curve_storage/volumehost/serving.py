@@ -36,6 +36,7 @@ from curve_storage.volumehost.spare import await_arguments, orphaned
 DRAIN = 1.0  # seconds a predecessor answers what it holds; the rest is repeated to its successor
 _CLOSE = 3.0
 _RETRY = 0.5
+_ORPHAN = 20.0
 _log = logs.get("serving")
 
 
@@ -86,11 +87,7 @@ class Serving(ABC):
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, lambda: loop.create_task(self._stop()))
         self._control.start()
-        if orphaned():  # the next host may have looked before the socket was there, and started another one
-            _log.warning("the host has ended before this process could be found; it serves nothing")
-            self._control.stop()
-            return 0
-        opening = loop.create_task(self._begin())
+        opening = loop.create_task(self._stand_aside() if orphaned() else self._begin())
         await self._finished.wait()
         opening.cancel()
         try:
@@ -100,6 +97,14 @@ class Serving(ABC):
             _log.warning(f"{self._what} was not closed in order", reason=repr(error))
         self._control.stop()
         return 1 if self._stage is Stage.FAILED else 0
+
+    async def _stand_aside(self) -> None:
+        """The next host may have looked before the socket was there, and started another process. If it has not, it
+        may need the descriptor."""
+        _log.warning("the host has ended before this process could be found; it serves nothing")
+        self._stage = Stage.STANDBY
+        await asyncio.sleep(_ORPHAN)
+        self._finished.set()
 
     async def _begin(self) -> None:
         try:

@@ -136,15 +136,21 @@ def test_host_killed_during_an_upgrade(make_node: Callable[..., Any], tmp_path: 
     finish(node, attachment, folder)
 
 
-def test_a_successor_that_is_slower_than_the_next_host_serves_nothing(make_node: Callable[..., Any]) -> None:
-    """Nobody would watch it, and what it had read when it ended would never be answered."""
-    node = make_node()
+def starting_successor(node: Any) -> int:
+    """The pid of one that has no spare to be made from."""
     node.create(1, 16 * MiB)
     node.attach(1)
     known = node.data_processes(spares=True)
     for pid in sorted(known, key=lambda pid: pid == node.one(1).pid):  # the spare first
         os.kill(pid, signal.SIGKILL)
-    (slow,) = node.until(lambda: set(node.data_processes()) - set(known), "a successor is started")
+    (found,) = node.until(lambda: set(node.data_processes()) - set(known), "a successor is started")
+    return int(found)
+
+
+def test_a_successor_that_is_slower_than_the_next_host_serves_nothing(make_node: Callable[..., Any]) -> None:
+    """Nobody would watch it, and what it had read when it ended would never be answered."""
+    node = make_node()
+    slow = starting_successor(node)
     os.kill(slow, signal.SIGSTOP)
     node.kill_host()
     node.start_host()
@@ -152,6 +158,18 @@ def test_a_successor_that_is_slower_than_the_next_host_serves_nothing(make_node:
     with contextlib.suppress(ProcessLookupError):  # it was listening already, and has been replaced
         os.kill(slow, signal.SIGCONT)
     node.until(lambda: node.data_processes() == [serving], "one data process is left")
+
+
+def test_a_successor_whose_host_and_keeper_die_saves_the_volume(make_node: Callable[..., Any]) -> None:
+    node = make_node()
+    starting_successor(node)
+    node.kill_host()
+    node.keeper.kill()
+    node.keeper.wait()
+    node.until((node.root / "volumes/1/control.2").exists, "the successor listens")
+    node.start_keeper()
+    node.start_host()
+    node.run("dd", f"if={node.healthy(1).device}", "of=/dev/null", "bs=4k", "count=1", "iflag=direct")
 
 
 def test_keeper_restarted(make_node: Callable[..., Any], tmp_path: Path) -> None:

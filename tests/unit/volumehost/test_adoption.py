@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from curve_storage.clock import SystemClock
-from curve_storage.errors import DeadlineExceeded
+from curve_storage.errors import DeadlineExceeded, Unavailable
 from curve_storage.volumehost.attachment import Attachment
 from curve_storage.volumehost.state import Backend, Phase
 from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
@@ -89,6 +89,7 @@ async def test_a_keeper_restarted_during_an_upgrade_that_fails_gets_the_descript
 async def test_the_last_holder_of_the_descriptor_gives_it_to_the_keeper_before_it_is_killed() -> None:
     last = AsyncMock(report={"stage": "standby", "facts": {}}, kill=Mock())
     last.descriptor.side_effect = lambda **_: -1 if last.kill.called else os.open(os.devnull, os.O_RDONLY)
-    attachment = await adopting(last)
+    gone = Mock(report={"stage": "serving", "facts": {}}, descriptor=AsyncMock(side_effect=Unavailable("ended")))
+    attachment = await adopting(last, gone)
     attachment._keeper.store.assert_awaited_once()
-    assert last.kill.called and attachment.process is None
+    assert last.kill.called
