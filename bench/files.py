@@ -1,7 +1,7 @@
-"""The shared file system beside the machine's own: `python -m bench.files`.
+"""The shared file system beside the machine's own: `python -m bench.files [--rows creates,reads] [--scale 0.1]`.
 
-Each job runs on what it is compared with, and then in a mount of a playground whose store is a directory of the same
-disk. Only the ratios mean something. Goals are those of the finished file system.
+Each job runs on what it is compared with, and in a mount of a playground whose store is a directory of the same disk.
+Only the ratios mean something. The goals are meant for scale 1.
 """
 
 from __future__ import annotations
@@ -10,132 +10,171 @@ import argparse
 import asyncio
 import os
 import signal
-import time
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from bench import files_jobs as jobs
 from bench import output
 from bench.history import ROOT
-from bench.rig import Rig, Say, progress, require, rig, workspace
+from bench.rig import Rig, progress, require, rig, workspace
+from curve_storage.cli.connect import volume_host
 from curve_storage.cli.playground import PlaygroundOptions
-from curve_storage.files.model import BLOCK
-from curve_storage.objectstore.directory import DirectoryStore
+from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import GiB, KiB, MiB
 
-Row = tuple[str, str, float, float, float]
-"""What, beside what, the rates of both, the least ratio that is wanted."""
-LARGE = 256 * MiB
-_SYNCS = 1000
+_MOUNT_MEMORY = 150
 
 
-def rate(count: int, work: Callable[[], object]) -> float:
-    began = time.monotonic()
-    work()
-    return count / (time.monotonic() - began)
+@dataclass(frozen=True)
+class Row:
+    """goal: the least ratio that is wanted; the highest where less is better."""
+
+    what: str
+    beside: str
+    unit: str
+    ours: float
+    theirs: float
+    goal: float
+    less_is_better: bool = False
+
+    @property
+    def ratio(self) -> float:
+        return self.ours / self.theirs
+
+    @property
+    def met(self) -> bool:
+        return self.ratio <= self.goal if self.less_is_better else self.ratio >= self.goal
 
 
-def creates(folder: Path, count: int, at_once: int) -> float:
-    """Per second. Each thread has a directory: the kernel makes one file at a time in each."""
+class Bench:
+    def __init__(self, cluster: Rig, directory: Path, options: argparse.Namespace) -> None:
+        self._cluster = cluster
+        self._directory = directory
+        self._options = options
+        self._local = directory / "local"
+        self._local.mkdir()
+        asyncio.run(cluster.playground.up(PlaygroundOptions(files=True)))
+        cluster.curve("fs", "create", "bench")
+        self._ours = self._mount("ours")
 
-    def make(part: Path) -> None:
-        part.mkdir(parents=True)
-        for number in range(count // at_once):
-            os.close(os.open(part / str(number), os.O_CREAT | os.O_WRONLY))
+    def _mount(self, name: str) -> Path:
+        self._cluster.curve("fs", "mount", "bench", str(self._directory / name))
+        return self._directory / name
 
-    with ThreadPoolExecutor(at_once) as pool:
-        return rate(count, lambda: list(pool.map(make, [folder / str(n) for n in range(at_once)])))
+    def _scaled(self, count: int, step: int = 1) -> int:
+        return max(1, round(float(count * self._options.scale / step))) * step
+
+    def creates(self) -> Iterator[Row]:
+        count = self._scaled(20_000)
+        for n in (1, 4):
+            ours = jobs.creates(self._ours / f"creates{n}", count, n, "end")
+            theirs = jobs.creates(self._local / f"creates{n}", count, n, "never")
+            yield Row(f"creates by {n}, fsync of the directory", "local, no fsync", "files/s", ours, theirs, 0.4)
+
+    def waited(self) -> Iterator[Row]:
+        theirs = jobs.synced_writes(self._cluster.attach("fuse", 1), max(200, self._scaled(2000)))
+        self._cluster.remove("fuse")
+        for n, count, goal in ((1, 1000, 0.25), (4, 3000, 1), (32, 10_000, 4)):
+            ours = jobs.creates(self._ours / f"waited{n}", self._scaled(count), n, "each")
+            yield Row(f"creates waited for, {n} in flight", "a volume's 4k dsync", "1/s", ours, theirs, goal)
+
+    def listing(self) -> Iterator[Row]:
+        count = self._scaled(100_000)
+        for place in (self._ours, self._local):
+            jobs.make(place / "listed", count, sync="end")
+        ours, theirs = (jobs.listing(place / "listed", count) for place in (self._mount("listing"), self._local))
+        yield Row(f"ls -l of {count:,}, cold", "local", "files/s", ours, theirs, 0.3)
+
+    def writes(self) -> Iterator[Row]:
+        size, ours, theirs = self._scaled(1024, 4), [], []
+        for turn in range(3):
+            os.sync()
+            theirs.append(jobs.puts(self._local / f"store{turn}", size))
+            ours.append(jobs.writes(self._ours / f"written{turn}", size))
+        yield Row("1 MiB writes, close", "the store", "MiB/s", sorted(ours)[1], sorted(theirs)[1], 0.6)
+
+    def reads(self) -> Iterator[Row]:
+        paths = self._ours / "read", self._local / "read"
+        for path in paths:
+            jobs.writes(path, self._scaled(512))
+        for mode, kind in ((0o644, "cached"), (0o444, "cached, read-only")):  # the second kind is passed through
+            paths[0].chmod(mode)
+            for name, size in (("1 MiB", MiB), ("4 KiB", 4 * KiB)):
+                ours, theirs = (jobs.cached_reads(path, size) for path in paths)
+                yield Row(f"{name} reads, {kind}", "page cache", "MiB/s", ours, theirs, 0.9)
+
+    def git(self) -> Iterator[Row]:
+        return self._program("git clone", lambda to: jobs.run("git", "clone", "-q", "--no-hardlinks", ROOT, to))
+
+    def tar(self) -> Iterator[Row]:
+        archive = jobs.source_archive(self._directory / "sources.tar", self._options.scale)
+        return self._program("tar x", lambda to: jobs.run("tar", "xf", archive, "-C", to))
+
+    def pip(self) -> Iterator[Row]:
+        wheel = jobs.wheel(self._directory, self._options.package)
+        install = "-m pip install -q --no-index --no-deps --ignore-installed --root-user-action=ignore"
+        command = sys.executable, *install.split(), "--no-warn-script-location", str(wheel), "--prefix"
+        return self._program(f"pip install {self._options.package}", lambda to: jobs.run(*command, to))
+
+    def _program(self, what: str, work: Callable[[Path], None]) -> Iterator[Row]:
+        def in_(place: Path, name: str = "") -> float:
+            target = place / f"{self._directory.name}-{what.split()[0]}{name}"
+            target.mkdir()
+            return jobs.rate(60, lambda: work(target))
+
+        in_(self._local, "-warm")
+        ours = in_(self._ours)
+        yield Row(what, "local", "1/min", ours, in_(self._local), 0.4)
+        for peer in self._options.peer:
+            yield Row(what, peer.name, "1/min", ours, in_(peer), 3)
+
+    def memory(self) -> Iterator[Row]:
+        jobs.tree(self._ours / "tree", self._scaled(1_000_000))
+        reader = self._mount("memory")
+        count = jobs.read_tree(reader / "tree")
+        status = Path(f"/proc/{asyncio.run(self._data_process(reader))}/status").read_text()
+        resident = int(status.partition("VmRSS:")[2].split()[0]) * KiB / MiB
+        yield Row(f"a mount that has read {count:,} files", "its limit", "MiB", resident, _MOUNT_MEMORY, 1, True)
+
+    async def _data_process(self, path: Path) -> int:
+        async with volume_host(self._cluster.playground.layout().host_socket) as host:
+            listed = await host.call("ListMounts", pb.ListRequest(), timeout=30)
+        return int(next(each.pid for each in listed.mounts if each.path == str(path)))
 
 
-def synced_writes(path: Path) -> float:
-    file = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_DSYNC)
-    try:
-        os.write(file, bytes(_SYNCS * 4 * KiB))
-        return rate(_SYNCS, lambda: [os.pwrite(file, bytes(4 * KiB), n * 4 * KiB) for n in range(_SYNCS)])
-    finally:
-        os.close(file)
-
-
-def listing(folder: Path, count: int) -> float:
-    return rate(count, lambda: [entry.stat() for entry in os.scandir(folder)])
-
-
-def writes(path: Path, data: bytes) -> float:
-    """MiB per second, with the close."""
-
-    def write() -> None:
-        with path.open("wb", buffering=0) as file:
-            for _ in range(LARGE // MiB):
-                file.write(data)
-
-    return rate(LARGE // MiB, write)
-
-
-def puts(folder: Path, data: bytes) -> float:
-    store, block = DirectoryStore(folder), data * (BLOCK // MiB)
-
-    async def put() -> None:
-        await store.prepare()
-        await asyncio.gather(*(store.put(str(number), block) for number in range(LARGE // BLOCK)))
-
-    return rate(LARGE // MiB, lambda: asyncio.run(put()))
-
-
-def cached_reads(path: Path, size: int) -> float:
-    buffer = bytearray(size)
-
-    def read() -> None:
-        with path.open("rb", buffering=0) as file:
-            while file.readinto(buffer):
-                pass
-
-    return max(rate(LARGE // MiB, read) for _ in range(4))
-
-
-def measure(cluster: Rig, directory: Path, count: int, say: Say) -> list[Row]:
-    local, ours, other = (directory / name for name in ("local", "ours", "other"))
-    local.mkdir()
-    asyncio.run(cluster.playground.up(PlaygroundOptions(files=True)))
-    cluster.curve("fs", "create", "bench")
-    for path in (ours, other):
-        cluster.curve("fs", "mount", "bench", str(path))
-    say("creates")
-    synced, data = synced_writes(local / "synced"), os.urandom(MiB)
-    made = {at_once: creates(ours / str(at_once), count, at_once) for at_once in (1, 4, 32)}
-    rows: list[Row] = [
-        (f"creates, {n} at a time", "local creates", made[n], creates(local / str(n), count, n), 0.4) for n in (1, 4)
-    ]
-    rows += [
-        (f"creates, {n} at a time", "4k dsync writes", made[n], synced, goal)
-        for n, goal in ((1, 0.25), (4, 1), (32, 4))
-    ]
-    say("listing, writes, reads")
-    rows.append(("ls -l, cold", "local, cached", listing(other / "1/0", count), listing(local / "1/0", count), 0.3))
-    rows.append(("1 MiB writes, close", "the store", writes(ours / "large", data), puts(local / "store", data), 0.6))
-    writes(local / "large", data)
-    for name, size in (("1 MiB", MiB), ("4 KiB", 4 * KiB)):
-        found = cached_reads(ours / "large", size), cached_reads(local / "large", size)
-        rows.append((f"{name} cached reads", "page cache", *found, 0.9))
-    return rows
+ROWS = ("creates", "waited", "listing", "writes", "reads", "git", "tar", "pip", "memory")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.files", description=__doc__)
-    parser.add_argument("--files", type=int, default=3200, help="how many each job of creates makes")
+    parser.add_argument("--rows", type=output.some_of(ROWS), default=ROWS, help=f"some of {','.join(ROWS)}")
+    parser.add_argument("--scale", type=float, default=1.0, help="factor for numbers of files and sizes")
+    parser.add_argument("--package", default="mypy", help="an installed one, for pip")
+    parser.add_argument(
+        "--peer", type=Path, action="append", default=[], help="where another shared file system is mounted"
+    )
     parser.add_argument("--dir", type=Path, help="on the disk to be measured; default: that of temporary files")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "files.json")
     options = parser.parse_args()
-    require()
+    require("git", "tar")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    say = progress()
-    with workspace(options.dir, say) as directory, rig(directory, say, pool_size=GiB) as cluster:
-        rows = measure(cluster, directory, options.files, say)
-    output.write(options.output, rows)
-    table = output.columns(("WHAT", "BESIDE", "OURS/S", "THEIRS/S", "RATIO", "GOAL", ""), left=("WHAT", "BESIDE", ""))
-    for what, beside, mine, theirs, goal in rows:
-        verdict = "met" if mine >= goal * theirs else "missed"
-        table.add_row(what, beside, f"{mine:,.0f}", f"{theirs:,.0f}", f"{mine / theirs:.2f}", f"{goal:g}", verdict)
-    output.console(120).print(table)
+    say, rows = progress(), []
+    with workspace(options.dir, say) as directory, rig(directory, say, pool_size=2 * GiB) as cluster:
+        bench = Bench(cluster, directory, options)
+        for name in options.rows:
+            for row in getattr(bench, name)():
+                say(f"{row.what}: {row.ratio:.2f} of {row.beside}")
+                rows.append(row)
+    output.write(options.output, [{**asdict(row), "ratio": row.ratio, "met": row.met} for row in rows])
+    titles = ("WHAT", "BESIDE", "OURS", "THEIRS", "UNIT", "RATIO", "GOAL", "")
+    table = output.columns(titles, left=("WHAT", "BESIDE", "UNIT", ""))
+    for row in rows:
+        goal = f"{'≤' if row.less_is_better else '≥'} {row.goal:g}"
+        figures = f"{row.ours:,.1f}", f"{row.theirs:,.1f}", row.unit, f"{row.ratio:.2f}", goal
+        table.add_row(row.what, row.beside, *figures, "met" if row.met else "missed")
+    output.console(130).print(table)
 
 
 if __name__ == "__main__":
