@@ -9,14 +9,15 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 import typer
+from rich.text import Text
 
 from curve_storage.cli.attach import show_upgraded
 from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, mds, run, volume_host
-from curve_storage.cli.output import Column, Format, plain, show_fields, show_rows, size, word
+from curve_storage.cli.output import Column, Format, console, plain, show_fields, show_rows, size, table, word
 from curve_storage.cli.volume import short_time
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
-from curve_storage.client.files import administration
+from curve_storage.client.files import administration, trees
 from curve_storage.client.files.administration import KEEP, LEAST_KEEP
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.files.model import LARGEST, Usage
@@ -130,6 +131,15 @@ def create(
     _show(_on_cluster(config, work), output)
 
 
+def _refuse_unless_empty(held: Usage, where: str) -> None:
+    if held.files > 1:
+        raise FailedPrecondition(
+            f"it holds {held.files - 1} files and directories, {size(held.bytes)}",
+            where=where,
+            todo="To delete them for good, add --yes",
+        )
+
+
 @app.command()
 def delete(
     name: NameArgument,
@@ -142,13 +152,7 @@ def delete(
     async def work(cluster: Cluster) -> None:
         known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
         if not yes and known.status == pb.FILESYSTEM_STATUS_READY:
-            held = await administration.usage(cluster, name)
-            if held.files > 1:
-                raise FailedPrecondition(
-                    f"it holds {held.files - 1} files and directories, {size(held.bytes)}",
-                    where=name,
-                    todo="To delete them for good, add --yes",
-                )
+            _refuse_unless_empty(await administration.usage(cluster, name), name)
         await administration.delete(cluster, name, leave_objects=leave_objects)
 
     _on_cluster(config, work)
@@ -248,18 +252,32 @@ def upgrade(host_socket: HostOption = None, output: OutputOption = Format.TABLE)
     show_upgraded(rows, Column("PATH", lambda r: r["path"]), output, empty="No file system is mounted on this node.")
 
 
-def _show_usage(held: Usage, output: Format) -> None:
-    fields = (
-        ("data", size(held.bytes) + (f" of {size(held.most_bytes)}" if held.most_bytes else "")),
-        ("files", str(held.files) + (f" of {held.most_files}" if held.most_files else "")),
-    )
-    show_fields(msgspec.structs.asdict(held), fields, output)
+def _data(held: dict[str, Any]) -> str:
+    return size(held["bytes"]) + (f" of {size(held['most_bytes'])}" if held["most_bytes"] else "")
+
+
+def _files(held: dict[str, Any]) -> str:
+    return str(held["files"]) + (f" of {held['most_files']}" if held["most_files"] else "")
+
+
+def _show_usage(held: Usage, output: Format, **more: Any) -> None:
+    data = msgspec.structs.asdict(held)
+    show_fields(data | more, (("data", _data(data)), ("files", _files(data))), output)
 
 
 @app.command()
 def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """How much a file system holds, and may hold. Directories count as files."""
-    _show_usage(_on_cluster(config, lambda cluster: administration.usage(cluster, name)), output)
+    """How much a file system holds, and may hold, and each of its trees. Directories count as files."""
+
+    async def work(cluster: Cluster) -> tuple[Usage, dict[str, Usage]]:
+        return await administration.usage(cluster, name), await trees.usages(cluster, name)
+
+    held, of_trees = _on_cluster(config, work)
+    rows = [{"name": tree, **msgspec.structs.asdict(each)} for tree, each in of_trees.items()]
+    _show_usage(held, output, trees=rows)
+    if rows and output is Format.TABLE:
+        columns = (Column("TREE", lambda r: Text(r["name"])), Column("DATA", _data), Column("FILES", _files))
+        console().print("", table(rows, columns))
 
 
 @app.command()
@@ -267,9 +285,50 @@ def quota(
     name: NameArgument,
     most: Annotated[str | None, typer.Option("--size", "-s", help="Like 10Gi; 0: no limit.")] = None,
     files: Annotated[int | None, typer.Option(min=0, max=LARGEST, help="Files and directories; 0: no limit.")] = None,
+    tree: Annotated[
+        str | None, typer.Option(metavar="DIR", help="Of this directory directly below the root; made if missing.")
+    ] = None,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Limit what a file system may hold; what is not named stays as it is."""
+    """Limit what a file system or one of its trees may hold; what is not named stays as it is."""
     wanted = SetQuota(None if most is None else 0 if most == "0" else min(parse_size(most), LARGEST), files)
-    _show_usage(_on_cluster(config, lambda cluster: administration.usage(cluster, name, wanted)), output)
+
+    async def work(cluster: Cluster) -> Usage:
+        if tree is None:
+            return await administration.usage(cluster, name, wanted)
+        await trees.create(cluster, name, tree.strip("/"), most_bytes=wanted.most_bytes or 0, most_files=files or 0)
+        return await trees.set_quota(cluster, name, tree.strip("/"), most_bytes=wanted.most_bytes, most_files=files)
+
+    _show_usage(_on_cluster(config, work), output)
+
+
+@app.command("delete-tree")
+def delete_tree(
+    name: NameArgument,
+    tree: Annotated[str, typer.Argument(metavar="DIR", help="As `curve fs usage` lists it.")],
+    yes: Annotated[bool, typer.Option("--yes", help="Also when it holds files. There is no way back.")] = False,
+    config: ConfigOption = None,
+) -> None:
+    """Delete a directory that has a quota of its own, with all that it holds, even while it is in use."""
+
+    async def work(cluster: Cluster) -> None:
+        held = await trees.usage(cluster, name, tree.strip("/"))
+        if not yes:
+            _refuse_unless_empty(held, f"{name}/{tree}")
+        await trees.delete(cluster, name, tree.strip("/"))
+
+    _on_cluster(config, work)
+    print(f"{tree} deleted")
+
+
+@app.command()
+def collect(name: NameArgument, config: ConfigOption = None) -> None:
+    """Delete the objects of deleted trees, and of removed files that are due. Mounts do that by themselves."""
+
+    async def work(cluster: Cluster) -> None:
+        while not await administration.collect(cluster, name):
+            pass
+
+    _on_cluster(config, work)
+    print("nothing more is due")

@@ -17,7 +17,7 @@ from curve_storage.client.files.locking import Locking
 from curve_storage.filemount import replies
 from curve_storage.filemount.sizes import Sizes
 from curve_storage.files import requests as r
-from curve_storage.files.model import LARGEST, ROOT, Inode, Lock
+from curve_storage.files.model import LARGEST, Inode, Lock
 from curve_storage.fuse import abi, handshake
 from curve_storage.fuse.abi import Init, Opcode, SetAttr
 from curve_storage.fuse.ops import Buffer, Operations, Request
@@ -191,7 +191,7 @@ class FileRequests(Operations):
         return b""
 
     async def _statfs(self, request: Request, node: int, body: memoryview) -> bytes:
-        usage = (await self._partitions.ask(ROOT, r.GetUsage())).usage
+        usage = (await self._partitions.ask(node, r.GetUsage(node))).usage
         assert usage is not None
         return replies.space(usage)
 

@@ -72,6 +72,8 @@ class Inode(msgspec.Struct, array_like=True):
     held: int = 0
     """Without links: when it was last known to be open, on the partition's clock."""
     target: bytes = b""
+    tree: int = 0
+    """The root of the tree that it was made in, and never leaves; 0: none."""
 
     @property
     def is_directory(self) -> bool:
@@ -147,3 +149,11 @@ class Usage(msgspec.Struct, array_like=True):
     files: int = 0
     most_bytes: int = 0
     most_files: int = 0
+
+
+class Tree(msgspec.Struct, array_like=True):
+    """A directory directly below the root, with a quota of its own. It counts as one of its files."""
+
+    node: int
+    name: bytes
+    usage: Usage

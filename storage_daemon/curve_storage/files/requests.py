@@ -12,7 +12,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from curve_storage.files.model import Inode, Lock, Number, Record, Time, Usage, Word
+from curve_storage.files.model import Inode, Lock, Number, Record, Time, Tree, Usage, Word
 from curve_storage.units import MiB
 from curve_storage.wire import frame
 
@@ -77,6 +77,24 @@ class Drop(Request, tag=2):
 class SetQuota(Request, tag=3):
     most_bytes: Number | None
     most_files: Number | None
+    tree: bytes | None = None
+
+
+class MakeTree(Request, tag=18):
+    """One that exists stays as it is. EEXIST: something else has this name."""
+
+    name: bytes
+    mode: Word
+    time: Time
+    most_bytes: Number
+    most_files: Number
+
+
+class DeleteTree(Request, tag=19):
+    """It loses its name and its quota; sweeps remove the rest. By number: a late copy meets no later one."""
+
+    node: Number
+    time: Time
 
 
 # ---- commands of mounts
@@ -202,7 +220,8 @@ class CloseLocks(Request, tag=16):
 
 
 class Sweep(Request, tag=17):
-    """A step of removing what nobody needs. deleted: keys of garbage whose objects are gone."""
+    """A step of removing what nobody needs. deleted: keys of garbage whose objects are gone. Also for
+    administrators."""
 
     deleted: Annotated[list[bytes], Meta(max_length=PAGE)] = []
 
@@ -257,7 +276,9 @@ class GetLock(Request, tag=70):
 
 
 class GetUsage(Request, tag=71):
-    pass
+    """Of the file system, or what there is room for at `node`."""
+
+    node: Number = 0
 
 
 class GetChores(Request, tag=72):
@@ -265,6 +286,16 @@ class GetChores(Request, tag=72):
     number: milliseconds for which a file without a name stays."""
 
     held: Nodes = []
+
+
+class GetTree(Request, tag=73):
+    name: bytes
+
+
+class ListTrees(Request, tag=74):
+    """Those with a higher number than `after`."""
+
+    after: Number = 0
 
 
 class Listed(msgspec.Struct, array_like=True):
@@ -292,14 +323,17 @@ class Reply(msgspec.Struct, omit_defaults=True):
     garbage: list[Garbage] = []
     lock: Lock | None = None
     usage: Usage | None = None
+    trees: list[Tree] = []
 
 
-Administration = Format | Drop | SetQuota
+Administration = Format | Drop | SetQuota | MakeTree | DeleteTree
 Command = (
     Administration | Renew | Leave | Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | Append
     | Allocate | SetLock | CloseLocks | Sweep
 )  # fmt: skip
-Query = Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores
+Query = (
+    Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores | GetTree | ListTrees
+)
 
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode

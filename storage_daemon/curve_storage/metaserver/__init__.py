@@ -4,7 +4,7 @@ main, daemon, config     the program
 service                  requests of the data port → log and queries
 replicas, machine        a copyset as a raft state machine; `transfer`: its copies
 commands, queries        what is done for each request; `sessions`: exactly once
-names, attributes, acl, contents, locks, sweep      the rules, without I/O of their own
+names, attributes, acl, contents, locks, trees, sweep      the rules, without I/O of their own
 partition, keys          one command's view of the keys
 engine                   RocksDB
 """

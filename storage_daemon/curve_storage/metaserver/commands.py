@@ -8,7 +8,7 @@ from typing import NamedTuple, assert_never
 from curve_storage.errors import CurveError, InvalidArgument
 from curve_storage.files import requests as r
 from curve_storage.files.requests import Head, Reply, encode
-from curve_storage.metaserver import attributes, contents, keys, locks, names, sessions, sweep
+from curve_storage.metaserver import attributes, contents, keys, locks, names, sessions, sweep, trees
 from curve_storage.metaserver.engine import Keys, Range
 from curve_storage.metaserver.partition import Partition, State, refuse
 
@@ -36,8 +36,11 @@ def execute(stored: Keys, head: Head, wall: int, command: r.Command) -> Outcome:
     elif not partition.exists or partition.state.dropped:
         return Outcome(missing(head), {})
     partition.tick(wall)
-    if isinstance(command, r.Format | r.SetQuota):
-        return Outcome(encode(_administer(partition, command)), partition.changes())
+    if not head.session:
+        try:
+            return Outcome(encode(_administer(partition, command)), partition.changes())
+        except OSError as error:
+            return Outcome(encode(Reply(error.errno or errno.EIO)), {})
     session = sessions.load(partition, head.session)
     if (refusal := session.refusal(head)) is not None:
         return Outcome(refusal, {})
@@ -64,12 +67,20 @@ def missing(head: Head) -> InvalidArgument:
     )
 
 
-def _administer(partition: Partition, command: r.Format | r.SetQuota) -> Reply:
-    usage = partition.state.usage
-    if isinstance(command, r.SetQuota):
-        usage.most_bytes = usage.most_bytes if command.most_bytes is None else command.most_bytes
-        usage.most_files = usage.most_files if command.most_files is None else command.most_files
-    return Reply(usage=usage)
+def _administer(partition: Partition, command: r.Command) -> Reply:
+    """Raises OSError."""
+    match command:
+        case r.Format():
+            return Reply(usage=partition.state.usage)
+        case r.SetQuota():
+            return trees.set_quota(partition, command)
+        case r.MakeTree():
+            return trees.make(partition, command)
+        case r.DeleteTree():
+            return trees.delete(partition, command)
+        case r.Sweep():
+            return sweep.sweep(partition, command)
+    refuse(errno.EINVAL)
 
 
 def _change(partition: Partition, session: sessions.Session, number: int, command: r.Command) -> Reply:
@@ -111,7 +122,7 @@ def _change(partition: Partition, session: sessions.Session, number: int, comman
         case r.Leave():
             session.left, session.answers = True, {}
             return Reply()
-        case r.Format() | r.Drop() | r.SetQuota():
+        case r.Format() | r.Drop() | r.SetQuota() | r.MakeTree() | r.DeleteTree():
             refuse(errno.EINVAL)
         case _:
             assert_never(command)

@@ -22,6 +22,8 @@ STEP: Final = 512
 """Records after which a command begins no further chunk: all others wait for it."""
 CROWD: Final = 8192
 """Records that one command takes from a chunk that goes as a whole: a log has one for each line."""
+AT_ONCE: Final = 0
+"""The time of garbage that waits for no reader."""
 _LOOKED_AT: Final = 32
 """So many of a chunk's newest records go when a new one covers them. Older ones are left to compaction."""
 
@@ -80,7 +82,10 @@ def _changing(partition: Partition, inode: Inode) -> Iterator[None]:
     inode.version += 1
     yield
     if inode.links:
-        partition.count(inode.used - before)
+        partition.count(inode, inode.used - before)
+    elif inode.used > before:  # without a name it does not count, but it has to fit
+        partition.count(inode, inode.used)
+        partition.count(inode, -inode.used)
 
 
 def _fits(record: Record) -> bool:
@@ -114,7 +119,8 @@ def _drop(partition: Partition, inode: Inode, key: bytes, record: Record) -> Non
         inode.stored -= record.length
     if record.objects is not None:
         order = keys.numbers(key, 3)[2]
-        partition.put(keys.key(keys.GARBAGE, partition.state.clock, inode.node, order), encode(record))
+        time = AT_ONCE if partition.doomed(inode) else max(partition.state.clock, AT_ONCE + 1)
+        partition.put(keys.key(keys.GARBAGE, time, inode.node, order), encode(record))
 
 
 def _clear(partition: Partition, inode: Inode, start: int, end: int, size: int = LARGEST) -> int:

@@ -12,6 +12,8 @@ Every key of a partition begins with file system and partition, u32 each; file s
     s session                  session with its answers
     u held node                a node without a name
     g time node order          a record whose objects are to be deleted
+    q node                     a tree
+    z node                     a directory of a deleted tree: the position up to which it is emptied
 """
 
 from __future__ import annotations
@@ -35,6 +37,8 @@ LOCKS: Final = b"k"
 SESSION: Final = b"s"
 NAMELESS: Final = b"u"
 GARBAGE: Final = b"g"
+TREE: Final = b"q"
+DOOMED: Final = b"z"
 
 
 def prefix(filesystem: int, partition: int) -> bytes:

@@ -22,8 +22,9 @@ _decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
 
 
 def make_root(partition: Partition, time: int) -> None:
-    partition.changed(Inode(ROOT, stat.S_IFDIR | 0o1777, 0, 0, 2, time, time, time, DIRECTORY_SIZE, parent=ROOT))
-    partition.count(0, 1)
+    root = Inode(ROOT, stat.S_IFDIR | 0o1777, 0, 0, 2, time, time, time, DIRECTORY_SIZE, parent=ROOT)
+    partition.changed(root)
+    partition.count(root, 0, 1)
 
 
 def directory(partition: Partition, node: int) -> Inode:
@@ -31,7 +32,7 @@ def directory(partition: Partition, node: int) -> Inode:
     inode = partition.inode(node)
     if not inode.is_directory:
         refuse(errno.ENOTDIR)
-    return inode if inode.links else refuse(errno.ENOENT)
+    return inode if inode.links and not partition.doomed(inode) else refuse(errno.ENOENT)
 
 
 def find(partition: Partition, parent: int, name: bytes) -> Entry | None:
@@ -58,6 +59,7 @@ def make(partition: Partition, wanted: Make) -> Reply:
         refuse(errno.ENOSPC)
     node = partition.number << NODE_BITS | partition.state.nodes
     inode = Inode(node, wanted.mode & 0xFFFF, wanted.uid, wanted.gid, 0, time, time, time, device=wanted.device)
+    inode.tree = parent.tree
     if inode.is_directory:
         inode.links, inode.size = 1, DIRECTORY_SIZE
     elif kind == stat.S_IFLNK:
@@ -68,7 +70,7 @@ def make(partition: Partition, wanted: Make) -> Reply:
         sweep.hold(partition, inode)
     else:
         inode.links += 1
-        partition.count(0, 1)
+        partition.count(inode, 0, 1)
         _enter(partition, parent, wanted.name, inode, time)
     return Reply(inode=inode)
 
@@ -79,11 +81,13 @@ def link(partition: Partition, wanted: Link) -> Reply:
         refuse(errno.EPERM)
     if find(partition, parent.node, wanted.name) is not None:
         refuse(errno.EEXIST)
+    if inode.tree != parent.tree:
+        refuse(errno.EXDEV)
     if inode.links >= MOST_LINKS:
         refuse(errno.EMLINK)
     if not inode.links:  # made by O_TMPFILE, or removed by another mount just now
         sweep.rescue(partition, inode)
-        partition.count(inode.used, 1)
+        partition.count(inode, inode.used, 1)
     inode.links += 1
     _enter(partition, parent, wanted.name, inode, wanted.time)
     return Reply(inode=inode)
@@ -94,6 +98,7 @@ def remove(partition: Partition, wanted: Remove) -> Reply:
     entry = find(partition, parent.node, wanted.name) or refuse(errno.ENOENT)
     inode = partition.inode(entry.node)
     _check_removal(inode, wanted.directory)
+    _refuse_tree(inode)
     _leave(partition, parent, wanted.name, entry, wanted.time)
     _unlink(partition, inode)
     return Reply()
@@ -110,6 +115,9 @@ def rename(partition: Partition, wanted: Rename) -> Reply:
     if there is not None and there.node == entry.node:
         return Reply()
     inode = partition.inode(entry.node)
+    _refuse_tree(inode)
+    if source.tree != target.tree:
+        refuse(errno.EXDEV)
     _refuse_loop(partition, inode, target)
     _leave(partition, source, wanted.name, entry, time)
     if there is None:
@@ -117,6 +125,7 @@ def rename(partition: Partition, wanted: Rename) -> Reply:
         _enter(partition, target, wanted.new_name, inode, time, entry.position if source is target else 0)
         return Reply()
     other = partition.inode(there.node)
+    _refuse_tree(other)
     if wanted.exchange:
         _refuse_loop(partition, other, source)
     else:
@@ -128,6 +137,17 @@ def rename(partition: Partition, wanted: Rename) -> Reply:
     else:
         _unlink(partition, other)
     return Reply()
+
+
+def unhook(partition: Partition, name: bytes, time: int) -> None:
+    """Takes an entry out of the root, whatever is below it."""
+    _leave(partition, partition.inode(ROOT), name, find(partition, ROOT, name) or refuse(errno.ENOENT), time)
+
+
+def _refuse_tree(inode: Inode) -> None:
+    """Its name is an administrator's, like that of a mount point."""
+    if inode.tree == inode.node:
+        refuse(errno.EBUSY)
 
 
 def _check_removal(inode: Inode, as_directory: bool) -> None:
@@ -174,5 +194,5 @@ def _count(partition: Partition, parent: Inode, inode: Inode, more: int, time: i
 def _unlink(partition: Partition, inode: Inode) -> None:
     inode.links = 0 if inode.is_directory else inode.links - 1
     if not inode.links:
-        partition.count(-inode.used, -1)
+        partition.count(inode, -inode.used, -1)
         sweep.hold(partition, inode)

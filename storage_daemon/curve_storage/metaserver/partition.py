@@ -9,7 +9,7 @@ from typing import Final, NoReturn
 import msgspec
 
 from curve_storage.files.dump import Pair
-from curve_storage.files.model import LARGEST, Inode, Usage
+from curve_storage.files.model import LARGEST, Inode, Tree, Usage
 from curve_storage.files.requests import encode
 from curve_storage.metaserver import keys
 from curve_storage.metaserver.engine import Keys
@@ -33,6 +33,7 @@ class State(msgspec.Struct, array_like=True):
 
 _decode_state: Final = msgspec.msgpack.Decoder(State).decode
 decode_inode: Final = msgspec.msgpack.Decoder(Inode).decode
+decode_tree: Final = msgspec.msgpack.Decoder(Tree).decode
 
 
 def refuse(number: int) -> NoReturn:
@@ -104,13 +105,31 @@ class Partition:
         self._inodes.pop(inode.node, None)
         self.delete(keys.key(keys.INODE, inode.node))
 
-    def count(self, size: int, files: int = 0) -> None:
-        """So much more is in use, or less. ENOSPC: beyond the quota."""
-        usage = self.state.usage
-        usage.bytes += size
-        usage.files += files
-        if (size > 0 and usage.bytes > usage.most_bytes > 0) or (files > 0 and usage.files > usage.most_files > 0):
-            refuse(errno.ENOSPC)
+    # ---- usage
+
+    def tree(self, node: int) -> Tree | None:
+        """A copy. None: there is none, or it was deleted."""
+        found = self.get(keys.key(keys.TREE, node)) if node else None
+        return None if found is None else decode_tree(found)
+
+    def store_tree(self, tree: Tree) -> None:
+        self.put(keys.key(keys.TREE, tree.node), encode(tree))
+
+    def doomed(self, inode: Inode) -> bool:
+        """Whether its tree was deleted."""
+        return bool(inode.tree) and self.get(keys.key(keys.TREE, inode.tree)) is None
+
+    def count(self, inode: Inode, size: int, files: int = 0) -> None:
+        """So much more is in use for it, or less. ENOSPC: beyond a quota. ESTALE: more in a tree that was deleted."""
+        if inode.tree:
+            tree = self.tree(inode.tree)
+            if tree is None:
+                if size > 0 or files > 0:
+                    refuse(errno.ESTALE)
+                return
+            _charge(tree.usage, size, files)
+            self.store_tree(tree)
+        _charge(self.state.usage, size, files)
 
     def changes(self) -> dict[bytes, bytes | None]:
         """All of this request, with the prefix."""
@@ -118,3 +137,10 @@ class Partition:
             self.put(keys.key(keys.INODE, node), encode(inode))
         self.put(keys.STATE, encode(self.state))
         return self._changes
+
+
+def _charge(usage: Usage, size: int, files: int) -> None:
+    usage.bytes += size
+    usage.files += files
+    if (size > 0 and usage.bytes > usage.most_bytes > 0) or (files > 0 and usage.files > usage.most_files > 0):
+        refuse(errno.ENOSPC)

@@ -7,7 +7,7 @@ from typing import assert_never
 
 from curve_storage.files import requests as r
 from curve_storage.files.requests import PAGE, Head, Listed, Reply
-from curve_storage.metaserver import attributes, contents, keys, locks, names, sweep
+from curve_storage.metaserver import attributes, contents, keys, locks, names, sweep, trees
 from curve_storage.metaserver.commands import missing
 from curve_storage.metaserver.engine import Keys
 from curve_storage.metaserver.partition import Partition, refuse
@@ -48,7 +48,11 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
         case r.GetLock():
             return Reply(lock=locks.in_the_way(partition, query.node, query.lock))
         case r.GetUsage():
-            return Reply(usage=partition.state.usage)
+            return Reply(usage=trees.room(partition, query.node) if query.node else partition.state.usage)
+        case r.GetTree():
+            return Reply(trees=[trees.named(partition, query.name)])
+        case r.ListTrees():
+            return Reply(trees=trees.listed(partition, query.after))
         case r.GetChores():
             nameless = [node for node in query.held if (inode := partition.find(node)) and not inode.links]
             return Reply(

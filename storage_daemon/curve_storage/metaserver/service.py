@@ -31,7 +31,7 @@ from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
-_GROWING = (r.Format, r.Make, r.Link, r.Write, r.Append, r.SetXattr)
+_GROWING = (r.Format, r.MakeTree, r.Make, r.Link, r.Write, r.Append, r.SetXattr)
 _READERS_TOO = (r.Renew, r.Leave, r.SetLock, r.CloseLocks)
 
 log = logs.get("metaserver")
@@ -60,7 +60,7 @@ class MetaService:
         payload = bytes(request.payload)
         command = r.decode_command(payload)
         head = self._head(request, write=not isinstance(command, _READERS_TOO))
-        if isinstance(command, r.Administration) == bool(head.session):
+        if isinstance(command, r.Administration) == bool(head.session) and not isinstance(command, r.Sweep):
             raise InvalidArgument("mounts and administrators each have their own commands", todo="Upgrade the client")
         if self._store.full and isinstance(command, _GROWING) and self._host.lease_valid(head.group):
             raise StoreReadOnly("the metaserver's disk is full", todo="Free space on it; removing files works")

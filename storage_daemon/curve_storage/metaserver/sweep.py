@@ -3,6 +3,8 @@
 A node without links stays for `State.keep`, and for as long as a mount says that it has it open: so an open costs no
 command. Then its records become garbage, which waits as long again for readers that still know them. Mounts delete the
 objects, and then have the garbage forgotten.
+
+A deleted tree waits for nobody: it is taken apart directory by directory, and its garbage is due at once.
 """
 
 from __future__ import annotations
@@ -40,11 +42,12 @@ def rescue(partition: Partition, inode: Inode) -> None:
 
 
 def _due(partition: Partition, kind: bytes, limit: int) -> list[tuple[bytes, bytes]]:
-    return partition.scan(kind, keys.key(kind, max(0, partition.state.clock - partition.state.keep)), limit)
+    least = contents.AT_ONCE + 1 if kind == keys.GARBAGE else 0
+    return partition.scan(kind, keys.key(kind, max(least, partition.state.clock - partition.state.keep)), limit)
 
 
 def has_work(partition: Partition) -> bool:
-    return bool(_due(partition, keys.NAMELESS, 1))
+    return bool(_due(partition, keys.NAMELESS, 1) or partition.below(keys.DOOMED, 1))
 
 
 def garbage(partition: Partition) -> list[Garbage]:
@@ -60,19 +63,60 @@ def sweep(partition: Partition, wanted: Sweep) -> Reply:
         if not key.startswith(keys.GARBAGE):
             refuse(errno.EINVAL)
         partition.delete(key)
+    if doomed := partition.below(keys.DOOMED, _NODES):
+        _take_apart(partition, doomed)
+        return Reply()
     records = 0
     for key, _ in _due(partition, keys.NAMELESS, _NODES):
         inode = partition.inode(keys.numbers(key, 2)[1])
         if records >= contents.STEP:
             break
         records += inode.records
-        if inode.is_file and not contents.resize(partition, inode, 0):
+        if not _destroy(partition, inode):
             inode.held = _ENDING
             break
-        if inode.xattr_names:
-            for name, _ in partition.below(keys.key(keys.XATTR, inode.node)):
-                partition.delete(name)
-        partition.delete(keys.key(keys.LOCKS, inode.node))
         partition.delete(key)
-        partition.forget(inode)
     return Reply()
+
+
+def _destroy(partition: Partition, inode: Inode) -> bool:
+    """False: it needs another step."""
+    if inode.is_file and not contents.resize(partition, inode, 0):
+        return False
+    if inode.xattr_names:
+        for name, _ in partition.below(keys.key(keys.XATTR, inode.node)):
+            partition.delete(name)
+    partition.delete(keys.key(keys.LOCKS, inode.node))
+    partition.forget(inode)
+    return True
+
+
+def doom(partition: Partition, directory: int, position: int = 0) -> None:
+    """Sweeps remove it with all below. position: it has no entries up to here; a search would walk over them."""
+    partition.put(keys.key(keys.DOOMED, directory), position.to_bytes(8))
+
+
+def _take_apart(partition: Partition, doomed: list[tuple[bytes, bytes]]) -> None:
+    left, records = _NODES, 0
+    for mark, reached in doomed:
+        (node,) = keys.numbers(mark, 1)
+        start = keys.key(keys.POSITION, node, int.from_bytes(reached) + 1)
+        for key, value in partition.scan(start, keys.key(keys.POSITION, node + 1), left):
+            inode = partition.inode(int.from_bytes(value[:8]))
+            if inode.is_directory:
+                doom(partition, inode.node)
+            elif inode.links > 1:
+                inode.links -= 1
+                partition.changed(inode)
+            elif records >= contents.STEP or not _destroy(partition, inode):
+                return
+            partition.delete(key)
+            partition.delete(keys.key(keys.ENTRY, node) + value[8:])
+            doom(partition, node, keys.numbers(key, 2)[1])
+            left, records = left - 1, records + inode.records
+        if not left:
+            return
+        _destroy(partition, partition.inode(node))
+        partition.delete(mark)
+        if not (left := left - 1):
+            return

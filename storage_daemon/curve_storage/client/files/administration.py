@@ -8,11 +8,12 @@ from typing import Final
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files.grant import FileGrant
+from curve_storage.client.files.objects import names_of
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.stall import StallMonitor
 from curve_storage.errors import CurveError, FailedPrecondition, NotFound
 from curve_storage.files.model import ROOT, Usage
-from curve_storage.files.requests import Drop, Format, GetUsage, SetQuota
+from curve_storage.files.requests import Drop, Format, GetChores, GetUsage, SetQuota, Sweep
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
 
@@ -56,6 +57,14 @@ async def _partitions(cluster: Cluster, grant: FileGrant) -> AsyncIterator[Parti
         await partitions.close()
 
 
+@asynccontextmanager
+async def administered(cluster: Cluster, name: str) -> AsyncIterator[tuple[FileGrant, Partitions]]:
+    """Access to a file system without a mount. Raises NotFound, CurveError."""
+    grant = _grant(cluster, await cluster.mds.filesystems.Administer(pb.NameRequest(name=name)))
+    async with _partitions(cluster, grant) as partitions:
+        yield grant, partitions
+
+
 async def create(
     cluster: Cluster, name: str, *, store: str, options: Mapping[str, str], poolset: str = "", keep: int = KEEP
 ) -> pb.Filesystem:
@@ -97,8 +106,30 @@ async def delete(cluster: Cluster, name: str, *, leave_objects: bool = False) ->
 
 async def usage(cluster: Cluster, name: str, quota: SetQuota | None = None) -> Usage:
     """quota: is set first. Raises CurveError."""
-    grant = _grant(cluster, await cluster.mds.filesystems.Administer(pb.NameRequest(name=name)))
-    async with _partitions(cluster, grant) as partitions:
+    async with administered(cluster, name) as (_, partitions):
         reply = await (partitions.ask(ROOT, GetUsage()) if quota is None else partitions.change(ROOT, quota))
     assert reply.usage is not None
     return reply.usage
+
+
+async def collect(cluster: Cluster, name: str, *, seconds: float = 20.0) -> bool:
+    """Removes what is due of deleted trees and files, with their objects, as mounts do by themselves. Begins no step
+    after `seconds`; returns whether nothing more is due.
+
+    Deleted trees are due at once. Removed files wait on the partition's clock, which without a mount only these calls
+    move, each by up to five seconds. Raises CurveError; FailedPrecondition where the store is not the right one."""
+    deadline = cluster.clock.monotonic() + seconds
+    async with administered(cluster, name) as (grant, partitions):
+        store, checked = grant.store(), False
+        for first in partitions.firsts:
+            await partitions.change(first, Sweep())
+            while (due := await partitions.ask(first, GetChores())).garbage or due.more:
+                if cluster.clock.monotonic() >= deadline:
+                    return False
+                if names := names_of((each.node, each.record) for each in due.garbage):
+                    if not checked:
+                        await check_store(store, grant.filesystem)
+                        checked = True
+                    await store.delete(names)
+                await partitions.change(first, Sweep([each.key for each in due.garbage]))
+    return True

@@ -49,6 +49,11 @@ async def all_or_undone(works: Iterable[Coroutine[Any, Any, T]], undo: Callable[
     return results
 
 
+def names_of(records: Iterable[tuple[int, Record]]) -> list[str]:
+    """Of their objects. Each with its node."""
+    return [name for node, one in records if one.objects for name in one.objects.names(node, one.length)]
+
+
 class RecordObjects:
     """Of one data process, whose generation keeps its names apart from those of its predecessors."""
 
@@ -78,8 +83,7 @@ class RecordObjects:
 
     async def delete(self, records: Iterable[tuple[int, Record]]) -> None:
         """Each with its node. Once: raises Unavailable."""
-        names = [name for node, one in records if one.objects for name in one.objects.names(node, one.length)]
-        if names:
+        if names := names_of(records):
             await self.store.delete(names)
 
     async def read(self, node: int, record: Record, start: int, end: int, *, ahead: bool) -> bytes:

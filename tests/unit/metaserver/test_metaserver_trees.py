@@ -1,0 +1,106 @@
+"""Directories with a quota of their own."""
+
+from __future__ import annotations
+
+import errno
+import stat
+from typing import Any
+
+import pytest
+
+from curve_storage.files import requests as r
+from curve_storage.files.model import CHUNK, ROOT, Objects, Record, Usage
+
+DIRECTORY = stat.S_IFDIR | 0o755
+
+
+def tree(replica: Any, name: bytes, most_bytes: int = 0, most_files: int = 0) -> int:
+    assert not replica.do(r.MakeTree(name, 0o777, 1, most_bytes, most_files)).errno
+    return int(replica.ask(r.Lookup(ROOT, name)).inode.node)
+
+
+def write(replica: Any, node: int, length: int, offset: int = 0) -> int:
+    return int(replica.do(r.Write(node, [Record(offset, length, Objects(1, offset, bytes(4)))], 1)).errno)
+
+
+def test_a_tree_is_charged_exactly_and_so_is_the_file_system(replica: Any) -> None:
+    top, other = tree(replica, b"a", 100, 4), tree(replica, b"b", 100)
+    folder = replica.make(b"folder", DIRECTORY, top)
+    one, two = replica.make(b"one", parent=folder), replica.make(b"two", parent=top)
+    assert replica.do(r.Make(folder, b"three", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOSPC
+    assert [write(replica, one, 60), write(replica, two, 41), write(replica, two, 40)] == [0, errno.ENOSPC, 0]
+    assert not write(replica, replica.make(b"one", parent=other), 100)
+    assert not replica.do(r.Link(one, top, b"again", 1)).errno
+    assert replica.ask(r.GetUsage(one)).usage == Usage(100, 4, 100, 4)
+    assert replica.ask(r.GetUsage(ROOT)).usage == Usage(200, 7)
+    replica.do(r.Rename(top, b"again", top, b"two", 1))
+    replica.do(r.SetAttributes(one, 1, size=10))
+    assert replica.do(r.MakeTree(b"a", 0, 1, 1, 1)).usage == Usage(10, 3, 100, 4)
+    assert replica.do(r.SetQuota(500, None, b"a")).usage == Usage(10, 3, 500, 4)
+    replica.do(r.SetQuota(150, None))
+    assert replica.ask(r.GetUsage(one)).usage == Usage(10, 3, 50, 4)
+    assert write(replica, one, 41, 10) == errno.ENOSPC
+
+
+def test_a_file_without_a_name_has_to_fit(replica: Any) -> None:
+    top = tree(replica, b"a", 100)
+    node = replica.do(r.Make(top, None, stat.S_IFREG, 0, 0, 0, 1)).inode.node
+    assert [write(replica, node, 100), write(replica, node, 1, 100)] == [0, errno.ENOSPC]
+    assert replica.ask(r.GetUsage(top)).usage == Usage(0, 1, 100)
+
+
+def test_nothing_moves_between_trees_and_their_roots_stay(replica: Any) -> None:
+    top, other = tree(replica, b"a"), tree(replica, b"b")
+    inside, outside = replica.make(b"in", parent=top), replica.make(b"out")
+    replica.make(b"plain", DIRECTORY)
+    for command, expected in (
+        (r.Link(inside, other, b"x", 1), errno.EXDEV),
+        (r.Link(inside, ROOT, b"x", 1), errno.EXDEV),
+        (r.Link(outside, top, b"x", 1), errno.EXDEV),
+        (r.Rename(top, b"in", other, b"x", 1), errno.EXDEV),
+        (r.Rename(ROOT, b"out", top, b"in", 1, exchange=True), errno.EXDEV),
+        (r.Rename(ROOT, b"a", ROOT, b"x", 1), errno.EBUSY),
+        (r.Rename(ROOT, b"plain", ROOT, b"b", 1), errno.EBUSY),
+        (r.Rename(ROOT, b"plain", ROOT, b"b", 1, exchange=True), errno.EBUSY),
+        (r.Remove(ROOT, b"b", True, 1), errno.EBUSY),
+        (r.MakeTree(b"plain", 0, 1, 0, 0), errno.EEXIST),
+        (r.SetQuota(1, 1, b"plain"), errno.ENOENT),
+    ):
+        assert replica.do(command).errno == expected, command
+    assert [each.name for each in replica.ask(r.ListTrees()).trees] == [b"a", b"b"]
+    assert [each.name for each in replica.ask(r.ListTrees(top)).trees] == [b"b"]
+
+
+@pytest.mark.parametrize("session", [0, 1])
+def test_a_deleted_tree_goes_in_steps_and_leaves_nothing(replica: Any, session: int) -> None:
+    kept = replica.make(b"kept")
+    write(replica, kept, 5)
+    before = {key for key, _ in replica.everything()}
+    folder = top = tree(replica, b"a")
+    for depth in range(3):
+        folder = replica.make(b"deeper", DIRECTORY, folder)
+        for number in range(150):
+            node = replica.make(b"%d" % number, parent=folder)
+            write(replica, node, 10)
+        replica.do(r.Link(node, top, b"link%d" % depth, 1))
+        replica.do(r.SetXattr(folder, b"user.x", b"", 1))
+    for chunk in range(1, 601):
+        write(replica, node, 10, chunk * CHUNK)
+
+    replica.do(r.DeleteTree(top, 1))
+    assert replica.ask(r.GetUsage()).usage == Usage(5, 2) and replica.ask(r.GetInode(ROOT)).inode.links == 2
+    assert replica.do(r.Make(folder, b"late", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOENT
+    assert write(replica, node, 10, 10) == replica.ask(r.GetUsage(node)).errno == errno.ESTALE
+    again = tree(replica, b"a")
+    replica.do(r.DeleteTree(top, 1))
+    assert replica.ask(r.GetTree(b"a")).trees[0].node == again
+    replica.do(r.DeleteTree(again, 1))
+
+    objects, steps = set(), 0
+    while (due := replica.ask(r.GetChores())).garbage or due.more:
+        objects |= {(each.node, each.record.offset) for each in due.garbage}
+        assert not replica.do(r.Sweep([each.key for each in due.garbage]), session).errno
+        steps += 1
+    assert len(objects) == 450 + 600 and steps > 5
+    assert {key for key, _ in replica.everything()} == before
+    assert replica.ask(r.GetUsage()).usage == Usage(5, 2)
