@@ -20,6 +20,7 @@ from curve_storage.cli import main as cli
 from curve_storage.client.config import ClientConfig
 from curve_storage.mds.config import MdsConfig
 from curve_storage.metaserver.config import MetaServerConfig
+from curve_storage.objectserver.config import ObjectServerConfig
 from curve_storage.units import format_size
 from curve_storage.volumehost.config import VolumeHostConfig
 
@@ -36,6 +37,7 @@ FILES: tuple[tuple[str, str, type[BaseModel], str], ...] = (
         "`curve-chunkserver --config FILE`. On Kubernetes: `spec.storage.config`.",
     ),
     ("Metaserver", "metaserver", MetaServerConfig, "`curve-metaserver --config FILE`."),
+    ("Object server", "objectserver", ObjectServerConfig, "`curve-objectserver --config FILE`."),
     (
         "Volume host",
         "volumehost",
@@ -117,6 +119,7 @@ TEXTS: dict[str, dict[str, str]] = {
         "max_inflight": "Requests in hand at a time; beyond it they are answered `overloaded` and repeated",
         "open_chunks": "Chunk files held open",
     },
+    "objectserver": {},
     "volumehost": {},
     "client": {},
 }

@@ -22,6 +22,7 @@ from curve_storage.client.files.administration import KEEP, LEAST_KEEP
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.files.model import LARGEST, Usage
 from curve_storage.files.requests import SetQuota
+from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import volumehost_pb2
 from curve_storage.units import parse_size
@@ -93,7 +94,7 @@ def _show(filesystem: pb.Filesystem, output: Format) -> None:
     fields = (
         ("name", data["name"]),
         ("status", data["status"]),
-        ("objects", f"{data['store'].rstrip('/')}/{data['prefix']}"),
+        ("objects", f"{data['store'].rstrip('/')}/{data['id' if server_of(data['store']) else 'prefix']}"),
         ("metadata", ", ".join(f"copyset {each['pool_id']}/{each['copyset_id']}" for each in data["partitions"])),
         ("mounts", ", ".join(f"{each['node']}:{each['path']}" for each in data["mounts"])),
         ("created", short_time(data["created"])),
@@ -105,7 +106,10 @@ def _show(filesystem: pb.Filesystem, output: Format) -> None:
 def create(
     name: NameArgument,
     store: Annotated[
-        str, typer.Option(help="For its data: s3://BUCKET[/PATH] or a directory; empty: `file_store` of the MDS.")
+        str,
+        typer.Option(
+            help="For its data: s3://BUCKET[/PATH], curve://HOST:PORT or a directory; empty: `file_store` of the MDS."
+        ),
     ] = "",
     endpoint: Annotated[str, typer.Option(help="URL of the S3 server; empty: Amazon's.")] = "",
     region: Annotated[str, typer.Option(help="Of the bucket.")] = "",

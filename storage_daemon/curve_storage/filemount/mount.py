@@ -38,7 +38,7 @@ class Mount:
         self._read_only = mount.read_only
         self.stall = StallMonitor(cluster.clock, grant.where)
         self._partitions = Partitions(cluster, grant, self.stall, session=mount.id, patience=None)
-        self._objects = RecordObjects(grant.store(), self._partitions, self.stall, grant.generation)
+        self._objects = RecordObjects(grant.store(cluster), self._partitions, self.stall, grant.generation)
         self._filesystem: Filesystem | None = None
 
     @classmethod
@@ -52,7 +52,10 @@ class Mount:
 
         grant = FileGrant(await ask(again), ask, generation)
         if not again:
-            await check_store(grant.store(), grant.filesystem)
+            try:
+                await check_store(grant.store(cluster), grant.filesystem)
+            finally:
+                await grant.close()
         return cls(cluster, grant, mount)
 
     @property
@@ -99,6 +102,7 @@ class Mount:
     async def close(self) -> None:
         self.stop()
         await self._partitions.close()
+        await self._grant.close()
 
 
 async def _stale(*_: Any) -> Any:

@@ -5,7 +5,10 @@ All methods raise Unavailable for what may pass (network, credentials, a disk's 
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Final, Protocol
+
+MARK: Final = "filesystem"
+"""The object that says whose the others are: without it this is not the right store."""
 
 
 class ObjectStore(Protocol):
@@ -26,6 +29,10 @@ class ObjectStore(Protocol):
 
     async def delete(self, names: list[str]) -> None:
         """What is not there is fine."""
+        ...
+
+    async def listing(self, after: str) -> list[tuple[str, int]]:
+        """Some of the names that sort after this one, the first ones, each with its size in bytes; none at the end."""
         ...
 
     async def clear(self) -> None:

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import heapq
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -17,6 +18,8 @@ from typing import TypeVar
 from curve_storage.errors import NoSpace, NotFound, Unavailable
 
 T = TypeVar("T")
+PAGE = 10_000
+"""Names in a listing: for each one whole folders are read."""
 
 
 class DirectoryStore:
@@ -34,22 +37,26 @@ class DirectoryStore:
 
         await self._run(make)
 
-    async def put(self, name: str, data: bytes) -> None:
+    async def put(self, name: str, data: bytes | memoryview) -> None:
         await self._run(lambda: self._put(self._root / name, data))
 
-    def _put(self, path: Path, data: bytes) -> None:
+    def _put(self, path: Path, data: bytes | memoryview) -> None:
         if path.parent != self._root and path.parent not in self._folders:
             path.parent.mkdir(mode=0o700, exist_ok=True)
             _sync(self._root)
             self._folders.add(path.parent)
+        new = not path.exists()
         try:
-            with open(path, "wb") as file:
+            # Not emptied first: this may be a late repetition of one that was acknowledged.
+            with open(path, "wb" if new else "r+b") as file:
                 file.write(data)
-                file.flush()
+                file.truncate()
                 os.fdatasync(file.fileno())
         except OSError:
-            with suppress(OSError):
-                path.unlink()
+            self._folders.discard(path.parent)
+            if new:
+                with suppress(OSError):
+                    path.unlink()
             raise
         _sync(path.parent)
 
@@ -72,6 +79,33 @@ class DirectoryStore:
             self._root.stat()
 
         await self._run(unlink)
+
+    async def listing(self, after: str) -> list[tuple[str, int]]:
+        def page() -> list[tuple[str, int]]:
+            found: list[tuple[str, int]] = []
+            for name in self._names(after):
+                with suppress(FileNotFoundError):  # deleted meanwhile
+                    found.append((name, (self._root / name).stat().st_size))
+                if len(found) == PAGE:
+                    break
+            return found
+
+        return await self._run(page)
+
+    def _names(self, after: str) -> Iterator[str]:
+        with os.scandir(self._root) as entries:
+            tops = sorted(entry.name + "/" * entry.is_dir() for entry in entries)
+        for top in tops:
+            if not top.endswith("/"):
+                yield from [top] * (top > after)
+                continue
+            while top > after or after.startswith(top):
+                with os.scandir(self._root / top) as entries:
+                    names = heapq.nsmallest(PAGE, (name for one in entries if (name := top + one.name) > after))
+                yield from names
+                if len(names) < PAGE:
+                    break
+                after = names[-1]
 
     async def clear(self) -> None:
         def remove() -> None:

@@ -53,6 +53,12 @@ class S3Store:
         with self._errors():
             await obstore.delete_async(self._store, names)
 
+    async def listing(self, after: str) -> list[tuple[str, int]]:
+        with self._errors():
+            async for found in obstore.list(self._store, offset=after or None, chunk_size=1000):
+                return [(each["path"], each["size"]) for each in found]
+        return []
+
     async def clear(self) -> None:
         with self._errors():
             async for found in obstore.list(self._store, chunk_size=1000):

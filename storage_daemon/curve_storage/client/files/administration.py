@@ -14,14 +14,13 @@ from curve_storage.client.stall import StallMonitor
 from curve_storage.errors import CurveError, FailedPrecondition, NotFound
 from curve_storage.files.model import ROOT, Usage
 from curve_storage.files.requests import Drop, Format, GetChores, GetUsage, SetQuota, Sweep
-from curve_storage.objectstore.api import ObjectStore
+from curve_storage.objectstore.api import MARK, ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
 
 KEEP: Final = 600
 """Seconds, see `Format`."""
 LEAST_KEEP: Final = 10
 """Three signs of life of a mount."""
-_MARK: Final = "filesystem"
 _PATIENCE: Final = 30.0
 
 
@@ -32,7 +31,7 @@ def _mark(filesystem: pb.Filesystem) -> bytes:
 async def check_store(store: ObjectStore, filesystem: pb.Filesystem) -> None:
     """Raises FailedPrecondition when it is not the one that the file system was made with, Unavailable."""
     try:
-        found = await store.get(_MARK, 0, len(_mark(filesystem)))
+        found = await store.get(MARK, 0, len(_mark(filesystem)))
     except NotFound:
         found = b""
     if found != _mark(filesystem):
@@ -43,26 +42,23 @@ async def check_store(store: ObjectStore, filesystem: pb.Filesystem) -> None:
         )
 
 
-def _grant(cluster: Cluster, access: pb.Access) -> FileGrant:
-    request = pb.NameRequest(name=access.filesystem.name)
-    return FileGrant(access, lambda: cluster.mds.filesystems.Administer(request))
-
-
 @asynccontextmanager
-async def _partitions(cluster: Cluster, grant: FileGrant) -> AsyncIterator[Partitions]:
+async def _granted(cluster: Cluster, access: pb.Access) -> AsyncIterator[tuple[FileGrant, Partitions]]:
+    request = pb.NameRequest(name=access.filesystem.name)
+    grant = FileGrant(access, lambda: cluster.mds.filesystems.Administer(request))
     partitions = Partitions(cluster, grant, StallMonitor(cluster.clock, grant.where), patience=_PATIENCE)
     try:
-        yield partitions
+        yield grant, partitions
     finally:
         await partitions.close()
+        await grant.close()
 
 
 @asynccontextmanager
 async def administered(cluster: Cluster, name: str) -> AsyncIterator[tuple[FileGrant, Partitions]]:
     """Access to a file system without a mount. Raises NotFound, CurveError."""
-    grant = _grant(cluster, await cluster.mds.filesystems.Administer(pb.NameRequest(name=name)))
-    async with _partitions(cluster, grant) as partitions:
-        yield grant, partitions
+    async with _granted(cluster, await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))) as granted:
+        yield granted
 
 
 async def create(
@@ -72,18 +68,18 @@ async def create(
     left."""
     service = cluster.mds.filesystems
     access = await service.Create(pb.CreateRequest(name=name, store=store, store_options=options, poolset=poolset))
-    filesystem, grant = access.filesystem, _grant(cluster, access)
+    filesystem = access.filesystem
     if filesystem.status == pb.FILESYSTEM_STATUS_CREATING:
-        try:
-            objects = grant.store()
-            await objects.prepare()
-            await objects.put(_MARK, _mark(filesystem))
-            await check_store(objects, filesystem)
-        except CurveError:
-            with suppress(CurveError):
-                await service.CancelCreation(pb.IdRequest(id=filesystem.id))
-            raise
-        async with _partitions(cluster, grant) as partitions:
+        async with _granted(cluster, access) as (grant, partitions):
+            try:
+                objects = grant.store(cluster)
+                await objects.prepare()
+                await objects.put(MARK, _mark(filesystem))
+                await check_store(objects, filesystem)
+            except CurveError:
+                with suppress(CurveError):
+                    await service.CancelCreation(pb.IdRequest(id=filesystem.id))
+                raise
             await partitions.change(ROOT, Format(int(cluster.clock.wall() * 1e9), keep))
     made: pb.Filesystem = await service.FinishCreation(pb.IdRequest(id=filesystem.id))
     return made
@@ -91,16 +87,15 @@ async def create(
 
 async def delete(cluster: Cluster, name: str, *, leave_objects: bool = False) -> None:
     """With all that it holds, for good. Raises InUse while it is mounted, CurveError."""
-    service, request = cluster.mds.filesystems, pb.NameRequest(name=name)
-    access = await service.Administer(request)
-    if access.filesystem.status == pb.FILESYSTEM_STATUS_READY and not leave_objects:
-        await check_store(_grant(cluster, access).store(), access.filesystem)  # else its objects would stay unnoticed
-    grant = _grant(cluster, await service.Delete(request))
-    async with _partitions(cluster, grant) as partitions:
+    service = cluster.mds.filesystems
+    async with administered(cluster, name) as (grant, _):
+        if grant.filesystem.status == pb.FILESYSTEM_STATUS_READY and not leave_objects:
+            await check_store(grant.store(cluster), grant.filesystem)  # else its objects would stay unnoticed
+    async with _granted(cluster, await service.Delete(pb.NameRequest(name=name))) as (grant, partitions):
         for first in partitions.firsts:
             await partitions.change(first, Drop())
-    if not leave_objects:
-        await grant.store().clear()
+        if not leave_objects:
+            await grant.store(cluster).clear()
     await service.FinishDeletion(pb.IdRequest(id=grant.filesystem.id))
 
 
@@ -120,7 +115,7 @@ async def collect(cluster: Cluster, name: str, *, seconds: float = 20.0) -> bool
     move, each by up to five seconds. Raises CurveError; FailedPrecondition where the store is not the right one."""
     deadline = cluster.clock.monotonic() + seconds
     async with administered(cluster, name) as (grant, partitions):
-        store, checked = grant.store(), False
+        store, checked = grant.store(cluster), False
         for first in partitions.firsts:
             await partitions.change(first, Sweep())
             while (due := await partitions.ask(first, GetChores())).garbage or due.more:

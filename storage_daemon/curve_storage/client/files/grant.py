@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound
 from curve_storage.objectstore.api import ObjectStore
-from curve_storage.objectstore.location import open_store
+from curve_storage.objectstore.location import open_store, server_of
+from curve_storage.objectstore.remote import RemoteStore
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.wire.channel import ChannelPool
 
 _SOONEST = 0.1
 _LATEST = 20.0
@@ -27,13 +30,23 @@ class FileGrant:
         self._options = dict(access.store_options)
         self._interval = max(_SOONEST, min(access.token_ttl_ms / 3000, _LATEST))
         self._again = again
+        self._channels: ChannelPool | None = None
 
     @property
     def where(self) -> str:
         return self.filesystem.name
 
-    def store(self) -> ObjectStore:
-        return open_store(self.filesystem.store, self.filesystem.prefix, self._options)
+    def store(self, cluster: Cluster) -> ObjectStore:
+        """To be used until `close`."""
+        server = server_of(self.filesystem.store)
+        if server is None:
+            return open_store(self.filesystem.store, self.filesystem.prefix, self._options)
+        self._channels = self._channels or cluster.channels(lambda: self.token)
+        return RemoteStore(server, self.filesystem.id, self._channels, lambda: self.renew_or_reopen(self.generation))
+
+    async def close(self) -> None:
+        if self._channels is not None:
+            await self._channels.close()
 
     async def renew_or_reopen(self, generation: int) -> None:
         """Raises CurveError."""

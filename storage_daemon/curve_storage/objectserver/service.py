@@ -1,0 +1,153 @@
+"""The data port of an object server. The objects of a file system lie in `<data>/<its id>`.
+
+A token reaches the folder of its own file system. A mount makes objects under its own session alone, and touches
+neither folder nor mark. Where the mark is missing nothing is said about any object: the disk may be another one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+from weakref import WeakValueDictionary
+
+from crc32c import crc32c
+
+from curve_storage.errors import CurveError, Internal, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from curve_storage.files.requests import SCOPE
+from curve_storage.objectstore import protocol
+from curve_storage.objectstore.api import MARK
+from curve_storage.objectstore.directory import DirectoryStore
+from curve_storage.objectstore.protocol import Ask
+from curve_storage.telemetry import logs
+from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server
+
+_NAME: Final = re.compile(r"[0-9a-f]{16}/[0-9a-z_]{1,128}", re.ASCII)
+
+Work = Callable[[Request, Ask, DirectoryStore], Awaitable[bytes | None]]
+
+log = logs.get("objectserver")
+
+
+class ObjectService:
+    """The disk is waited for in the loop's threads; the server bounds what is in hand."""
+
+    def __init__(self, data: Path) -> None:
+        self._data = data
+        self._stores: dict[int, DirectoryStore] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._putting: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
+
+    def register(self, server: Server) -> None:
+        routes: dict[int, Work] = {
+            protocol.PUT: self._put, protocol.GET: _get, protocol.DELETE: _delete, protocol.LIST: _list,
+            protocol.PREPARE: _prepare, protocol.CLEAR: _clear,
+        }  # fmt: skip
+        for kind, work in routes.items():
+            server.handle(kind, partial(self._begin, work), scope=SCOPE)
+
+    async def finish(self) -> None:
+        """Waits for what is in hand."""
+        await asyncio.gather(*self._tasks)
+
+    def _begin(self, work: Work, request: Request) -> None:
+        ask = protocol.decode_ask(request.meta)
+        if request.identity is not None:
+            request.identity.check(SCOPE, ask.filesystem, write=request.type not in (protocol.GET, protocol.LIST))
+        store = self._stores.get(ask.filesystem)
+        if store is None:
+            store = self._stores[ask.filesystem] = DirectoryStore(self._data / str(ask.filesystem))
+        task = asyncio.get_running_loop().create_task(_answer(work, request, ask, store))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _put(self, request: Request, ask: Ask, store: DirectoryStore) -> None:
+        if ask.name == MARK:
+            _administrators_only(request)
+        else:
+            _check_name(ask.name)
+            if (session := _session(request)) and not ask.name.startswith(f"{session:016x}/"):
+                raise PermissionDenied("this name is another mount's", where=ask.name)
+            await _check_mark(store)
+        if crc32c(request.payload) != ask.checksum:
+            raise Unavailable("an object was damaged on its way", where=ask.name, todo="Check the network")
+        # One that fails removes its file, which a repetition beside it may have acknowledged.
+        async with self._putting.setdefault((ask.filesystem, ask.name), asyncio.Lock()):
+            await store.put(ask.name, request.payload)
+
+
+async def _answer(work: Work, request: Request, ask: Ask, store: DirectoryStore) -> None:
+    try:
+        result = await work(request, ask, store)
+    except CurveError as error:
+        request.fail(error)
+    except STRUCTURE_ERRORS as error:
+        request.fail(InvalidArgument(f"a malformed request: {error}", todo="Upgrade the client"))
+    except Exception as error:
+        log.exception("a request failed", type=request.type)
+        request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
+    else:
+        request.reply(b"", result or b"")
+
+
+async def _get(request: Request, ask: Ask, store: DirectoryStore) -> bytes:
+    if ask.name != MARK:
+        _check_name(ask.name)
+    try:
+        return await store.get(ask.name, ask.offset, ask.length)
+    except (NotFound, Unavailable):
+        await _check_mark(store)
+        raise
+
+
+async def _delete(request: Request, ask: Ask, store: DirectoryStore) -> None:
+    names = protocol.decode_names(request.payload)
+    for name in names:
+        _check_name(name)
+    await _check_mark(store)
+    await store.delete(names)
+
+
+async def _list(request: Request, ask: Ask, store: DirectoryStore) -> bytes:
+    _administrators_only(request)
+    await _check_mark(store)
+    return protocol.encode(await store.listing(ask.name))
+
+
+async def _prepare(request: Request, ask: Ask, store: DirectoryStore) -> None:
+    _administrators_only(request)
+    await store.prepare()
+
+
+async def _clear(request: Request, ask: Ask, store: DirectoryStore) -> None:
+    _administrators_only(request)
+    await store.clear()
+
+
+def _session(request: Request) -> int:
+    """0: an administrator, or a cluster without tokens."""
+    return 0 if request.identity is None or request.identity.cluster else request.identity.epoch
+
+
+def _administrators_only(request: Request) -> None:
+    if _session(request):
+        raise PermissionDenied("a mount's token does not allow this", todo="Use `curve fs`")
+
+
+def _check_name(name: str) -> None:
+    if not _NAME.fullmatch(name):
+        raise InvalidArgument(f"{name[:200]!r} is no name of an object", todo="Upgrade the client")
+
+
+async def _check_mark(store: DirectoryStore) -> None:
+    try:
+        await store.get(MARK, 0, 0)
+    except (NotFound, Unavailable) as error:
+        raise Unavailable(
+            f"the object server does not find this file system in {store.where}",
+            where=error.where,
+            todo="Give it the disk that it had when the file system was made, and check that it can read it",
+        ) from error

@@ -1,0 +1,47 @@
+"""What `remote` asks of an object server. Meta of all requests: `Ask`, as MessagePack."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from curve_storage.units import MiB
+from curve_storage.wire import frame
+
+PUT: Final = 80
+"""Payload: the object."""
+GET: Final = 81
+"""Payload of the reply: the bytes."""
+DELETE: Final = 82
+"""Payload: the names."""
+PREPARE: Final = 83
+CLEAR: Final = 84
+LIST: Final = 85
+"""Payload of the reply: names after `Ask.name`, with their sizes."""
+
+LARGEST_OBJECT: Final = 4 * MiB
+MOST_NAMES: Final = 1000
+"""In one DELETE."""
+
+for _kind in (PUT, GET, DELETE, LIST):
+    frame.declare(_kind, payload=LARGEST_OBJECT)
+for _kind in (PREPARE, CLEAR):
+    frame.declare(_kind)
+
+
+class Ask(msgspec.Struct, array_like=True):
+    """checksum: CRC32C of a PUT's payload. New fields go to the end, with a default."""
+
+    filesystem: Annotated[int, Meta(gt=0)]
+    name: str = ""
+    offset: Annotated[int, Meta(ge=0, le=LARGEST_OBJECT)] = 0
+    length: Annotated[int, Meta(ge=0, le=LARGEST_OBJECT)] = 0
+    checksum: int = 0
+
+
+encode: Final = msgspec.msgpack.Encoder().encode
+decode_ask: Final = msgspec.msgpack.Decoder(Ask).decode
+decode_names: Final = msgspec.msgpack.Decoder(Annotated[list[str], Meta(max_length=MOST_NAMES)]).decode
+decode_listing: Final = msgspec.msgpack.Decoder(list[tuple[str, int]]).decode

@@ -1,0 +1,92 @@
+"""Objects that a `curve-objectserver` keeps."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+from crc32c import crc32c
+
+from curve_storage.errors import (
+    CurveError,
+    DeadlineExceeded,
+    InvalidArgument,
+    NoSpace,
+    NotFound,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
+from curve_storage.objectstore import protocol
+from curve_storage.objectstore.protocol import MOST_NAMES, Ask, encode
+from curve_storage.wire.channel import ChannelPool
+
+TIMEOUT = 10.0
+"""Seconds for an answer at first; after each one that was too late twice as many."""
+_LONGEST: Final = 160.0
+
+
+class RemoteStore:
+    """Implements api.ObjectStore. address: host:port, looked up for each connection. channels: present the token of
+    `filesystem`, and are the caller's to close. renew: gets a new token."""
+
+    def __init__(
+        self, address: str, filesystem: int, channels: ChannelPool, renew: Callable[[], Awaitable[None]]
+    ) -> None:
+        self.where = f"curve://{address}/{filesystem}"
+        self._address = address
+        self._filesystem = filesystem
+        self._channels = channels
+        self._renew = renew
+        self._timeout = TIMEOUT
+
+    async def prepare(self) -> None:
+        await self._call(protocol.PREPARE, Ask(self._filesystem))
+
+    async def put(self, name: str, data: bytes) -> None:
+        await self._call(protocol.PUT, Ask(self._filesystem, name, checksum=crc32c(data)), data)
+
+    async def get(self, name: str, offset: int, length: int) -> bytes:
+        return bytes(await self._call(protocol.GET, Ask(self._filesystem, name, offset, length)))
+
+    async def delete(self, names: list[str]) -> None:
+        for first in range(0, len(names), MOST_NAMES):
+            await self._call(protocol.DELETE, Ask(self._filesystem), encode(names[first : first + MOST_NAMES]))
+
+    async def listing(self, after: str) -> list[tuple[str, int]]:
+        return protocol.decode_listing(await self._call(protocol.LIST, Ask(self._filesystem, after), least=_LONGEST))
+
+    async def clear(self) -> None:
+        await self._call(protocol.CLEAR, Ask(self._filesystem), least=_LONGEST)
+
+    async def _call(self, kind: int, ask: Ask, payload: bytes = b"", *, least: float = 0.0) -> memoryview:
+        """least: seconds that it may take."""
+        try:
+            try:
+                return await self._attempt(kind, ask, payload, least)
+            except Unauthenticated:
+                with suppress(CurveError):
+                    await self._renew()
+                return await self._attempt(kind, ask, payload, least)
+        except (NotFound, NoSpace, InvalidArgument, PermissionDenied):
+            raise
+        except CurveError as error:
+            raise Unavailable(
+                f"the store cannot be used: {error.what.removeprefix('the store cannot be used: ')}",
+                where=self.where,
+                todo=error.todo or "See the log of the object server",
+            ) from error
+
+    async def _attempt(self, kind: int, ask: Ask, payload: bytes, least: float) -> memoryview:
+        channel, timeout = self._channels.channel(self._address), self._timeout
+        try:
+            reply = await channel.call(kind, encode(ask), payload, timeout=max(timeout, least))
+        except DeadlineExceeded:
+            # Its machine may be gone without a word, and the name another's by now.
+            self._timeout = min(2 * timeout, _LONGEST)
+            if self._channels.channel(self._address) is channel:
+                await self._channels.drop(self._address)
+            raise
+        self._timeout = TIMEOUT
+        return reply.payload
