@@ -6,16 +6,17 @@ import asyncio
 import errno
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files.administration import check_store
+from curve_storage.client.files.behind import WriteBehind
 from curve_storage.client.files.chores import Chores
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.grant import FileGrant
 from curve_storage.client.files.objects import RecordObjects
-from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.stall import StallMonitor
 from curve_storage.errors import CurveError
 from curve_storage.filemount.requests import FileRequests
@@ -27,6 +28,7 @@ from curve_storage.proto import filesystems_pb2 as pb
 
 _MDS_TIMEOUT = 5.0
 _RETRY = 0.5
+_GIVE_BACK = 1.0
 
 
 class Mount:
@@ -37,7 +39,7 @@ class Mount:
         self._grant = grant
         self._read_only = mount.read_only
         self.stall = StallMonitor(cluster.clock, grant.where)
-        self._partitions = Partitions(cluster, grant, self.stall, session=mount.id, patience=None)
+        self._partitions = WriteBehind(cluster, grant, self.stall, session=mount.id)
         self._objects = RecordObjects(grant.store(cluster), self._partitions, self.stall, grant.generation)
         self._filesystem: Filesystem | None = None
 
@@ -63,12 +65,13 @@ class Mount:
         """Why nothing works any more."""
         return self._partitions.calls.dead
 
-    async def take_over(self, folder: Path) -> FileRequests:
-        """Raises CurveError, OSError."""
+    async def take_over(self, folder: Path, *, in_step: bool = False) -> FileRequests:
+        """in_step: no write-behind. Raises CurveError, OSError."""
         self._filesystem = filesystem = Filesystem(self._partitions, self._objects, folder, self._cluster.clock)
         filesystem.start(self._grant.keep())
         self._chores = Chores(filesystem)
         await self._chores.begin()
+        await self._partitions.recover(folder, take_leases=not in_step)
         return FileRequests(filesystem)
 
     def served_by(self, session: Session, on_fenced: Callable[[CurveError], None]) -> None:
@@ -86,6 +89,8 @@ class Mount:
         await self._filesystem.flush_all()
         while True:
             try:
+                if self.lost is None:
+                    await self._partitions.give_back()
                 for first in self._partitions.firsts if self.lost is None else ():
                     await self._partitions.change(first, Leave())
                 request = pb.ReleaseRequest(mount_id=self._partitions.session)
@@ -93,6 +98,12 @@ class Mount:
                 return
             except CurveError:
                 await asyncio.sleep(_RETRY)
+
+    async def give_back(self) -> None:
+        """Before this process ends: no other mount has to wait for its successor. Gives up soon."""
+        with suppress(CurveError, TimeoutError):
+            async with asyncio.timeout(_GIVE_BACK):
+                await self._partitions.give_back()
 
     def stop(self) -> None:
         """Nothing is changed from here on."""
@@ -113,7 +124,5 @@ class LostMount(Operations):
     """For a mount that has no file system any more: its users must get errors, not silence."""
 
     ordinary = (errno.ESTALE,)
-    handlers = dict.fromkeys(
-        {*FileRequests.handlers, abi.Opcode.FSYNC, abi.Opcode.FSYNCDIR, abi.Opcode.FALLOCATE}, _stale
-    )
+    handlers = dict.fromkeys({*FileRequests.handlers, abi.Opcode.FSYNC, abi.Opcode.FALLOCATE}, _stale)
     read = write = _stale  # type: ignore[assignment]

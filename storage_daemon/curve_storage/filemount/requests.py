@@ -224,12 +224,17 @@ class FileRequests(Operations):
         try:
             if may_write(handle):
                 await self._files.flush(node)
+                self._partitions.tell_loss(node)
         finally:
             await self._locking.closed(node, owner)
         return b""
 
     async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:
-        await self._files.flush(inode)
+        await self._files.sync(inode)
+
+    async def _fsyncdir(self, request: Request, node: int, body: memoryview) -> bytes:
+        await self._files.sync(node)
+        return b""
 
     async def release(self, request: Request, inode: int, handle: int) -> None:
         with self._files.using(inode) as file:
@@ -283,6 +288,7 @@ class FileRequests(Operations):
         Opcode.GETXATTR: _getxattr, Opcode.LISTXATTR: _listxattr, Opcode.SETXATTR: _setxattr,
         Opcode.REMOVEXATTR: _removexattr, Opcode.STATFS: _statfs, Opcode.OPEN: _open, Opcode.FLUSH: _flush,
         Opcode.LSEEK: _lseek, Opcode.GETLK: _getlk, Opcode.SETLK: _setlk, Opcode.SETLKW: _setlkw,
+        Opcode.FSYNCDIR: _fsyncdir,
     }  # fmt: skip
 
 

@@ -26,6 +26,12 @@ PAGE: Final = 1000
 """The most items in one request or reply."""
 SESSION_TTL: Final = 30.0
 """Seconds of silence after which a session's locks go to whoever wants them."""
+LEASE_TTL: Final = 15.0
+"""Seconds of silence after which a lease ends."""
+MOST_CHANGES: Final = 512
+"""Of a journal that are not sent yet: they go in one command, and all others wait for it."""
+NUMBERS: Final = 4096
+"""Of nodes, given to a mount at a time."""
 
 frame.declare(META_OP, payload=MiB)
 frame.declare(META_READ, payload=4 * MiB)
@@ -112,7 +118,7 @@ class Leave(Request, tag=5):
 
 class Make(Request, tag=6):
     """A node of any type. name None: a file without one. or_open: a file of that name will do, where nobody has to be
-    asked whether the caller may read and write it."""
+    asked whether the caller may read and write it. node: in a journal, the number that the mount has given it."""
 
     parent: Number
     name: bytes | None
@@ -124,6 +130,7 @@ class Make(Request, tag=6):
     device: Word = 0
     target: bytes = b""
     or_open: bool = False
+    node: Number = 0
 
 
 class Link(Request, tag=7):
@@ -226,6 +233,46 @@ class Sweep(Request, tag=17):
     deleted: Annotated[list[bytes], Meta(max_length=PAGE)] = []
 
 
+# ---- leases
+
+
+class Acquire(Request, tag=40):
+    """The node comes under the mount's lease in its tree. numbers: it needs some for new nodes."""
+
+    node: Number
+    numbers: bool = False
+
+
+class Yield(Request, tag=41):
+    """In a journal: the node is not under its lease any more."""
+
+    node: Number
+
+
+Journaled = Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | Allocate | Yield
+
+
+class Replay(Request, tag=42):
+    """The changes of a journal from its line `first` on. last: the lease is given back. The reply's number: so many
+    lines were applied in all; more: it was not given back; grant: it lives."""
+
+    lease: Number
+    first: Number
+    changes: Annotated[list[Journaled], Meta(max_length=MOST_CHANGES)]
+    last: bool = False
+    numbers: bool = False
+
+
+class Disown(Request, tag=43):
+    """The mount's changes of these nodes were refused."""
+
+    nodes: Nodes
+
+
+class GiveBack(Request, tag=44):
+    """All leases of the mount."""
+
+
 # ---- queries
 
 
@@ -298,6 +345,44 @@ class ListTrees(Request, tag=74):
     after: Number = 0
 
 
+class GetEntry(Request, tag=90):
+    """nodes: its node, if there is one; number: its position."""
+
+    parent: Number
+    name: bytes
+
+
+class Recall(Request, tag=91):
+    """Its holder is told that it is wanted for this node. more: it still lives."""
+
+    lease: Number
+    node: Number
+
+
+class Watch(Request, tag=92):
+    """By the holder; answered late. more: it is wanted, for the node `number`."""
+
+    lease: Number
+
+
+class Grant(msgspec.Struct, array_like=True):
+    """bytes, files: by so much all changes under the lease together may let its tree grow. numbers: the first of
+    NUMBERS for new nodes; 0: none."""
+
+    lease: int
+    bytes: int = 0
+    files: int = 0
+    numbers: int = 0
+
+
+class Leased(msgspec.Struct, array_like=True):
+    """Nothing was done: ask again when this lease is over. node 0: it has a share of the quota."""
+
+    lease: int
+    session: int
+    node: int
+
+
 class Listed(msgspec.Struct, array_like=True):
     name: bytes
     position: int
@@ -324,16 +409,20 @@ class Reply(msgspec.Struct, omit_defaults=True):
     lock: Lock | None = None
     usage: Usage | None = None
     trees: list[Tree] = []
+    xattrs: dict[bytes, bytes] = {}
+    grant: Grant | None = None
+    leased: Leased | None = None
 
 
 Administration = Format | Drop | SetQuota | MakeTree | DeleteTree
 Command = (
     Administration | Renew | Leave | Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | Append
-    | Allocate | SetLock | CloseLocks | Sweep
+    | Allocate | SetLock | CloseLocks | Sweep | Acquire | Replay | Disown | GiveBack
 )  # fmt: skip
 Query = (
     Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores | GetTree | ListTrees
-)
+    | GetEntry | Recall | Watch
+)  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode

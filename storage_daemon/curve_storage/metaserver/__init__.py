@@ -5,6 +5,7 @@ service                  requests of the data port → log and queries
 replicas, machine        a copyset as a raft state machine; `transfer`: its copies
 commands, queries        what is done for each request; `sessions`: exactly once
 names, attributes, acl, contents, locks, trees, sweep      the rules, without I/O of their own
+leases, journaled        nodes that one mount has alone, and its changes of them; `recalls`: when another wants one
 partition, keys          one command's view of the keys
 engine                   RocksDB
 """

@@ -5,12 +5,12 @@ from __future__ import annotations
 import errno
 from typing import NamedTuple, assert_never
 
-from curve_storage.errors import CurveError, InvalidArgument
+from curve_storage.errors import CurveError
 from curve_storage.files import requests as r
 from curve_storage.files.requests import Head, Reply, encode
-from curve_storage.metaserver import attributes, contents, keys, locks, names, sessions, sweep, trees
-from curve_storage.metaserver.engine import Keys, Range
-from curve_storage.metaserver.partition import Partition, State, refuse
+from curve_storage.metaserver import contents, journaled, keys, leases, locks, names, sessions, sweep, trees
+from curve_storage.metaserver.engine import Range
+from curve_storage.metaserver.partition import NOBODY, Keys, Occupied, Partition, State, ended_by, missing, refuse
 
 _ASK_AGAIN = (errno.EINPROGRESS, errno.ERANGE)
 """The request goes on with another command, under the same name."""
@@ -26,7 +26,7 @@ class Outcome(NamedTuple):
 
 def execute(stored: Keys, head: Head, wall: int, command: r.Command) -> Outcome:
     """wall: the leader's time of day, milliseconds. Raises what `stored` raises."""
-    partition = Partition(stored, head.filesystem, head.partition)
+    partition = Partition(stored, head.filesystem, head.partition, passes=NOBODY)
     if isinstance(command, r.Drop):
         partition.state = State(dropped=True)
         return Outcome(encode(Reply()), partition.changes(), ((partition.prefix, keys.behind(partition.prefix)),))
@@ -39,32 +39,25 @@ def execute(stored: Keys, head: Head, wall: int, command: r.Command) -> Outcome:
     if not head.session:
         try:
             return Outcome(encode(_administer(partition, command)), partition.changes())
-        except OSError as error:
-            return Outcome(encode(Reply(error.errno or errno.EIO)), {})
+        except (OSError, Occupied) as error:
+            return Outcome(encode(ended_by(error)), {})
     session = sessions.load(partition, head.session)
     if (refusal := session.refusal(head)) is not None:
         return Outcome(refusal, {})
     result = session.hear(head, partition.state.clock)
     if result is None:
         try:
-            reply = _change(partition, session, head.session, command)
-        except OSError as error:
-            reply, partition = Reply(error.errno or errno.EIO), Partition(stored, head.filesystem, head.partition)
+            reply = _change(stored, partition, session, head.session, command)
+        except (OSError, Occupied) as error:
+            reply, partition = ended_by(error), Partition(stored, head.filesystem, head.partition)
             partition.tick(wall)
         result = encode(reply)
-        if reply.errno not in _ASK_AGAIN or not head.unique:
+        if reply.leased is not None:
+            session.put_off(head, result)
+        elif reply.errno not in _ASK_AGAIN or not head.unique:
             session.keep(head, result)
     sessions.store(partition, head.session, session)
     return Outcome(result, partition.changes())
-
-
-def missing(head: Head) -> InvalidArgument:
-    """Not NotFound: that sends a client to other members, without end."""
-    return InvalidArgument(
-        f"partition {head.partition} is not in this copyset: it was deleted, or never made",
-        where=f"file system {head.filesystem}",
-        todo="See `curve fs list`",
-    )
 
 
 def _administer(partition: Partition, command: r.Command) -> Reply:
@@ -83,31 +76,25 @@ def _administer(partition: Partition, command: r.Command) -> Reply:
     refuse(errno.EINVAL)
 
 
-def _change(partition: Partition, session: sessions.Session, number: int, command: r.Command) -> Reply:
-    """number: of the session. Raises OSError."""
-    if isinstance(command, r.Write | r.Append | r.Allocate) or (
-        isinstance(command, r.SetAttributes) and command.size is not None
-    ):
-        locks.refuse_loser(partition, command.node, number)
+def _change(stored: Keys, partition: Partition, session: sessions.Session, number: int, command: r.Command) -> Reply:
+    """number: of the session. Raises OSError, Occupied."""
+    if journaled.of_content(command):
+        locks.refuse_loser(partition, command.node, number)  # type: ignore[union-attr]
     match command:
-        case r.Make():
-            return names.make(partition, command)
-        case r.Write():
-            return contents.write(partition, command)
-        case r.Remove():
-            return names.remove(partition, command)
-        case r.SetAttributes():
-            return attributes.set_attributes(partition, command)
-        case r.Rename():
-            return names.rename(partition, command)
-        case r.Link():
-            return names.link(partition, command)
+        case (
+            r.Make() | r.Write() | r.Remove() | r.SetAttributes() | r.Rename() | r.Link() | r.Allocate() | r.SetXattr()
+        ):
+            return journaled.change(partition, command)
         case r.Append():
             return contents.append(partition, command)
-        case r.Allocate():
-            return contents.allocate(partition, command)
-        case r.SetXattr():
-            return attributes.set_xattr(partition, command)
+        case r.Replay():
+            return leases.replay(stored, partition, session, command)
+        case r.Acquire():
+            return leases.acquire(partition, session, number, command)
+        case r.GiveBack():
+            return leases.give_back(partition, session)
+        case r.Disown():
+            return leases.disown(partition, command)
         case r.SetLock():
             return locks.set_lock(partition, command, number)
         case r.CloseLocks():
@@ -116,12 +103,12 @@ def _change(partition: Partition, session: sessions.Session, number: int, comman
             return sweep.sweep(partition, command)
         case r.Renew():
             for node in command.held:
-                if (inode := partition.find(node)) is not None and not inode.links:
-                    sweep.hold(partition, inode)
+                if (inode := partition.peek(node)) is not None and not inode.links:
+                    sweep.hold(partition, partition.inode(node))
             return Reply()
         case r.Leave():
             session.left, session.answers = True, {}
-            return Reply()
+            return leases.give_back(partition, session)
         case r.Format() | r.Drop() | r.SetQuota() | r.MakeTree() | r.DeleteTree():
             refuse(errno.EINVAL)
         case _:

@@ -11,7 +11,7 @@ import errno
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from rocksdict import (
     BlockBasedOptions,
@@ -35,23 +35,13 @@ Range = tuple[bytes, bytes]
 """From the first key to before the second."""
 
 
-class Keys(Protocol):
-    """What the rules read. Raises Corruption, DiskFailed."""
-
-    def get(self, key: bytes) -> bytes | None: ...
-
-    def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
-        """At most `limit` from `start` to before `end`; backwards: the last ones, the last first."""
-        ...
-
-
 def shared_cache(size: int) -> Cache:
     """For the blocks of all engines of a process, indices and filters too. size: bytes."""
     return Cache(size)
 
 
 class Engine:
-    """Implements Keys. All methods raise Corruption, StoreReadOnly, DiskFailed."""
+    """Implements partition.Keys. All methods raise Corruption, StoreReadOnly, DiskFailed."""
 
     def __init__(self, path: Path, cache: Cache, *, create: bool = False) -> None:
         self.path = path

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from curve_storage.files.model import LONGEST_NAME, LONGEST_TARGET, MOST_LINKS, NODE_BITS, ROOT, Entry, Inode
+from curve_storage.files.model import LONGEST_NAME, LONGEST_TARGET, MOST_LINKS, ROOT, Entry, Inode
 from curve_storage.files.requests import Link, Make, Remove, Rename, Reply, encode
 from curve_storage.metaserver import attributes, keys, sweep
 from curve_storage.metaserver.partition import Partition, refuse
@@ -54,12 +54,9 @@ def make(partition: Partition, wanted: Make) -> Reply:
         other = partition.inode(there.node)
         allowed = wanted.uid == 0 or (wanted.uid == other.uid and other.mode & 0o600 == 0o600)
         return Reply(inode=other) if wanted.or_open and other.is_file and allowed else refuse(errno.EEXIST)
-    partition.state.nodes += 1
-    if partition.state.nodes >> NODE_BITS:
-        refuse(errno.ENOSPC)
-    node = partition.number << NODE_BITS | partition.state.nodes
+    node = partition.new_node(wanted.node)
     inode = Inode(node, wanted.mode & 0xFFFF, wanted.uid, wanted.gid, 0, time, time, time, device=wanted.device)
-    inode.tree = parent.tree
+    inode.tree, inode.lease = parent.tree, partition.lease
     if inode.is_directory:
         inode.links, inode.size = 1, DIRECTORY_SIZE
     elif kind == stat.S_IFLNK:

@@ -4,24 +4,56 @@ from __future__ import annotations
 
 import errno
 import os
-from typing import Final, NoReturn
+from typing import Final, NoReturn, Protocol
 
 import msgspec
 
+from curve_storage.errors import InvalidArgument
 from curve_storage.files.dump import Pair
-from curve_storage.files.model import LARGEST, Inode, Tree, Usage
-from curve_storage.files.requests import encode
+from curve_storage.files.model import LARGEST, NODE_BITS, Inode, Tree, Usage
+from curve_storage.files.requests import LEASE_TTL, Head, Leased, Reply, encode
 from curve_storage.metaserver import keys
-from curve_storage.metaserver.engine import Keys
 
 LONGEST_TICK: Final = 5000
 """Milliseconds by which one command moves the partition's clock at most."""
+ANYBODY: Final = None
+NOBODY: Final = 0
+
+
+class Keys(Protocol):
+    """What the rules read. Raises Corruption, DiskFailed."""
+
+    def get(self, key: bytes) -> bytes | None: ...
+
+    def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
+        """At most `limit` from `start` to before `end`; backwards: the last ones, the last first."""
+        ...
+
+
+class Lease(msgspec.Struct, array_like=True):
+    """seen: on the partition's clock. bytes, files: see `Grant`; of these its journal has used so many."""
+
+    session: int
+    tree: int
+    seen: int = 0
+    bytes: int = 0
+    files: int = 0
+    used_bytes: int = 0
+    used_files: int = 0
+
+
+class Occupied(Exception):  # no error: the request is repeated
+    """The request has met a lease, and has changed nothing."""
+
+    def __init__(self, number: int, lease: Lease, node: int = 0) -> None:
+        self.leased = Leased(number, lease.session, node)
 
 
 class State(msgspec.Struct, array_like=True):
     """clock: milliseconds in which commands came. It stands still while the copyset does not serve, and no wrong time
     of day moves it far: sessions and nameless files end by it. wall: the leader's time at the last command. keep:
-    milliseconds, see `Format`. dropped: only this is left of it, so that no late command makes it anew."""
+    milliseconds, see `Format`. dropped: only this is left of it, so that no late command makes it anew. leased: the
+    number of the newest lease."""
 
     keep: int = 0
     nodes: int = 1
@@ -29,9 +61,11 @@ class State(msgspec.Struct, array_like=True):
     wall: int = 0
     usage: Usage = msgspec.field(default_factory=Usage)
     dropped: bool = False
+    leased: int = 0
+    leases: dict[int, Lease] = {}
 
 
-_decode_state: Final = msgspec.msgpack.Decoder(State).decode
+decode_state: Final = msgspec.msgpack.Decoder(State).decode
 decode_inode: Final = msgspec.msgpack.Decoder(Inode).decode
 decode_tree: Final = msgspec.msgpack.Decoder(Tree).decode
 
@@ -41,34 +75,60 @@ def refuse(number: int) -> NoReturn:
     raise OSError(number, os.strerror(number))
 
 
-class Partition:
-    """Keys are without the prefix. `get` sees this request's changes, `scan` does not."""
+def ended_by(error: OSError | Occupied) -> Reply:
+    return Reply(leased=error.leased) if isinstance(error, Occupied) else Reply(error.errno or errno.EIO)
 
-    def __init__(self, stored: Keys, filesystem: int, number: int) -> None:
+
+def missing(head: Head) -> InvalidArgument:
+    """Not NotFound: that sends a client to other members, without end."""
+    return InvalidArgument(
+        f"partition {head.partition} is not in this copyset: it was deleted, or never made",
+        where=f"file system {head.filesystem}",
+        todo="See `curve fs list`",
+    )
+
+
+class Partition:
+    """Keys are without the prefix. `get` sees this request's changes, `scan` does not.
+
+    passes: the session whose leased nodes are given as they are stored; ANYBODY, NOBODY. state: is not read then.
+    keys, inodes: what it has changed. lease: that of new nodes."""
+
+    lease = 0
+
+    def __init__(
+        self, stored: Keys, filesystem: int, number: int, *, passes: int | None = ANYBODY, state: State | None = None
+    ) -> None:
+        self.filesystem = filesystem
         self.number = number
         self.prefix = keys.prefix(filesystem, number)
+        self.keys: dict[bytes, bytes | None] = {}
+        self.inodes: dict[int, Inode] = {}
         self._stored = stored
-        self._changes: dict[bytes, bytes | None] = {}
+        self._passes = passes
         self._inodes: dict[int, Inode] = {}
-        self._changed: dict[int, Inode] = {}
-        found = self.get(keys.STATE)
-        self.exists = found is not None
-        self.state = _decode_state(found) if found is not None else State()
+        if state is None and (found := self.get(keys.STATE)) is not None:
+            state = decode_state(found)
+        self.exists = state is not None
+        self.state = state or State()
 
     def tick(self, wall: int) -> None:
         """wall: the leader's time of day, milliseconds."""
         self.state.clock += max(0, min(wall - self.state.wall, LONGEST_TICK))
         self.state.wall = wall
+        if self.state.leases:
+            oldest = self.state.clock - LEASE_TTL * 1000
+            self.state.leases = {number: each for number, each in self.state.leases.items() if each.seen >= oldest}
 
     def get(self, key: bytes) -> bytes | None:
         key = self.prefix + key
-        return self._changes[key] if key in self._changes else self._stored.get(key)
+        return self.keys[key] if key in self.keys else self._stored.get(key)
 
     def put(self, key: bytes, value: bytes) -> None:
-        self._changes[self.prefix + key] = value
+        self.keys[self.prefix + key] = value
 
     def delete(self, key: bytes) -> None:
-        self._changes[self.prefix + key] = None
+        self.keys[self.prefix + key] = None
 
     def scan(self, start: bytes, end: bytes, limit: int = LARGEST, *, backwards: bool = False) -> list[Pair]:
         if start >= end:
@@ -83,10 +143,43 @@ class Partition:
     # ---- inodes
 
     def find(self, node: int) -> Inode | None:
+        """Raises Occupied."""
         inode = self._inodes.get(node)
-        if inode is None and (found := self.get(keys.key(keys.INODE, node))) is not None:
-            inode = self._inodes[node] = decode_inode(found)
+        if inode is None and (inode := self.peek(node)) is not None:
+            if inode.lease != self.lease:
+                self._under_another(inode)
+            self._inodes[node] = inode
         return inode
+
+    def peek(self, node: int) -> Inode | None:
+        """A copy, whoever has it under a lease."""
+        found = self.get(keys.key(keys.INODE, node))
+        return None if found is None else decode_inode(found)
+
+    def _under_another(self, inode: Inode) -> None:
+        if self._passes is ANYBODY:
+            return
+        if (lease := self.state.leases.get(inode.lease)) is None:
+            inode.lease = 0
+            self.put(keys.key(keys.INODE, inode.node), encode(inode))  # no late journal changes it any more
+        elif lease.session != self._passes:
+            raise Occupied(inode.lease, lease, inode.node)
+
+    def leases_in(self, tree: int) -> dict[int, Lease]:
+        """tree 0: in the whole file system."""
+        return {number: each for number, each in self.state.leases.items() if tree in (0, each.tree)}
+
+    def without_leases(self, tree: int) -> None:
+        """Raises Occupied while there is one."""
+        for number, lease in self.leases_in(tree).items():
+            raise Occupied(number, lease)
+
+    def new_node(self, chosen: int) -> int:
+        """chosen: see `Make.node`."""
+        self.state.nodes += 1
+        if self.state.nodes >> NODE_BITS:
+            refuse(errno.ENOSPC)
+        return self.number << NODE_BITS | self.state.nodes
 
     def inode(self, node: int) -> Inode:
         """The same object each time. ESTALE: it is gone."""
@@ -94,14 +187,14 @@ class Partition:
 
     def changed(self, inode: Inode, time: int | None = None) -> None:
         """It is stored as it is at the end of the request. time: its new ctime."""
-        if inode.node not in self._changed:
+        if inode.node not in self.inodes:
             inode.change += 1
-            self._changed[inode.node] = self._inodes[inode.node] = inode
+            self.inodes[inode.node] = self._inodes[inode.node] = inode
         if time is not None:
             inode.ctime = time
 
     def forget(self, inode: Inode) -> None:
-        self._changed.pop(inode.node, None)
+        self.inodes.pop(inode.node, None)
         self._inodes.pop(inode.node, None)
         self.delete(keys.key(keys.INODE, inode.node))
 
@@ -119,28 +212,39 @@ class Partition:
         """Whether its tree was deleted."""
         return bool(inode.tree) and self.get(keys.key(keys.TREE, inode.tree)) is None
 
-    def count(self, inode: Inode, size: int, files: int = 0) -> None:
-        """So much more is in use for it, or less. ENOSPC: beyond a quota. ESTALE: more in a tree that was deleted."""
+    def count(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
+        """So much more is in use for it, or less. ENOSPC: beyond a quota. ESTALE: more in a tree that was deleted.
+        Raises Occupied where it needs the share of a lease."""
         if inode.tree:
             tree = self.tree(inode.tree)
             if tree is None:
                 if size > 0 or files > 0:
                     refuse(errno.ESTALE)
                 return
-            _charge(tree.usage, size, files)
+            self._charge(tree.usage, tree.node, size, files, checked)
             self.store_tree(tree)
-        _charge(self.state.usage, size, files)
+        self._charge(self.state.usage, 0, size, files, checked)
+
+    def _charge(self, usage: Usage, tree: int, size: int, files: int, checked: bool) -> None:
+        usage.bytes += size
+        usage.files += files
+        free_bytes = usage.most_bytes - usage.bytes if size > 0 and usage.most_bytes else LARGEST
+        free_files = usage.most_files - usage.files if files > 0 and usage.most_files else LARGEST
+        if not checked or free_bytes == free_files == LARGEST:
+            return
+        shares = self.leases_in(tree).values()
+        free_bytes -= sum(each.bytes - each.used_bytes for each in shares)
+        free_files -= sum(each.files - each.used_files for each in shares)
+        if free_bytes < 0 or free_files < 0:
+            self.without_leases(tree)
+            refuse(errno.ENOSPC)
+
+    def store_inodes(self) -> None:
+        for node, inode in self.inodes.items():
+            self.put(keys.key(keys.INODE, node), encode(inode))
 
     def changes(self) -> dict[bytes, bytes | None]:
         """All of this request, with the prefix."""
-        for node, inode in self._changed.items():
-            self.put(keys.key(keys.INODE, node), encode(inode))
+        self.store_inodes()
         self.put(keys.STATE, encode(self.state))
-        return self._changes
-
-
-def _charge(usage: Usage, size: int, files: int) -> None:
-    usage.bytes += size
-    usage.files += files
-    if (size > 0 and usage.bytes > usage.most_bytes > 0) or (files > 0 and usage.files > usage.most_files > 0):
-        refuse(errno.ENOSPC)
+        return self.keys

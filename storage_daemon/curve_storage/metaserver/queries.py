@@ -8,9 +8,7 @@ from typing import assert_never
 from curve_storage.files import requests as r
 from curve_storage.files.requests import PAGE, Head, Listed, Reply
 from curve_storage.metaserver import attributes, contents, keys, locks, names, sweep, trees
-from curve_storage.metaserver.commands import missing
-from curve_storage.metaserver.engine import Keys
-from curve_storage.metaserver.partition import Partition, refuse
+from curve_storage.metaserver.partition import Keys, Occupied, Partition, ended_by, missing, refuse
 from curve_storage.units import MiB
 
 _REPLY = MiB
@@ -19,18 +17,23 @@ _REPLY = MiB
 
 def answer(stored: Keys, head: Head, query: r.Query) -> Reply:
     """Raises InvalidArgument without the partition, and what `stored` raises."""
-    partition = Partition(stored, head.filesystem, head.partition)
+    partition = Partition(stored, head.filesystem, head.partition, passes=head.session)
     if not partition.exists or partition.state.dropped:
         raise missing(head)
+    return answer_in(partition, query)
+
+
+def answer_in(partition: Partition, query: r.Query) -> Reply:
     try:
         return _answer(partition, query)
-    except OSError as error:
-        return Reply(error.errno or errno.EIO)
+    except (OSError, Occupied) as error:
+        return ended_by(error)
 
 
 def _answer(partition: Partition, query: r.Query) -> Reply:
     match query:
         case r.Lookup():
+            partition.find(query.parent)  # for its lease
             entry = names.find(partition, query.parent, query.name) or refuse(errno.ENOENT)
             return Reply(inode=partition.inode(entry.node))
         case r.GetInode():
@@ -42,9 +45,15 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
         case r.GetXattr():
             return Reply(data=_xattr(partition, query))
         case r.NextChunk():
+            partition.find(query.node)
             start = keys.key(keys.RECORD, query.node)
             found = partition.scan(keys.key(keys.RECORD, query.node, query.chunk), keys.behind(start), 1)
             return Reply(number=keys.numbers(found[0][0], 2)[1]) if found else refuse(errno.ENXIO)
+        case r.GetEntry():
+            found_entry = names.find(partition, query.parent, query.name)
+            return Reply() if found_entry is None else Reply(nodes=[found_entry.node], number=found_entry.position)
+        case r.Recall() | r.Watch():
+            return Reply(more=query.lease in partition.state.leases)
         case r.GetLock():
             return Reply(lock=locks.in_the_way(partition, query.node, query.lock))
         case r.GetUsage():
@@ -54,7 +63,7 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
         case r.ListTrees():
             return Reply(trees=trees.listed(partition, query.after))
         case r.GetChores():
-            nameless = [node for node in query.held if (inode := partition.find(node)) and not inode.links]
+            nameless = [node for node in query.held if (inode := partition.peek(node)) and not inode.links]
             return Reply(
                 nodes=nameless,
                 garbage=sweep.garbage(partition),

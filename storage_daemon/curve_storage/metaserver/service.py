@@ -23,16 +23,17 @@ from curve_storage.errors import (
 )
 from curve_storage.files import requests as r
 from curve_storage.files.model import LARGEST, NODE_BITS
-from curve_storage.files.requests import HEAD, META_OP, META_READ, SCOPE, Head, encode
+from curve_storage.files.requests import HEAD, META_OP, META_READ, SCOPE, Head, Reply, encode
 from curve_storage.metaserver import machine
 from curve_storage.metaserver.machine import Machine
+from curve_storage.metaserver.recalls import Name, Recalls
 from curve_storage.metaserver.replicas import MetaStore
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
 _GROWING = (r.Format, r.MakeTree, r.Make, r.Link, r.Write, r.Append, r.SetXattr)
-_READERS_TOO = (r.Renew, r.Leave, r.SetLock, r.CloseLocks)
+_READERS_TOO = (r.Renew, r.Leave, r.GiveBack, r.SetLock, r.CloseLocks)
 
 log = logs.get("metaserver")
 
@@ -49,6 +50,7 @@ class MetaService:
         self._groups = groups
         self._store = store
         self._clock = clock
+        self._recalls = Recalls()
         self.loading = True
 
     def register(self, server: Server) -> None:
@@ -64,6 +66,9 @@ class MetaService:
             raise InvalidArgument("mounts and administrators each have their own commands", todo="Upgrade the client")
         if self._store.full and isinstance(command, _GROWING) and self._host.lease_valid(head.group):
             raise StoreReadOnly("the metaserver's disk is full", todo="Free space on it; removing files works")
+        if self._store.full and isinstance(command, r.Acquire):
+            request.reply(b"", encode(Reply()))
+            return
 
         def ended(result: Any, error: CurveError | None) -> None:
             if error is None:
@@ -84,7 +89,13 @@ class MetaService:
     def _answer(self, request: Request, head: Head, query: r.Query, allowed: Callable[[], None] = lambda: None) -> None:
         try:
             allowed()
-            request.reply(b"", encode(self._machine(head.group).answer(head, query)))
+            reply = self._machine(head.group).answer(head, query)
+            if isinstance(query, r.Watch):
+                self._watch(request, (head.filesystem, head.partition, query.lease))
+                return
+            if isinstance(query, r.Recall) and reply.more:
+                self._recalls.want((head.filesystem, head.partition, query.lease), query.node)
+            request.reply(b"", encode(reply))
         except Corruption as error:
             log.error("a replica is damaged", group=head.group, error=str(error))
             request.fail(Unavailable(f"this replica is damaged: {error.what}", todo="Another one takes over"))
@@ -95,6 +106,13 @@ class MetaService:
         except Exception as error:
             log.exception("a query failed", group=head.group)
             request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
+
+    def _watch(self, request: Request, name: Name) -> None:
+        if self._store.full:  # a journal cannot be refused, but it can be the last
+            self._recalls.want(name, 0)
+        self._recalls.watch(
+            name, lambda node: request.reply(b"", encode(Reply(more=node is not None, number=node or 0)))
+        )
 
     def _get_leader(self, request: Request) -> None:
         group = msgspec.msgpack.decode(request.meta, type=_Group).group

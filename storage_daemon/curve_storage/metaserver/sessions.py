@@ -26,13 +26,15 @@ class Answer(msgspec.Struct, array_like=True):
 
 class Session(msgspec.Struct, array_like=True):
     """seen: on the partition's clock. answers: by the kernel's name, else by the negative number. left: the mount has
-    ended; this stays, so that no late command takes effect."""
+    ended; this stays, so that no late command takes effect. journals: by lease, how many of its lines were applied;
+    until it is given back, also when it has ended."""
 
     generation: int = 0
     low: int = 0
     seen: int = 0
     answers: dict[int, Answer] = {}
     left: bool = False
+    journals: dict[int, int] = {}
 
     def refusal(self, head: Head) -> CurveError | None:
         """Why the command must not be applied."""
@@ -47,12 +49,14 @@ class Session(msgspec.Struct, array_like=True):
         """The reply that this command has had before."""
         self.low = max(self.low, head.low) if head.generation == self.generation else head.low
         self.generation, self.seen = head.generation, clock
-        known = self.answers.get(_name(head))
+        known, put_off = self.answers.get(_name(head)), self.answers.get(-head.number)
         self.answers = {
             name: answer
             for name, answer in self.answers.items()
             if (answer.number >= self.low if answer.generation == head.generation else name > 0 and not head.settled)
         }
+        if put_off is not None and put_off.generation == head.generation:
+            return put_off.reply
         if known is None or (not head.unique and known.generation != head.generation):
             return None
         self.keep(head, known.reply)
@@ -60,6 +64,10 @@ class Session(msgspec.Struct, array_like=True):
 
     def keep(self, head: Head, reply: bytes) -> None:
         self.answers[_name(head)] = Answer(head.generation, head.number, reply)
+
+    def put_off(self, head: Head, reply: bytes) -> None:
+        """It has met a lease. It comes again with another number, and no copy of this one may take effect."""
+        self.keep(head._replace(unique=0), reply)
 
 
 _decode: Final = msgspec.msgpack.Decoder(Session).decode

@@ -25,11 +25,11 @@ _ENDING: Final = -1
 
 
 def hold(partition: Partition, inode: Inode) -> None:
-    """Its time begins now."""
+    """Its time begins now. It goes by the partition's clock, so no lease has it."""
     if inode.held == _ENDING:
         return
     partition.delete(keys.key(keys.NAMELESS, inode.held, inode.node))
-    inode.held = partition.state.clock
+    inode.held, inode.lease = partition.state.clock, 0
     partition.put(keys.key(keys.NAMELESS, inode.held, inode.node), b"")
     partition.changed(inode)
 

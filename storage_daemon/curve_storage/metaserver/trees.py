@@ -6,7 +6,7 @@ from __future__ import annotations
 import errno
 import stat
 
-from curve_storage.files.model import ROOT, Tree, Usage
+from curve_storage.files.model import LARGEST, ROOT, Tree, Usage
 from curve_storage.files.requests import PAGE, DeleteTree, Make, MakeTree, Reply, SetQuota
 from curve_storage.metaserver import keys, names, sweep
 from curve_storage.metaserver.partition import Partition, decode_tree, refuse
@@ -37,6 +37,7 @@ def make(partition: Partition, wanted: MakeTree) -> Reply:
 
 def delete(partition: Partition, wanted: DeleteTree) -> Reply:
     if (tree := partition.tree(wanted.node)) is not None:
+        partition.without_leases(tree.node)
         names.unhook(partition, tree.name, wanted.time)
         partition.count(partition.inode(ROOT), -tree.usage.bytes, -tree.usage.files)
         partition.delete(keys.key(keys.TREE, tree.node))
@@ -47,11 +48,17 @@ def delete(partition: Partition, wanted: DeleteTree) -> Reply:
 def set_quota(partition: Partition, wanted: SetQuota) -> Reply:
     tree = None if wanted.tree is None else named(partition, wanted.tree)
     usage = partition.state.usage if tree is None else tree.usage
+    if _lowers(wanted.most_bytes, usage.most_bytes) or _lowers(wanted.most_files, usage.most_files):
+        partition.without_leases(0 if tree is None else tree.node)
     usage.most_bytes = usage.most_bytes if wanted.most_bytes is None else wanted.most_bytes
     usage.most_files = usage.most_files if wanted.most_files is None else wanted.most_files
     if tree is not None:
         partition.store_tree(tree)
     return Reply(usage=usage)
+
+
+def _lowers(new: int | None, old: int) -> bool:
+    return new is not None and 0 < new < (old or LARGEST)
 
 
 def room(partition: Partition, node: int) -> Usage:

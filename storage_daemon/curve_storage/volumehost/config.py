@@ -20,6 +20,9 @@ class VolumeHostConfig(ConfigModel):
     watchdog: float = Field(
         default=5.0, gt=0, description="Seconds without an answer after which a data process is replaced"
     )
+    files_in_step: bool = Field(
+        default=False, description="Mounts take no leases: each change and each close waits for the metaservers"
+    )
     loop_block_size: int = Field(default=4096, description="Logical block of loop devices in bytes: 512 or 4096")
     open_timeout: float = Field(default=60.0, gt=0, description="Seconds a new attachment may take to open its volume")
     device_files: Path | None = Field(

@@ -122,7 +122,9 @@ class FileMount(Served):
             f"--filesystem={state.filesystem}", f"--mount={state.id}", f"--path={state.path}",
             f"--folder={self._folder}", f"--generation={state.generation}",
         ]  # fmt: skip
-        return state.generation, arguments + ["--read-only"] * state.read_only
+        return state.generation, arguments + ["--read-only"] * state.read_only + [
+            "--in-step"
+        ] * self._config.files_in_step
 
     def _blob(self) -> dict[str, Any]:
         return {"facts": self._facts}

@@ -61,7 +61,7 @@ class FilesystemProcess(Serving):
     async def _serve(self) -> None:
         if self._mount is not None:
             try:
-                self._requests = await self._mount.take_over(self._arguments.folder)
+                self._requests = await self._mount.take_over(self._arguments.folder, in_step=self._arguments.in_step)
             except (FailedPrecondition, InvalidArgument) as error:
                 if not self._arguments.takeover:
                     raise
@@ -93,6 +93,10 @@ class FilesystemProcess(Serving):
             (self._arguments.folder / FINISHED).touch()
         finally:
             self._finished.set()
+
+    async def _drained(self) -> None:
+        if self._mount is not None:
+            await self._mount.give_back()
 
     async def _stopped(self) -> None:
         if self._finishing is not None:
@@ -128,6 +132,7 @@ def main() -> None:
     parser.add_argument("--mount", type=int, required=True, help="id of the mount")
     parser.add_argument("--path", required=True, help="where it is mounted")
     parser.add_argument("--folder", type=Path, required=True, help="for what a successor has to find")
+    parser.add_argument("--in-step", action="store_true", help="every change waits for the metaservers")
     parser.add_argument("--generation", type=int, required=True, help="higher than that of every process before")
     arguments = parser.parse_args(serving.command_line(lambda: None))
     serving.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))

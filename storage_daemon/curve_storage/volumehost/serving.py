@@ -78,6 +78,9 @@ class Serving(ABC):
     async def _close(self) -> None:
         """Raises CurveError, OSError."""
 
+    async def _drained(self) -> None:  # noqa: B027
+        """No request is read any more; those that are still in hand are given up after this."""
+
     async def _stopped(self) -> None:  # noqa: B027
         """No request is answered any more."""
 
@@ -175,6 +178,7 @@ class Serving(ABC):
         if self._session is not None:
             self._session.stop_reading()
             left = await self._session.drain(DRAIN)
+            await self._drained()
             self._session.abandon()
         await self._stopped()
         asyncio.get_running_loop().call_soon(self._finished.set)

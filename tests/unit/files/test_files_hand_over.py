@@ -34,7 +34,7 @@ def process(folder: Path, *, descriptor: int = -1, standby: bool = False) -> Any
     """Without a file system: it answers everything with ESTALE."""
     arguments: Any = SimpleNamespace(
         filesystem="shared", path="/mnt", facts="", control=folder / "control", folder=folder, descriptor=descriptor,
-        standby=standby, takeover=standby,
+        standby=standby, takeover=standby, in_step=False,
     )  # fmt: skip
     return FilesystemProcess(arguments)
 

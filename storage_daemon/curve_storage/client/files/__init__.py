@@ -6,4 +6,5 @@ open_file, locking       one file while it is open
 staging, handles         what a successor finds in the mount's folder
 content, objects         records → bytes; `extents`: what shows where ranges overlap
 partitions, grant        requests to metaservers, exactly once; the token for them
+behind                   write-behind: `lease` with its `journal` and its copy of nodes, `held`; `lease_policy`
 """

@@ -1,8 +1,9 @@
 """One mount of a file system, as one data process serves it.
 
-Names and attributes are asked of the metaservers each time; only the kernel keeps them, for a second. Contents are
-close-to-open: close and fsync return when store and metaservers have the data, and open looks whether the kernel's
-pages are still of the present version. Methods raise OSError for what a program is to see, CurveError for the rest.
+Names and attributes are asked of `partitions` each time; only the kernel keeps them, for a second. Contents are
+close-to-open: close returns when the store has the data and `partitions` the records, and open looks whether the
+kernel's pages are still of the present version. Methods raise OSError for what a program is to see, CurveError for
+the rest.
 """
 
 from __future__ import annotations
@@ -151,6 +152,7 @@ class Filesystem:
                 return
             if flags & _IN_STEP:
                 await file.write_through(unique, offset, data, self.now())
+                await self.partitions.sync(node)
                 return
             if file.fullness >= 2 or (file.refused and not file.flushing.locked()):
                 await file.flush()
@@ -184,6 +186,11 @@ class Filesystem:
         if node in self.files:
             with self.using(node) as file:
                 await file.flush()
+
+    async def sync(self, node: int) -> None:
+        """fsync(2), also of a directory."""
+        await self.flush(node)
+        await self.partitions.sync(node)
 
     async def seek(self, node: int, offset: int, *, data: bool) -> int:
         """SEEK_DATA or SEEK_HOLE of lseek(2)."""

@@ -13,11 +13,25 @@ from curve_storage.client.files.grant import FileGrant
 from curve_storage.client.group_caller import ANY_LENGTH, GroupCaller
 from curve_storage.client.sequence import Sequence
 from curve_storage.client.stall import StallMonitor
-from curve_storage.errors import Cancelled, CurveError
+from curve_storage.errors import Cancelled, CurveError, Unavailable
 from curve_storage.files.model import NODE_BITS, ROOT
-from curve_storage.files.requests import META_OP, META_READ, Command, Head, Query, Reply, decode_reply, encode
+from curve_storage.files.requests import (
+    LEASE_TTL,
+    META_OP,
+    META_READ,
+    Command,
+    Head,
+    Leased,
+    Query,
+    Recall,
+    Reply,
+    SetQuota,
+    decode_reply,
+    encode,
+)
 from curve_storage.wire.messages import group_id
 
+ANY_ERRNO: Final = range(4096)
 _WORDS: Final = {META_OP: "change", META_READ: "question"}
 
 
@@ -30,7 +44,9 @@ class Partitions:
     ) -> None:
         self.session = session
         self.settled: Callable[[], bool] = lambda: False
+        self.clock = cluster.clock
         self._grant = grant
+        self._stall = stall
         self._groups = {each.number: group_id(each.pool_id, each.copyset_id) for each in grant.filesystem.partitions}
         self._sequences = {number: Sequence() for number in self._groups}
         self.calls = GroupCaller(cluster, grant, stall, patience=patience, words=_WORDS)
@@ -45,13 +61,20 @@ class Partitions:
     async def ask(self, node: int, query: Query, *, expected: Container[int] = ()) -> Reply:
         """node: any of the partition."""
         head = self._head(node)
-        packed = head.pack()
-        reply = await self.calls.call(META_READ, head.group, lambda *_: packed, encode(query), length=ANY_LENGTH)
-        return _checked(decode_reply(reply.payload), expected)
+        packed, payload = head.pack(), encode(query)
+        while True:
+            answer = await self.calls.call(META_READ, head.group, lambda *_: packed, payload, length=ANY_LENGTH)
+            if (reply := decode_reply(answer.payload)).leased is None:
+                return checked(reply, expected)
+            await self._wait_for(node, reply.leased)
 
     async def change(self, node: int, command: Command, unique: int = 0, *, expected: Container[int] = ()) -> Reply:
         """unique: the kernel's name for the request that the present task serves, and has answered when it ends."""
-        head = self._head(node)
+        while (reply := await self._attempt(self._head(node), command, unique)).leased is not None:
+            await self._wait_for(node, reply.leased)
+        return checked(reply, expected)
+
+    async def _attempt(self, head: Head, command: Command, unique: int) -> Reply:
         sequence = self._sequences[head.partition]
         number = sequence.begin()
 
@@ -60,14 +83,37 @@ class Partitions:
                 generation=generation, number=number, low=sequence.low, unique=unique, settled=self.settled()
             ).pack()
 
-        if unique and (task := asyncio.current_task()) is not None:
-            task.add_done_callback(lambda _: sequence.end(number))
+        kept = bool(unique)
         try:
-            reply = await self.calls.call(META_OP, head.group, pack, encode(command), length=ANY_LENGTH)
+            answer = await self.calls.call(META_OP, head.group, pack, encode(command), length=ANY_LENGTH)
+            reply = decode_reply(answer.payload)
+            kept = kept and reply.leased is None
+            return reply
         finally:
-            if not unique:
+            if kept and (task := asyncio.current_task()) is not None:
+                task.add_done_callback(lambda _: sequence.end(number))
+            else:
                 sequence.end(number)
-        return _checked(decode_reply(reply.payload), expected)
+
+    async def _wait_for(self, node: int, leased: Leased) -> None:
+        """Until that lease is over. node: any of its partition."""
+        key, deadline, ticked = self.calls.next_key(), self.calls.deadline(), self.clock.monotonic()
+        reason, delay = f"the mount {leased.session:016x} to give back a lease, for {LEASE_TTL:g} s at most", 0.002
+        try:
+            while (await Partitions.ask(self, node, Recall(leased.lease, leased.node))).more:
+                await self.calls.pause(key, delay, deadline, reason, Unavailable(reason))
+                delay = min(1.5 * delay, 0.1)
+                if not self.session and self.clock.monotonic() - ticked >= 1.0:
+                    ticked = self.clock.monotonic()  # without a mount nothing else moves the partition's clock
+                    await self.change(node, SetQuota(None, None))
+        finally:
+            self._stall.done(key)
+
+    async def sync(self, node: int) -> None:
+        """All changes so far are durable. EIO: some of this node are lost."""
+
+    def tell_loss(self, node: int) -> None:
+        """EIO, once, when changes of this node were lost."""
 
     def _head(self, node: int) -> Head:
         partition = node >> NODE_BITS
@@ -83,7 +129,7 @@ class Partitions:
         await self.calls.close(Cancelled("the file system is closed", where=self._grant.where))
 
 
-def _checked(reply: Reply, expected: Container[int]) -> Reply:
+def checked(reply: Reply, expected: Container[int]) -> Reply:
     if reply.errno and reply.errno not in expected:
         raise OSError(reply.errno, os.strerror(reply.errno))
     return reply

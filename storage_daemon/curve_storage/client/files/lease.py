@@ -1,0 +1,313 @@
+"""One lease in a mount: changes of its nodes are answered here, written to its journal, and sent in batches.
+
+It ends when another wants a node of it, when it was idle for two seconds, or has grown large. See `metaserver.leases`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec.structs import replace
+
+from curve_storage.client.files.held import Held
+from curve_storage.client.files.journal import Journal, Line
+from curve_storage.clock import Clock
+from curve_storage.errors import CurveError
+from curve_storage.files import requests as r
+from curve_storage.files.requests import LEASE_TTL, MOST_CHANGES, PAGE, Reply
+from curve_storage.metaserver import journaled, keys, queries
+from curve_storage.metaserver.journaled import UnderLease
+from curve_storage.metaserver.partition import State
+from curve_storage.telemetry import logs
+from curve_storage.units import KiB
+
+TRUSTED_FOR: Final = LEASE_TTL / 3
+"""Seconds from the sending of a batch that was answered. The rest is for a leader whose clock jumps."""
+SEND_EVERY: Final = 0.05
+IDLE_AFTER: Final = 2.0
+_MOST_UNSENT: Final = 640 * KiB
+"""Bytes of journal. With the largest command it fits into one request."""
+_MOST_KEYS: Final = 256
+"""Records of one file."""
+_NODE_WEIGHT: Final = 700
+"""Bytes of memory for a node in the copy, beside what its lines tell."""
+_RETRY: Final = 1.0
+
+_log = logs.get("files")
+
+
+class Numbers:
+    """Those that this process may give to new nodes of one partition."""
+
+    def __init__(self) -> None:
+        self._blocks: list[range] = []
+
+    @property
+    def next(self) -> int:
+        """0: there is none."""
+        return self._blocks[0].start if self._blocks else 0
+
+    @property
+    def scarce(self) -> bool:
+        return sum(map(len, self._blocks)) < 2 * MOST_CHANGES
+
+    def used(self) -> None:
+        self._blocks[0] = self._blocks[0][1:]
+        if not self._blocks[0]:
+            del self._blocks[0]
+
+    def add(self, grant: r.Grant) -> None:
+        if grant.numbers:
+            self._blocks.append(range(grant.numbers, grant.numbers + r.NUMBERS))
+
+
+@dataclass
+class Home:
+    """The partition that has given a lease, and the mount that holds it."""
+
+    filesystem: int
+    partition: int
+    clock: Clock
+    send: Callable[[r.Command], Awaitable[Reply]]
+    """Raises CurveError; an errno is in the reply."""
+    ask: Callable[[r.Query], Awaitable[Reply]]
+    stopped: Callable[[], bool]
+    on_wanted: Callable[[int], None]
+    """With the directory."""
+    on_lost: Callable[[list[int]], None]
+    numbers: Numbers = field(default_factory=Numbers)
+    newest: int = 0
+    """Lease."""
+
+
+class Lease:
+    """leaving: nodes that it has no more, each with the number of lines after which the metaservers have them as they
+    are. ending: it takes no more changes and answers nothing. over: nothing is left to send."""
+
+    def __init__(self, number: int, home: Home, journal: Journal) -> None:
+        self.number = number
+        self.held = Held(keys.prefix(home.filesystem, home.partition))
+        self.leaving: dict[int, int] = {}
+        self.ending = self.over = False
+        self.journal = journal
+        self._home = home
+        self._now = home.clock.monotonic
+        self._state = State()
+        self._unsent: list[Line] = []
+        self._reached = self._sent_size = 0
+        self._spent_bytes = self._spent_files = 0
+        self._grant = r.Grant(number)
+        self._renewed, self._used = float("-inf"), self._now()
+        self._askers: list[asyncio.Task[object]] = []
+        """Of requests with a line, whose answer the kernel may not have yet."""
+        self._due = asyncio.Event()
+        self._waiting: list[asyncio.Future[None]] = []
+
+    def granted(self, grant: r.Grant, asked_at: float) -> None:
+        """Allowances only grow, whichever answer comes first."""
+        self._grant = r.Grant(self.number, max(grant.bytes, self._grant.bytes), max(grant.files, self._grant.files))
+        self._renewed = max(self._renewed, asked_at)
+        self._home.numbers.add(grant)
+
+    @property
+    def trusted(self) -> bool:
+        """Nobody else can have seen or changed its nodes."""
+        return not self.ending and self._now() - self._renewed < TRUSTED_FOR
+
+    @property
+    def has_room(self) -> bool:
+        return len(self._unsent) < MOST_CHANGES and self.journal.size - self._sent_size < _MOST_UNSENT
+
+    @property
+    def behind(self) -> bool:
+        return bool(self._unsent)
+
+    @property
+    def weight(self) -> int:
+        """About the bytes of memory that its copy takes."""
+        return self.journal.size + _NODE_WEIGHT * len(self.held.nodes)
+
+    # ---- while it is trusted
+
+    def _partition(self) -> UnderLease:
+        return UnderLease(self.held, self._home.filesystem, self._home.partition, self._state, self.number)
+
+    def answer(self, query: r.Query) -> Reply:
+        """Raises Unknown."""
+        return queries.answer_in(self._partition(), query)
+
+    def change(self, node: int, command: r.Journaled, unique: int) -> Reply | None:
+        """With room. None: not here, or not before the next round. Raises Unknown, OSError for what the rules
+        refuse."""
+        numbers, holding = self._home.numbers, self.held.nodes[node]
+        if isinstance(command, r.Make):
+            if command.name is None or not numbers.next:
+                return None
+            command = replace(command, node=numbers.next)
+        elif journaled.of_content(command) and (not holding.whole or len(holding.keys) > _MOST_KEYS):
+            return None
+        partition = self._partition()
+        reply = journaled.change(partition, command)
+        inodes, size, files = partition.inodes, partition.more_bytes, partition.more_files
+        if reply.errno or (size > 0 and self._spent_bytes + size > self._grant.bytes):
+            return None
+        if files > 0 and self._spent_files + files > self._grant.files:
+            return None
+        if not inodes:
+            return reply
+        line = Line(unique, command, reply, list(inodes))
+        try:
+            self.journal.append(line)
+        except OSError as error:
+            _log.warning("the journal cannot be written: changes wait for the metaservers", reason=str(error))
+            self._home.on_wanted(0)
+            self.end()
+            return None
+        if isinstance(command, r.Make):
+            numbers.used()
+        self._spent_bytes += size
+        self._spent_files += files
+        self.held.take(partition.keys, inodes, holding.directory)
+        self._note(line)
+        return reply
+
+    def _note(self, line: Line) -> None:
+        self._unsent.append(line)
+        self._used = self._now()
+        for node in line.nodes:
+            if node not in self.held.nodes:
+                self.leaving[node] = self._reached + len(self._unsent)
+        if line.unique and (task := asyncio.current_task()) is not None:
+            self._askers.append(task)
+        if len(self._unsent) >= MOST_CHANGES // 2 or self.journal.size - self._sent_size >= _MOST_UNSENT // 2:
+            self._due.set()
+
+    # ---- waiting. Raises CurveError
+
+    async def round(self) -> None:
+        """Until the next answer of the metaservers."""
+        if not self.over:
+            self._waiting.append(future := asyncio.get_running_loop().create_future())
+            self._due.set()
+            await future
+
+    async def sent(self) -> None:
+        """All changes of before are durable, or told to be lost."""
+        goal = self._reached + len(self._unsent)
+        while self._reached < goal and not self.over:
+            await self.round()
+
+    def end(self) -> None:
+        self.ending = True
+        self._due.set()
+
+    async def ended(self) -> None:
+        self.end()
+        while not self.over:
+            await self.round()
+
+    # ---- beside the requests
+
+    async def run(self) -> None:
+        """Until it is over."""
+        watching = asyncio.create_task(self._watch())
+        try:
+            while not self.over:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(SEND_EVERY):
+                        await self._due.wait()
+                self.ending |= self._now() - self._used > IDLE_AFTER
+                if self._due.is_set() or self._unsent or self.ending or self._now() - self._renewed > TRUSTED_FOR / 3:
+                    await self._try_round()
+        finally:
+            watching.cancel()
+            self.journal.close()
+
+    async def _try_round(self) -> None:
+        failure = None
+        self._due.clear()
+        try:
+            await self._send()
+        except CurveError as error:
+            failure = error
+        waiting, self._waiting = self._waiting, []
+        for future in waiting:
+            if not future.done():
+                future.set_exception(failure) if failure is not None else future.set_result(None)
+        self._askers = [task for task in self._askers if not task.done() or task.cancelled()]
+        if failure is not None:
+            await asyncio.sleep(_RETRY)
+
+    async def _send(self) -> None:
+        last, count, size, now = self.ending, len(self._unsent), self.journal.size, self._now()
+        changes = [line.command for line in self._unsent]
+        reply = await self._home.send(r.Replay(self.number, self._reached, changes, last, self._home.numbers.scarce))
+        if reply.errno:
+            return await self._refused()
+        del self._unsent[:count]
+        self._reached, self._sent_size = self._reached + count, size
+        self.leaving = {node: lines for node, lines in self.leaving.items() if lines > self._reached}
+        if last:
+            self._finish()
+        elif reply.grant is None:
+            self.end()
+        else:
+            self.granted(reply.grant, now)
+        return None
+
+    async def _refused(self) -> None:
+        self.ending = True
+        nodes = sorted({node for line in self._unsent for node in line.nodes})
+        _log.error(
+            "changes that were not synced are lost: this mount was cut off, and another has changed the same",
+            changes=len(self._unsent), nodes=nodes[:100], names=_names(self._unsent)[:100],
+        )  # fmt: skip
+        self._home.on_lost(nodes)
+        for first in range(0, len(nodes), PAGE):
+            await self._home.send(r.Disown(nodes[first : first + PAGE]))
+        await self._home.send(r.Replay(self.number, self._reached, [], last=True))
+        self._finish()
+
+    def _finish(self) -> None:
+        self.over = True
+        self._unsent.clear()
+        self.leaving.clear()
+        self.held.nodes.clear()
+
+    async def _watch(self) -> None:
+        while not self.ending:
+            try:
+                reply = await self._home.ask(r.Watch(self.number))
+            except CurveError:
+                await asyncio.sleep(_RETRY)
+                continue
+            if reply.more:
+                holding = self.held.nodes.get(reply.number)
+                self._home.on_wanted(reply.number if holding is None else holding.directory)
+                self.end()
+
+    async def forget(self) -> None:
+        """When it is over. The journal stays while a successor could be asked again for something in it."""
+        if self._askers:
+            await asyncio.wait(self._askers)
+        if not self._home.stopped() and not any(task.cancelled() for task in self._askers):
+            self.journal.remove()
+
+    async def recover(self) -> list[Line]:
+        """For the journal of a process before this one: sends what is missing, and ends the lease. Returns the lines
+        that have taken effect."""
+        lines = self.journal.read()
+        reply = await self._home.send(r.Replay(self.number, 0, []))
+        self.ending, self._reached = True, reply.number if reply.more else len(lines)
+        self._unsent = lines[self._reached :]
+        await self._send()
+        return lines[: self._reached]
+
+
+def _names(lines: list[Line]) -> list[str]:
+    names = (getattr(line.command, "name", None) for line in lines)
+    return [name.decode(errors="replace") for name in names if name]

@@ -1,0 +1,73 @@
+"""Changes of nodes and names. Under a lease the mount makes them on its copy, and the metaservers later on theirs:
+by the same rules from the same keys, so with the same result."""
+
+from __future__ import annotations
+
+import errno
+from typing import assert_never
+
+from curve_storage.files import requests as r
+from curve_storage.files.model import Inode
+from curve_storage.files.requests import Reply
+from curve_storage.metaserver import attributes, contents, names
+from curve_storage.metaserver.partition import Keys, Partition, State, refuse
+
+
+class UnderLease(Partition):
+    """It reaches only the nodes of one lease: ESTALE for others. No quota is judged: more_bytes and more_files say what
+    has to be charged, for the tree of `charged`."""
+
+    more_bytes = more_files = 0
+    charged: Inode | None = None
+
+    def __init__(self, stored: Keys, filesystem: int, number: int, state: State, lease: int) -> None:
+        super().__init__(stored, filesystem, number, state=state)
+        self.lease = lease
+
+    def _under_another(self, inode: Inode) -> None:
+        refuse(errno.ESTALE)
+
+    def new_node(self, chosen: int) -> int:
+        return chosen
+
+    def doomed(self, inode: Inode) -> bool:
+        return False  # a tree is not deleted while it has a lease
+
+    def count(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
+        self.more_bytes += size
+        self.more_files += files
+        self.charged = inode
+
+
+def of_content(command: r.Request) -> bool:
+    return isinstance(command, r.Write | r.Append | r.Allocate) or (
+        isinstance(command, r.SetAttributes) and command.size is not None
+    )
+
+
+def change(partition: Partition, command: r.Journaled) -> Reply:
+    """Raises OSError."""
+    match command:
+        case r.Make():
+            return names.make(partition, command)
+        case r.Write():
+            return contents.write(partition, command)
+        case r.Remove():
+            return names.remove(partition, command)
+        case r.SetAttributes():
+            return attributes.set_attributes(partition, command)
+        case r.Rename():
+            return names.rename(partition, command)
+        case r.Link():
+            return names.link(partition, command)
+        case r.Allocate():
+            return contents.allocate(partition, command)
+        case r.SetXattr():
+            return attributes.set_xattr(partition, command)
+        case r.Yield():
+            inode = partition.inode(command.node)
+            inode.lease = 0
+            partition.changed(inode)
+            return Reply()
+        case _:
+            assert_never(command)

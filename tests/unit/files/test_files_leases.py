@@ -1,0 +1,303 @@
+"""Write-behind: the real client and the metaserver's real rules, with a network that the test holds up or cuts."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import random
+import stat
+from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.client.files import partitions
+from curve_storage.client.files.behind import WriteBehind
+from curve_storage.client.files.lease_policy import BUSY, FIRST_REST, LeasePolicy
+from curve_storage.client.stall import StallMonitor
+from curve_storage.clock import SystemClock
+from curve_storage.errors import CurveError
+from curve_storage.files import requests as r
+from curve_storage.files.model import ROOT, Lock, Record
+from curve_storage.files.requests import LEASE_TTL
+from curve_storage.metaserver import queries
+from curve_storage.metaserver.recalls import Recalls
+
+FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
+
+
+class Link:
+    """In the place of a GroupCaller. up: nothing passes while it is not set. commands: those that have arrived."""
+
+    def __init__(self, world: Any, recalls: Recalls, generation: int) -> None:
+        self.dead: CurveError | None = None
+        self.up = asyncio.Event()
+        self.up.set()
+        self.commands: list[tuple[r.Head, r.Command]] = []
+        self.next_key = itertools.count(1).__next__
+        self._world, self._recalls, self._generation = world, recalls, generation
+
+    def start(self) -> None: ...
+
+    def deadline(self) -> None: ...
+
+    def die(self, error: CurveError) -> None:
+        self.dead = error
+
+    async def pause(self, key: int, delay: float, *_: Any) -> None:
+        await asyncio.sleep(delay)
+
+    async def call(self, kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
+        await asyncio.sleep(0)
+        await self.up.wait()
+        head = r.Head._make(r.HEAD.unpack(pack(self._generation, None)))
+        if kind == r.META_OP:
+            self.commands.append((head, r.decode_command(payload)))
+            result = self._world.apply(*self.commands[-1])
+        else:
+            result = r.encode(await self._answer(head, r.decode_query(payload)))
+        await asyncio.sleep(0)
+        return SimpleNamespace(payload=result)
+
+    async def _answer(self, head: r.Head, query: r.Query) -> r.Reply:
+        if isinstance(query, r.Recall):
+            self._recalls.want((1, 0, query.lease), query.node)
+        if not isinstance(query, r.Watch):
+            return queries.answer(self._world.engine, head, query)
+        told: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
+        self._recalls.watch((1, 0, query.lease), lambda node: told.done() or told.set_result(node))
+        node = await told
+        await self.up.wait()
+        return r.Reply(more=node is not None, number=node or 0)
+
+
+class Client:
+    def __init__(self, behind: WriteBehind, world: Any) -> None:
+        self.behind, self.link, self._numbers = behind, behind.calls, world.numbers
+
+    async def do(self, node: int, command: r.Command, unique: int = 0) -> r.Reply:
+        return await asyncio.create_task(self.behind.change(node, command, unique or next(self._numbers)))
+
+    async def make(self, parent: int, name: bytes, mode: int = FILE) -> int:
+        return (await self.do(parent, r.Make(parent, name, mode, 0, 0, 0, 1))).inode.node
+
+    async def write(self, node: int, data: bytes) -> r.Reply:
+        return await self.do(node, r.Write(node, [Record(0, len(data), data=data)], 1))
+
+    async def names(self, node: int) -> list[bytes]:
+        return sorted(each.name for each in (await self.behind.ask(node, r.List(node, 0, r.PAGE))).entries)
+
+    async def busy_in(self, name: bytes, parent: int = ROOT) -> int:
+        """A new directory under its lease; `parent` is under none. All is sent."""
+        for number in range(BUSY - 2):
+            await self.make(parent, b"%s%d" % (name, number))
+        outer = await self.make(parent, name, DIRECTORY)
+        node = await self.make(outer, b"work", DIRECTORY)
+        await self.behind.sync(node)
+        assert (await self.behind.ask(node, r.GetInode(node))).inode.lease
+        return node
+
+
+Mount = Callable[..., Any]
+
+
+@pytest.fixture
+async def mount(world: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Mount]:
+    recalls, made, clock = Recalls(), [], SystemClock()
+    monkeypatch.setattr(partitions, "GroupCaller", lambda _c, grant, *_, **__: Link(world, recalls, grant.generation))
+
+    async def one(session: int, generation: int = 1, *, take_leases: bool = True, settled: bool = True) -> Client:
+        filesystem = SimpleNamespace(id=1, partitions=[SimpleNamespace(number=0, pool_id=1, copyset_id=1)])
+        grant: Any = SimpleNamespace(filesystem=filesystem, where="test", generation=generation)
+        made.append(WriteBehind(SimpleNamespace(clock=clock), grant, StallMonitor(clock, "test"), session=session))
+        made[-1].settled = lambda: settled
+        (folder := world.folder / f"mount{session}").mkdir(exist_ok=True)
+        await made[-1].change(ROOT, r.Renew())
+        await made[-1].recover(folder, take_leases=take_leases)
+        return Client(made[-1], world)
+
+    yield one
+    for each in made:
+        each.stop()
+    await asyncio.sleep(0)
+
+
+async def test_changes_wait_for_nobody_and_another_mount_sees_them_all(mount: Mount) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    one.link.up.clear()
+    nodes = [await one.make(work, b"%03d" % number) for number in range(100)]
+    await one.write(nodes[7], b"seven")
+    listing = asyncio.create_task(other.names(work))
+    assert not (await asyncio.wait([listing], timeout=0.05))[0], "it has seen a state that the holder has left"
+    one.link.up.set()
+    assert await listing == [b"%03d" % number for number in range(100)]
+    assert (await other.behind.ask(work, r.GetRecords(nodes[7], 0))).records[0][1].data == b"seven"
+
+
+async def test_a_successor_sends_the_journal_once_and_repeats_its_answers(mount: Mount, world: Any) -> None:
+    one = await mount(1)
+    work = await one.busy_in(b"a")
+    await one.make(work, b"sent")
+    await one.behind.sync(work)
+    one.link.up.clear()
+    command = r.Make(work, b"unanswered", FILE, 0, 0, 0, 1)
+    first = await one.do(work, command, unique=5000)
+    one.behind.stop()
+    for generation in (2, 3):
+        successor = await mount(1, generation, settled=False)
+        assert (await successor.do(work, command, unique=5000)).inode.node == first.inode.node
+        assert await successor.names(work) == [b"sent", b"unanswered"]
+        successor.behind.stop()
+    await (await mount(1, 4)).behind.change(ROOT, r.Renew())
+    assert not list((world.folder / "mount1" / "journals").iterdir())
+
+
+async def test_a_late_journal_is_taken_when_others_have_only_read(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    one.link.up.clear()
+    node = await one.make(work, b"late")
+    world.wait(int(LEASE_TTL) + 1)
+    assert await other.names(work) == []
+    one.link.up.set()
+    await one.behind.sync(node)
+    assert await other.names(work) == [b"late"]
+
+
+@pytest.mark.parametrize("killed", [False, True])
+async def test_a_late_journal_is_refused_whole_and_fsync_says_so(mount: Mount, world: Any, killed: bool) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    apart, file = await one.make(work, b"apart", DIRECTORY), await one.make(work, b"file")
+    await one.behind.sync(work)
+    one.link.up.clear()
+    await one.make(apart, b"nobody has met this directory")
+    for _ in range(3):
+        believed = (await one.write(file, b"loser")).inode
+    world.wait(int(LEASE_TTL) + 1)
+    await other.write(file, b"winner")
+    if killed:
+        one.behind.stop()
+        one = await mount(1, 2)
+    one.link.up.set()
+    for node in (apart, file):
+        with pytest.raises(OSError) as raised:
+            await one.behind.sync(node)
+        assert raised.value.errno == errno.EIO
+    assert await other.names(apart) == []
+    found = await one.behind.ask(file, r.GetRecords(file, 0))
+    assert [record.data for _, record in found.records] == [b"winner"]
+    assert found.inode.change > believed.change and found.inode.version > believed.version
+
+
+async def test_a_copy_of_a_command_that_has_met_a_lease_never_takes_effect(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2, take_leases=False)
+    work = await one.busy_in(b"a")
+    one.link.up.clear()
+    making = asyncio.create_task(other.make(work, b"once"))
+    while not isinstance(other.link.commands[-1][1], r.Make):
+        await asyncio.sleep(0)
+    other.link.up.clear()
+    one.link.up.set()
+    await one.behind.give_back()
+    assert r.decode_reply(world.apply(*other.link.commands[-1])).leased is not None
+    other.link.up.set()
+    await making
+
+
+async def test_a_quota_is_exact_beside_leases(mount: Mount, world: Any) -> None:
+    world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 0, 300))
+    one, other = await mount(1), await mount(2)
+    tree = (await one.behind.ask(ROOT, r.Lookup(ROOT, b"claim"))).inode.node
+
+    async def fill(client: Client, work: int) -> None:
+        with pytest.raises(OSError) as raised:
+            for number in range(301):
+                await client.make(work, b"%d" % number)
+        assert raised.value.errno == errno.ENOSPC
+
+    places = await one.busy_in(b"a", tree), await other.busy_in(b"b", tree)
+    await asyncio.gather(*map(fill, (one, other), places))
+    assert (await one.behind.ask(tree, r.GetUsage(tree))).usage.files == 300
+
+
+async def test_a_file_with_a_lock_is_under_no_lease(mount: Mount) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    file = await one.make(work, b"file")
+    await one.do(file, r.SetLock(file, Lock(1, 1, 0, 9, True)))
+    await one.do(work, r.Rename(work, b"file", work, b"renamed", 1))
+    one.link.up.clear()
+    with pytest.raises(BlockingIOError):
+        await other.do(file, r.SetLock(file, Lock(2, 1, 0, 9, True)))
+
+
+async def _random_change(client: Client, rng: random.Random, top: int) -> Any:
+    """What a program would see of it."""
+
+    async def place() -> tuple[int, bytes]:
+        node = top
+        for _ in range(rng.randrange(3)):
+            found = await client.behind.ask(node, r.Lookup(node, rng.choice([b"a", b"b"])), expected=(errno.ENOENT,))
+            node = found.inode.node if found.inode is not None and found.inode.is_directory else node
+        return node, rng.choice([b"a", b"b", b"c", b"d"])
+
+    (parent, name), (target, new), time, size = await place(), await place(), rng.randrange(99), rng.randrange(1, 40)
+    found = (await client.behind.ask(parent, r.Lookup(parent, name), expected=(errno.ENOENT,))).inode
+    node = parent if found is None else found.node
+    where, command = rng.choice([
+        *[(parent, r.Make(parent, name, mode, 0, 0, 0, time)) for mode in (FILE, FILE, DIRECTORY)],
+        (parent, r.Remove(parent, name, rng.random() < 0.3, time)),
+        (parent, r.Rename(parent, name, target, new, time, exchange=rng.random() < 0.2)),
+        (target, r.Link(node, target, new, time)),
+        (node, r.Write(node, [Record(rng.randrange(3) * 10, size, data=rng.randbytes(size))], time)),
+        (node, r.Append(node, [Record(0, size, data=rng.randbytes(size))], time)),
+        (node, r.SetAttributes(node, time, size=size)),
+        (node, r.SetXattr(node, b"user.x", rng.choice([None, name]), time)),
+    ])  # fmt: skip
+    try:
+        inode = (await client.do(where, command)).inode
+    except OSError as error:
+        return error.errno
+    return inode and (inode.mode, inode.links, inode.size, inode.stored, inode.mtime, inode.ctime)
+
+
+async def _described(client: Client, node: int) -> Any:
+    listed = await client.behind.ask(node, r.List(node, 0, r.PAGE))
+    records = (await client.behind.ask(node, r.GetRecords(node, 0))).records
+    xattrs = (await client.behind.ask(node, r.GetXattr(node, None))).data
+    below = [(each.name, await _described(client, each.inode.node)) for each in listed.entries]
+    return listed.inode.links, listed.inode.size, listed.inode.mtime, records, xattrs, below
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_write_behind_gives_what_changes_in_step_give(mount: Mount, seed: int) -> None:
+    """Every tenth change is another mount's; no directory rests after a recall."""
+    holder, rival, plain = await mount(1), await mount(2), await mount(3, take_leases=False)
+    for client in (holder, rival):
+        client.behind._policy.asks = lambda *_: True
+    tops = [await plain.make(ROOT, name, DIRECTORY) for name in (b"behind", b"in step")]
+    rngs = random.Random(seed), random.Random(seed)
+    for number in range(400):
+        ours = await _random_change(holder if number % 10 or seed % 2 else rival, rngs[0], tops[0])
+        assert ours == await _random_change(plain, rngs[1], tops[1]), f"change {number}"
+    assert await _described(plain, tops[0]) == await _described(plain, tops[1])
+    assert sum(len(each.changes) for _, each in holder.link.commands if isinstance(each, r.Replay)) > 50
+
+
+def test_a_directory_that_others_want_rests_ever_longer() -> None:
+    policy = LeasePolicy()
+
+    def asks(directory: int, now: float) -> bool:
+        for _ in range(BUSY):
+            policy.changed(now)
+        return policy.asks(directory, now)
+
+    assert not policy.asks(5, 0.0)
+    policy.wanted(5, 0.0)
+    assert [asks(6, 0.0), asks(6, 1.0), asks(5, FIRST_REST - 1), asks(5, FIRST_REST)] == [False, True, False, True]
+    policy.wanted(5, FIRST_REST)
+    assert [asks(5, 3 * FIRST_REST - 1), asks(5, 3 * FIRST_REST)] == [False, True]
