@@ -13,12 +13,14 @@ from typing import Any
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files.administration import check_store
 from curve_storage.client.files.behind import WriteBehind
+from curve_storage.client.files.cache import Cache, Limits
 from curve_storage.client.files.chores import Chores
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.grant import FileGrant
 from curve_storage.client.files.objects import RecordObjects
 from curve_storage.client.stall import StallMonitor
 from curve_storage.errors import CurveError
+from curve_storage.filemount.passthrough import Passthrough, Policy
 from curve_storage.filemount.requests import FileRequests
 from curve_storage.files.requests import Leave
 from curve_storage.fuse import abi
@@ -65,14 +67,22 @@ class Mount:
         """Why nothing works any more."""
         return self._partitions.calls.dead
 
-    async def take_over(self, folder: Path, *, in_step: bool = False) -> FileRequests:
-        """in_step: no write-behind. Raises CurveError, OSError."""
-        self._filesystem = filesystem = Filesystem(self._partitions, self._objects, folder, self._cluster.clock)
+    async def take_over(
+        self, folder: Path, device: int, limits: Limits, policy: Policy, *, in_step: bool = False
+    ) -> FileRequests:
+        """device: the descriptor of the connection. in_step: no write-behind. Raises CurveError, OSError."""
+        cache = Cache(folder / "cache", limits)
+        self._filesystem = filesystem = Filesystem(self._partitions, self._objects, folder, self._cluster.clock, cache)
         filesystem.start(self._grant.keep())
         self._chores = Chores(filesystem)
         await self._chores.begin()
         await self._partitions.recover(folder, take_leases=not in_step)
-        return FileRequests(filesystem)
+        if self._read_only and policy == "unwritable":
+            policy = "always"
+        passthrough = Passthrough(filesystem, cache, folder / "passed", device, policy)
+        filesystem.start(cache.keep())
+        filesystem.start(passthrough.keep())
+        return FileRequests(filesystem, passthrough)
 
     def served_by(self, session: Session, on_fenced: Callable[[CurveError], None]) -> None:
         self._partitions.calls.on_fenced = on_fenced

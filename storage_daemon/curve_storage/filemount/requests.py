@@ -15,6 +15,7 @@ from typing import Final
 from curve_storage.client.files.filesystem import Filesystem, may_write
 from curve_storage.client.files.locking import Locking
 from curve_storage.filemount import replies
+from curve_storage.filemount.passthrough import Passthrough
 from curve_storage.filemount.sizes import Sizes
 from curve_storage.files import requests as r
 from curve_storage.files.model import LARGEST, Inode, Lock
@@ -46,12 +47,13 @@ class FileRequests(Operations):
 
     wanted = (handshake.WANTED & ~Init.EXPLICIT_INVAL_DATA) | (
         Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
-        | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP
+        | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP | Init.PASSTHROUGH
     )  # fmt: skip
     ordinary = frozenset(errno.errorcode) - {errno.EIO}
 
-    def __init__(self, filesystem: Filesystem) -> None:
+    def __init__(self, filesystem: Filesystem, passthrough: Passthrough | None = None) -> None:
         self.granted = 0
+        self._passthrough = passthrough
         self._files = filesystem
         self._partitions = filesystem.partitions
         self._locking = Locking(filesystem)
@@ -95,16 +97,17 @@ class FileRequests(Operations):
             raise _error(errno.ESTALE) from None
         if inode.size and flags & os.O_TRUNC:
             inode = await self._files.alter(0, r.SetAttributes(inode.node, self._files.now(), size=0))
-        return self._made_and_opened(request, inode, flags)
+            await self._follow(inode.node)
+        return await self._made_and_opened(request, inode, flags)
 
     async def _tmpfile(self, request: Request, node: int, body: memoryview) -> bytes:
         flags, mode, umask, _ = abi.CREATE_IN.unpack_from(body)
         inode = await self._make(request, node, None, mode, umask)
-        return self._made_and_opened(request, inode, flags, links=1)  # the kernel takes that one away
+        return await self._made_and_opened(request, inode, flags, links=1)  # the kernel takes that one away
 
-    def _made_and_opened(self, request: Request, inode: Inode, flags: int, links: int = 0) -> bytes:
+    async def _made_and_opened(self, request: Request, inode: Inode, flags: int, links: int = 0) -> bytes:
         handle = self._files.opened(request.unique, inode, flags)
-        return replies.entry(inode, links) + _opened(handle, flags, keep=False)
+        return replies.entry(inode, links) + await self._answer_open(inode.node, handle, flags, keep=False)
 
     async def _link(self, request: Request, node: int, body: memoryview) -> bytes:
         command = r.Link(abi.LINK_IN.unpack_from(body)[0], node, _names(body, abi.LINK_IN.size)[0], self._files.now())
@@ -168,7 +171,10 @@ class FileRequests(Operations):
             now if valid & SetAttr.ATIME_NOW else _time(atime, ans) if valid & SetAttr.ATIME else None,
             now if valid & SetAttr.MTIME_NOW else _time(mtime, mns) if valid & SetAttr.MTIME else None,
         )
-        return replies.attributes(self._sizes.told(await self._files.alter(request.unique, command)))
+        inode = await self._files.alter(request.unique, command)
+        if command.size is not None:
+            await self._follow(node)
+        return replies.attributes(self._sizes.told(inode))
 
     async def _getxattr(self, request: Request, node: int, body: memoryview) -> bytes:
         return _sized(await self._files.xattr(node, _xattr_name(body, abi.XATTR_SIZE.size)), body)
@@ -207,7 +213,16 @@ class FileRequests(Operations):
             if error.errno == errno.ESTALE and not again:
                 self._sizes.refused(request.pid)
             raise
-        return _opened(handle, flags, keep=keep)
+        return await self._answer_open(node, handle, flags, keep=keep)
+
+    async def _answer_open(self, node: int, handle: int, flags: int, *, keep: bool) -> bytes:
+        granted = bool(self.granted & Init.PASSTHROUGH.value)
+        passed = self._passthrough and await self._passthrough.opened(node, handle, flags, granted=granted)
+        return passed or _opened(handle, flags, keep=keep)
+
+    async def _follow(self, node: int) -> None:
+        if self._passthrough is not None:
+            await self._passthrough.follow(node)
 
     async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
         return await self._files.read(inode, offset, size, request.flags)
@@ -215,7 +230,11 @@ class FileRequests(Operations):
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
         if request.write_flags & abi.WRITE_KILL_SUIDGID:
             await self._files.drop_privileges(inode)
-        await self._files.write(request.unique, inode, offset, data, request.flags)
+        if self._passthrough is not None and inode in self._passthrough:  # its readers do not see what is staged
+            await self._files.write(request.unique, inode, offset, data, request.flags | os.O_DSYNC)
+            await self._follow(inode)
+        else:
+            await self._files.write(request.unique, inode, offset, data, request.flags)
         self._sizes.written(inode, offset + len(data))
         return len(data)
 
@@ -241,6 +260,8 @@ class FileRequests(Operations):
             async with file.releasing:
                 await self._locking.released(inode, handle)
                 await self._files.release(inode, handle)
+                if self._passthrough is not None:
+                    self._passthrough.released(inode)
 
     async def fallocate(
         self, request: Request, inode: int, handle: int, offset: int, length: int, mode: abi.Fallocate
@@ -249,6 +270,7 @@ class FileRequests(Operations):
             raise _error(errno.EOPNOTSUPP)
         how = bool(mode & _CLEARING), bool(mode & abi.Fallocate.KEEP_SIZE)
         await self._files.alter(request.unique, r.Allocate(inode, offset, length, *how, self._files.now()))
+        await self._follow(inode)
 
     async def _lseek(self, request: Request, node: int, body: memoryview) -> bytes:
         _, offset, whence, _ = abi.LSEEK_IN.unpack_from(body)
@@ -275,6 +297,7 @@ class FileRequests(Operations):
             await self._locking.give_up(node, lock)
         else:
             await (self._locking.wait_for if wait else self._locking.take)(node, handle, lock)
+            await self._follow(node)
         return b""
 
     async def _setlkw(self, request: Request, node: int, body: memoryview) -> bytes:

@@ -91,6 +91,7 @@ class Init(IntFlag):
     SETXATTR_EXT = 1 << 29
     INIT_EXT = 1 << 30
     DIRECT_IO_ALLOW_MMAP = 1 << 36
+    PASSTHROUGH = 1 << 37
     HAS_RESEND = 1 << 39
 
 
@@ -103,6 +104,7 @@ class Open(IntFlag):
     NOFLUSH = 1 << 5
     """Closing a descriptor asks nothing. Linux 5.16."""
     PARALLEL_DIRECT_WRITES = 1 << 6
+    PASSTHROUGH = 1 << 7
 
 
 class SetAttr(IntFlag):
@@ -176,5 +178,9 @@ LSEEK_IN: Final = Struct("<QqII")  # fh, offset, whence, padding
 LSEEK_OUT: Final = Struct("<Q")
 DIRENT: Final = Struct("<QQII")  # ino, offset of the next entry, name length, type; the name, padded to 8 bytes
 NOTIFY_INVAL_INODE: Final = Struct("<Qqq")  # ino, offset (negative: attributes only), length
+BACKING_MAP: Final = Struct("<iIQ")  # descriptor, flags, padding
+BACKING_ID: Final = Struct("<I")
+IOCTL_BACKING_OPEN: Final = 0x4010E501  # of /dev/fuse, with a BACKING_MAP
+IOCTL_BACKING_CLOSE: Final = 0x4004E502  # with a BACKING_ID
 
 HEADERS_SIZE: Final = IN_HEADER.size + IO_IN.size  # of a WRITE; its payload follows

@@ -57,8 +57,9 @@ def negotiate(request: bytes | memoryview, wanted: int = WANTED) -> tuple[Sessio
         flags |= abi.INIT_IN_FLAGS2.unpack_from(request, abi.INIT_IN.size)[0] << 32
     granted = int(flags & wanted)
     facts = SessionFacts(minor=min(minor, abi.MINOR), flags=granted, max_write=MAX_WRITE)
+    depth = 1 if granted & abi.Init.PASSTHROUGH else 0  # backing files are not stacked; an overlay on top still fits
     body = abi.INIT_OUT.pack(
         abi.MAJOR, facts.minor, readahead, granted & 0xFFFFFFFF, _MAX_BACKGROUND, _CONGESTION,
-        MAX_WRITE, 1, MAX_WRITE // _PAGE, 0, granted >> 32, 0,
+        MAX_WRITE, 1, MAX_WRITE // _PAGE, 0, granted >> 32, depth,
     )  # fmt: skip
     return facts, body

@@ -3,10 +3,24 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Literal
 
 from pydantic import Field
 
 from curve_storage.config import ConfigModel
+from curve_storage.replica.config import Size
+from curve_storage.units import GiB
+
+
+class FileCacheConfig(ConfigModel):
+    size: Size = Field(
+        default=10 * GiB, ge=0, description="Bytes of file contents that each mount keeps below `root`; 0: none"
+    )
+    free: float = Field(default=0.1, ge=0, le=1, description="Share of that disk which the caches leave free")
+    passthrough: Literal["never", "unwritable", "always"] = Field(
+        default="unwritable",
+        description="Which cached files the kernel reads by itself; unwritable: by their mode, or in a read-only mount",
+    )
 
 
 class VolumeHostConfig(ConfigModel):
@@ -25,6 +39,7 @@ class VolumeHostConfig(ConfigModel):
     )
     loop_block_size: int = Field(default=4096, description="Logical block of loop devices in bytes: 512 or 4096")
     open_timeout: float = Field(default=60.0, gt=0, description="Seconds a new attachment may take to open its volume")
+    file_cache: FileCacheConfig = Field(default=FileCacheConfig(), description="Of mounts of file systems")
     device_files: Path | None = Field(
         default=None, description="Tests and benchmarks only: serve the file <volume id> of this folder, not a volume"
     )

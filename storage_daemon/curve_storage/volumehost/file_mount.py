@@ -117,10 +117,11 @@ class FileMount(Served):
 
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:
         self._save(generation=self.state.generation + 1, takeovers=self.state.takeovers + after_death)
-        state = self.state
+        state, cache = self.state, self._config.file_cache
         arguments = [
             f"--filesystem={state.filesystem}", f"--mount={state.id}", f"--path={state.path}",
             f"--folder={self._folder}", f"--generation={state.generation}",
+            f"--cache-size={cache.size}", f"--cache-free={cache.free}", f"--passthrough={cache.passthrough}",
         ]  # fmt: skip
         return state.generation, arguments + ["--read-only"] * state.read_only + [
             "--in-step"

@@ -9,12 +9,14 @@ import argparse
 import asyncio
 import resource
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
+from curve_storage.client.files.cache import Limits
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.filemount.mount import LostMount, Mount
+from curve_storage.filemount.passthrough import Policy
 from curve_storage.filemount.requests import FileRequests
 from curve_storage.fuse.handshake import SessionFacts
 from curve_storage.proto import filesystems_pb2
@@ -60,8 +62,12 @@ class FilesystemProcess(Serving):
 
     async def _serve(self) -> None:
         if self._mount is not None:
+            given = self._arguments
+            limits = Limits(given.cache_size, given.cache_free)
             try:
-                self._requests = await self._mount.take_over(self._arguments.folder, in_step=self._arguments.in_step)
+                self._requests = await self._mount.take_over(
+                    given.folder, given.descriptor, limits, given.passthrough, in_step=given.in_step
+                )
             except (FailedPrecondition, InvalidArgument) as error:
                 if not self._arguments.takeover:
                     raise
@@ -134,6 +140,9 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, required=True, help="for what a successor has to find")
     parser.add_argument("--in-step", action="store_true", help="every change waits for the metaservers")
     parser.add_argument("--generation", type=int, required=True, help="higher than that of every process before")
+    parser.add_argument("--cache-size", type=int, default=0, help="bytes of contents that are kept in the folder")
+    parser.add_argument("--cache-free", type=float, default=0.0, help="share of its disk that they leave free")
+    parser.add_argument("--passthrough", choices=get_args(Policy), default="never", help="for which cached files")
     arguments = parser.parse_args(serving.command_line(lambda: None))
     serving.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from curve_storage.client.files.cache import Cache, Limits
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.objects import RecordObjects
 from curve_storage.client.files.partitions import Partitions
@@ -73,7 +74,8 @@ class Mount:
         folder, clock = world.folder / f"mount{session}", SystemClock()
         folder.mkdir(exist_ok=True)
         objects = RecordObjects(DirectoryStore(world.store), partitions, StallMonitor(clock, "test"), generation)
-        self.files = Filesystem(partitions, objects, folder, clock)
+        cache = Cache(folder / "cache", Limits(world.cache_size, 0)) if world.cache_size else None
+        self.files = Filesystem(partitions, objects, folder, clock, cache)
         self.files.kernel = SimpleNamespace(invalidate_attributes=lambda _: None, invalidate_pages=lambda _: None)
         self.requests = FileRequests(self.files)
         self.locking = self.requests._locking
@@ -100,7 +102,9 @@ class Mount:
 
 
 class World:
-    """A file system with one file, `node`."""
+    """A file system with one file, `node`. cache_size: of mounts from here on."""
+
+    cache_size = 0
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.store = folder, folder / "store"

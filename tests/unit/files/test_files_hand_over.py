@@ -34,7 +34,7 @@ def process(folder: Path, *, descriptor: int = -1, standby: bool = False) -> Any
     """Without a file system: it answers everything with ESTALE."""
     arguments: Any = SimpleNamespace(
         filesystem="shared", path="/mnt", facts="", control=folder / "control", folder=folder, descriptor=descriptor,
-        standby=standby, takeover=standby, in_step=False,
+        standby=standby, takeover=standby, in_step=False, cache_size=0, cache_free=0, passthrough="never",
     )  # fmt: skip
     return FilesystemProcess(arguments)
 

@@ -11,13 +11,15 @@ from curve_storage.client.files.extents import Extents
 from curve_storage.client.files.objects import RecordObjects, together
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.errors import Corruption, NotFound
-from curve_storage.files.model import CHUNK, LARGEST, Inode, Record
+from curve_storage.files.model import BLOCK, CHUNK, LARGEST, Inode, Record
 from curve_storage.files.requests import GetInode, GetRecords, NextChunk
 
 _CHUNKS: Final = 256
 """So many are remembered of one file."""
 _AT_ONCE: Final = 16
 """Records that one read fetches at a time."""
+_AHEAD: Final = 4 * BLOCK
+"""The most that is fetched beyond a read. Up to there it is four times what has been read in a row."""
 
 
 class _Chunk:
@@ -39,7 +41,7 @@ class Content:
         self._partitions = partitions
         self._objects = objects
         self._chunks: OrderedDict[int, _Chunk] = OrderedDict()
-        self._next = -1
+        self._next = self._in_a_row = 0
 
     def learn(self, inode: Inode | None) -> Inode:
         """The newer of the two."""
@@ -56,7 +58,9 @@ class Content:
 
     async def read(self, offset: int, size: int) -> bytearray:
         """Fewer at the end of the file. Raises Corruption when an object is damaged or missing."""
-        ahead, self._next = 0 <= offset - self._next <= size, offset + size
+        goes_on = abs(offset - self._next) <= size  # the kernel's requests may overtake one another
+        self._next, self._in_a_row = offset + size, self._in_a_row + size if goes_on else size
+        ahead = min(_AHEAD, 4 * self._in_a_row) if self._in_a_row > size else 0
         while True:
             before = await self.known()
             try:
@@ -67,7 +71,7 @@ class Content:
                         "an object of a file is missing", where=error.where, todo="Restore it in the store"
                     ) from error
 
-    async def _read(self, start: int, end: int, ahead: bool) -> bytearray:
+    async def _read(self, start: int, end: int, ahead: int) -> bytearray:
         if start >= end:
             return bytearray()
         parts = []
@@ -77,7 +81,13 @@ class Content:
 
         async def fetch(low: int, high: int, record: Record) -> None:
             if low < (high := min(high, start + len(data))):
-                data[low - start : high - start] = await self._objects.read(self.node, record, low, high, ahead=ahead)
+                data[low - start : high - start] = await self._objects.read(self.node, record, low, high)
+
+        if ahead:
+            for number in range(start // CHUNK, (end + ahead - 1) // CHUNK + 1):
+                if number * CHUNK < self.learn(None).size:
+                    for low, high, record in (await self._chunk(number)).within(start, end + ahead)[:_AT_ONCE]:
+                        self._objects.fetch_ahead(self.node, record, low, high, needed=low < end)
 
         if len(parts) == 1:
             await fetch(*parts.pop())
@@ -107,6 +117,22 @@ class Content:
                 if not reply.more:
                     chunk.version = reply.inode.version
             return chunk.extents
+
+    async def written_after(self, order: int) -> list[tuple[int, int]]:
+        """(start, end) of the records that are newer than this one."""
+        found: list[tuple[int, int]] = []
+        number = 0
+        while True:
+            reply = await self._partitions.ask(self.node, NextChunk(self.node, number), expected=(errno.ENXIO,))
+            if reply.errno:
+                return found
+            number, after, more = reply.number, order, True
+            while more:
+                reply = await self._partitions.ask(self.node, GetRecords(self.node, number, after))
+                self.learn(reply.inode)
+                found += [(record.offset, record.end) for _, record in reply.records]
+                after, more = reply.records[-1][0] if reply.records else after, reply.more
+            number += 1
 
     async def next_data(self, offset: int) -> int:
         """The first offset from this one on that is in no hole; LARGEST when there is none."""

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
 from curve_storage.client.files import staging
+from curve_storage.client.files.cache import Cache
 from curve_storage.client.files.handles import Handles
 from curve_storage.client.files.objects import RecordObjects
 from curve_storage.client.files.open_file import OpenFile
@@ -56,7 +57,10 @@ class Filesystem:
 
     kernel: Kernel
 
-    def __init__(self, partitions: Partitions, objects: RecordObjects, folder: Path, clock: Clock) -> None:
+    def __init__(
+        self, partitions: Partitions, objects: RecordObjects, folder: Path, clock: Clock, cache: Cache | None = None
+    ) -> None:
+        self.cache = cache
         self.partitions = partitions
         self.objects = objects
         self.clock = clock
@@ -156,9 +160,10 @@ class Filesystem:
                 return
             if file.fullness >= 2 or (file.refused and not file.flushing.locked()):
                 await file.flush()
+            await file.room()
             await self._stage(file, offset, data)
-            if file.fullness >= 1 and not file.flushing.locked():
-                self.flush_beside(file)
+            if (full := file.seal()) is not None:
+                self.flush_beside(file, full)
 
     async def _stage(self, file: OpenFile, offset: int, data: memoryview) -> None:
         if self.partitions.calls.dead is not None:
@@ -170,6 +175,8 @@ class Filesystem:
         except OSError as error:
             if error.errno not in _NO_SPACE:
                 raise
+            if self.cache is not None:
+                await self.cache.clear()
             await self.flush_all()
             file.write(offset, data, self.now())
 
@@ -233,10 +240,10 @@ class Filesystem:
 
     # ---- beside the requests
 
-    def flush_beside(self, file: OpenFile) -> None:
+    def flush_beside(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
         async def flush() -> None:
             with self.using(file.node) as mine:
-                await self._flush_or_say(mine)
+                await self._flush_or_say(mine, up_to)
                 if mine.refused and mine.node not in self.handles.of:
                     self._give_up(mine)
 
@@ -253,9 +260,9 @@ class Filesystem:
         if (file := self.files.get(node)) is not None and file.refused:
             self._give_up(file)
 
-    async def _flush_or_say(self, file: OpenFile) -> None:
+    async def _flush_or_say(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
         try:
-            await file.flush()
+            await file.flush(up_to)
         except (OSError, CurveError) as error:
             _log.warning("writes to a file cannot be stored", node=file.node, reason=str(error))
 
@@ -278,6 +285,10 @@ class Filesystem:
         self.objects.stop()
         for task in self._tasks:
             task.cancel()
+        for file in self.files.values():
+            file.stop()
+        if self.cache is not None:
+            self.cache.stop()
 
     @contextmanager
     def using(self, node: int) -> Iterator[OpenFile]:
@@ -293,7 +304,9 @@ class Filesystem:
     def _file(self, node: int) -> OpenFile:
         file = self.files.get(node)
         if file is None:
-            file = self.files[node] = OpenFile(node, self._staged, self.partitions, self.objects, self._changed)
+            file = self.files[node] = OpenFile(
+                node, self._staged, self.partitions, self.objects, self._changed, self.cache
+            )
         return file
 
     def _changed(self, inode: Inode) -> None:

@@ -7,6 +7,7 @@ import struct
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from crc32c import crc32c
@@ -17,12 +18,15 @@ from curve_storage.client.stall import StallMonitor
 from curve_storage.errors import Corruption, CurveError, Unavailable
 from curve_storage.files.model import BLOCK, PIECE, Objects, Record
 from curve_storage.objectstore.api import ObjectStore
+from curve_storage.units import KiB
 
 T = TypeVar("T")
 _UPLOADS: Final = 6
 _READ_AHEAD: Final = 8
 """Blocks kept for programs that read on."""
 _COUNT_BITS: Final = 36
+LARGE: Final = 256 * KiB
+"""From here on reading data and summing them up is worth a thread."""
 
 
 async def together(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
@@ -65,17 +69,23 @@ class RecordObjects:
         self._count = generation << _COUNT_BITS
         self._uploads = asyncio.Semaphore(_UPLOADS)
         self._blocks: OrderedDict[str, asyncio.Task[bytes]] = OrderedDict()
+        self._spent: set[str] = set()
+        """Those of them that were read to their end."""
 
     async def write(self, node: int, offset: int, length: int, read: Callable[[int, int], bytes]) -> Record:
-        """read: the bytes at an offset of the file. Raises NoSpace, what `read` raises."""
+        """read: the bytes at an offset of the file; called in any thread. Raises NoSpace, what `read` raises."""
         self._count += 1
         objects = Objects(self._session, self._count)
 
+        def load(block: int) -> tuple[bytes, bytes]:
+            data = read(offset + block * BLOCK, min(BLOCK, length - block * BLOCK))
+            return data, _checksums(data)
+
         async def put(block: int) -> bytes:
             async with self._uploads:
-                data = read(offset + block * BLOCK, min(BLOCK, length - block * BLOCK))
+                data, sums = await asyncio.to_thread(load, block) if length >= LARGE else load(block)
                 await self._patiently(lambda: self.store.put(objects.name(node, block), data))
-                return _checksums(data)
+                return sums
 
         names = objects.names(node, length)
         checksums = await all_or_undone(map(put, range(len(names))), lambda _: self.store.delete(names))
@@ -86,38 +96,49 @@ class RecordObjects:
         if names := names_of(records):
             await self.store.delete(names)
 
-    async def read(self, node: int, record: Record, start: int, end: int, *, ahead: bool) -> bytes:
-        """Bytes of the file in this record. ahead: what follows is wanted, too. Raises NotFound, Corruption."""
+    async def read(self, node: int, record: Record, start: int, end: int) -> bytes:
+        """Bytes of the file in this record. Raises NotFound, Corruption."""
         start, end = start - record.offset, end - record.offset
         if record.objects is None:
             return record.data[start:end] or bytes(end - start)
         parts = []
         for block in range(start // BLOCK, (end - 1) // BLOCK + 1):
             low, high = max(start, block * BLOCK), min(end, (block + 1) * BLOCK)
-            whole = self._block(node, record, block, fetch=ahead)
-            if ahead and (block + 1) * BLOCK < record.length:
-                self._block(node, record, block + 1, fetch=True)
+            name = record.objects.name(node, block)
+            if (whole := self._blocks.get(name)) is not None:
+                self._blocks.move_to_end(name)
+                if high == min(record.length, (block + 1) * BLOCK):
+                    self._spent.add(name)
             first = low // PIECE * PIECE if whole is None else block * BLOCK
             data = await (self._get(node, record, first, high) if whole is None else asyncio.shield(whole))
             parts.append(data[low - first : high - first])
         return b"".join(parts)
 
-    def _block(self, node: int, record: Record, block: int, *, fetch: bool) -> asyncio.Task[bytes] | None:
-        assert record.objects is not None
-        name = record.objects.name(node, block)
-        if name in self._blocks:
-            self._blocks.move_to_end(name)
-        elif fetch:
-            if len(self._blocks) >= _READ_AHEAD:
-                oldest = next((known for known, task in self._blocks.items() if task.done()), None)
-                if oldest is None:
-                    return None
-                del self._blocks[oldest]
-            task = self._blocks[name] = asyncio.ensure_future(
-                self._get(node, record, block * BLOCK, (block + 1) * BLOCK)
-            )
-            task.add_done_callback(lambda _: (task.cancelled() or task.exception()) and self._blocks.pop(name, None))
-        return self._blocks.get(name)
+    def fetch_ahead(self, node: int, record: Record, start: int, end: int, *, needed: bool) -> None:
+        """Begins to fetch the blocks with these bytes of the file. needed: the first one now; only that may take the
+        place of a block that has not been read yet, or else many readers would take turns in fetching in vain."""
+        if record.objects is None:
+            return
+        for block in range((start - record.offset) // BLOCK, (end - 1 - record.offset) // BLOCK + 1):
+            name = record.objects.name(node, block)
+            if name not in self._blocks:
+                if len(self._blocks) >= _READ_AHEAD:
+                    done = [known for known, task in self._blocks.items() if task.done()]
+                    idle = [known for known in done if known in self._spent] or (done if needed else [])
+                    if not idle:
+                        return
+                    self._forget(idle[0])
+                self._blocks[name] = asyncio.ensure_future(self._get(node, record, block * BLOCK, (block + 1) * BLOCK))
+                self._blocks[name].add_done_callback(partial(self._fetched, name))
+            needed = False
+
+    def _fetched(self, name: str, task: asyncio.Task[bytes]) -> None:
+        if task.cancelled() or task.exception():
+            self._forget(name)
+
+    def _forget(self, name: str) -> None:
+        self._blocks.pop(name, None)
+        self._spent.discard(name)
 
     async def _get(self, node: int, record: Record, start: int, end: int) -> bytes:
         """Whole pieces of one block, from `start` of the record to `end` at least."""

@@ -2,7 +2,8 @@
 
 A write goes to the newest stage. A flush takes the stages that are there, puts their data into the store, has the
 records committed, and only then removes them; writes meanwhile begin a new stage. Whatever else changes the content
-flushes first, so that the order of changes is the same here and for everybody.
+flushes first, so that the order of changes is the same here and for everybody. A stage that is full is
+uploaded at once, beside those before it, and only committed after them.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from curve_storage.client.files.cache import Cache
+from curve_storage.client.files.cached_file import Read, down, up
 from curve_storage.client.files.content import Content
 from curve_storage.client.files.objects import RecordObjects, all_or_undone
 from curve_storage.client.files.partitions import Partitions
@@ -26,9 +29,11 @@ from curve_storage.files.model import CHUNK, INLINE, Inode, Record
 from curve_storage.files.requests import MOST_RECORDS, Allocate, Append, SetAttributes, Write
 from curve_storage.units import MiB
 
-FLUSH_AT: Final = 32 * MiB
+FLUSH_AT: Final = 16 * MiB
 """Bytes of a stage from which on it is flushed unasked; at twice as much writes wait."""
-_MOST_PARTS: Final = 16384
+_MOST_PARTS: Final = 8192
+_MOST_UPLOADS: Final = 4
+"""Full stages of one file on their way, from which on writes wait."""
 _CHUNKS_AT_ONCE: Final = 8
 """In one command: their checksums take room."""
 
@@ -46,6 +51,7 @@ class OpenFile:
         partitions: Partitions,
         objects: RecordObjects,
         on_changed: Callable[[Inode], None],
+        cache: Cache | None = None,
     ) -> None:
         self.node = node
         self.content = Content(node, partitions, objects)
@@ -60,7 +66,11 @@ class OpenFile:
         self._partitions = partitions
         self._objects = objects
         self._on_changed = on_changed
+        self._cache = cache
         self._growing: Stage | None = None
+        self._uploads: dict[Stage, asyncio.Task[list[Record]]] = {}
+        """Of the first batch of full stages. There are none after a refusal."""
+        self._moved = asyncio.Event()
 
     def view(self, inode: Inode) -> Inode:
         """With what is staged."""
@@ -76,7 +86,7 @@ class OpenFile:
     def fullness(self) -> float:
         """From 1 on it is time for a flush."""
         stage = self._growing
-        return 0.0 if stage is None else max(stage.size / FLUSH_AT, len(stage.extents) / _MOST_PARTS)
+        return 0.0 if stage is None else max(stage.written / FLUSH_AT, len(stage.extents) / _MOST_PARTS)
 
     def write(self, offset: int, data: memoryview, time: int) -> None:
         """Raises OSError of the node's own disk."""
@@ -85,62 +95,119 @@ class OpenFile:
             self.stages.append(self._growing)
         self._growing.write(offset, data, time)
 
+    def seal(self) -> Stage | None:
+        """When the newest stage is full: its upload begins, and it is returned for `flush`."""
+        stage = self._growing
+        if stage is None or self.refused or self.fullness < 1:
+            return None
+        self._growing = None
+        self._uploads[stage] = asyncio.ensure_future(self._upload(stage, next(_batches(stage)), check=True))
+        return stage
+
+    async def room(self) -> None:
+        """Until the store has caught up enough for more writes."""
+        while len(self._uploads) >= _MOST_UPLOADS:
+            self._moved.clear()
+            await self._moved.wait()
+
+    def stop(self) -> None:
+        for task in self._uploads.values():
+            task.cancel()
+
     async def read(self, offset: int, size: int) -> bytes | bytearray:
         # What is staged first: a flush that ends meanwhile takes it away, after the content has got it.
         staged = [part for stage in self.stages for part in stage.parts(offset, offset + size)]
         end = min(offset + size, max((stage.extents.end for stage in self.stages), default=0))
         if staged and len(staged[-1][1]) == size:
             return staged[-1][1]
-        data = await self.content.read(offset, size)
+        stored = await self._stored(offset, size)
+        if not staged and len(stored) >= end - offset:
+            return stored
+        data = bytearray(stored)
         data += bytes(max(0, end - offset - len(data)))
         for start, part in staged:
             data[start - offset : start - offset + len(part)] = part
         return data
 
-    async def flush(self) -> None:
+    async def _stored(self, offset: int, size: int) -> bytes | bytearray:
+        inode, cache = await self.content.known(), self._cache
+        if cache is None or not cache.takes(inode) or offset >= inode.size:
+            return await self.content.read(offset, size)
+        found = await cache.read(inode, offset, min(offset + size, inode.size))
+        if found is not None and self.content.learn(None).version == inode.version:
+            return found
+        start = down(offset)
+        data = await self.content.read(start, up(offset + size) - start)
+        if self.content.learn(None).version == inode.version:  # else it may be of both
+            cache.fill(inode, start, data)
+        return data[offset - start : offset - start + size]
+
+    async def flush(self, up_to: Stage | None = None) -> None:
         """All that was written before is durable, and seen by who opens the file. Raises OSError, CurveError: it stays
-        staged then."""
+        staged then. up_to: no more than this one that was sealed, and nothing if that has been tried."""
         async with self.flushing:
-            await self._flush()
+            if up_to is None:
+                await self._flush()
+            elif up_to in self._uploads:
+                await self._store_all(self.stages[: self.stages.index(up_to) + 1])
 
     async def _flush(self) -> None:
         self._growing, self.refused = None, False
+        await self._store_all(list(self.stages))
+
+    async def _store_all(self, stages: list[Stage]) -> None:
         try:
-            for stage in list(self.stages):
+            for stage in stages:
                 await asyncio.create_task(self._store(stage))  # its answers are kept for as long as their task lives
         except Exception:
             self.refused = True
+            while self._uploads:
+                with suppress(OSError, CurveError):
+                    await self._undo(await self._uploaded(next(iter(self._uploads))))
             self._growing = self.stages[-1]  # else each further attempt would begin another one
             raise
 
     async def _store(self, stage: Stage) -> None:
-        checked = 0
-        for size in stage.check():
-            if (checked := checked + size) >= MiB:
-                checked = 0
-                await asyncio.sleep(0)
+        if not stage.extents:
+            list(stage.check())  # it may be empty because its first write is damaged
         for batch, ranges in enumerate(_batches(stage)):
-            records = await all_or_undone(
-                (self._record(low, high - low, stage.read) for low, high in ranges), self._undo
-            )
+            begun = stage in self._uploads
+            records = await (self._uploaded(stage) if begun else self._upload(stage, ranges, check=not batch))
             try:
-                await self._commit(Write(self.node, records, stage.time), stage.name(batch))
+                await self._commit(Write(self.node, records, stage.time), stage.name(batch), stage.read)
             except OSError:
                 stage.refuse()
                 raise
         stage.remove()
         self.stages.remove(stage)
 
+    async def _upload(self, stage: Stage, ranges: list[tuple[int, int]], *, check: bool) -> list[Record]:
+        checked = 0
+        for size in stage.check() if check else ():
+            if (checked := checked + size) >= MiB:
+                checked = 0
+                await asyncio.sleep(0)
+        return await all_or_undone((self._record(low, high - low, stage.read) for low, high in ranges), self._undo)
+
+    async def _uploaded(self, stage: Stage) -> list[Record]:
+        try:
+            return await self._uploads[stage]
+        finally:
+            del self._uploads[stage]
+            self._moved.set()
+
     async def _undo(self, records: list[Record]) -> None:
         await self._objects.delete((self.node, record) for record in records)
 
-    async def _record(self, offset: int, length: int, read: Callable[[int, int], bytes]) -> Record:
+    async def _record(self, offset: int, length: int, read: Read) -> Record:
         if offset + length <= INLINE:
             return Record(offset, length, data=read(offset, length))
         return await self._objects.write(self.node, offset, length, read)
 
-    async def _commit(self, command: Write | Append, unique: int) -> bool:
-        """False: an append does not fit. Its objects stay, since a late copy of the command still may."""
+    async def _commit(self, command: Write | Append, unique: int, read: Read | None = None) -> bool:
+        """False: an append does not fit. Its objects stay, since a late copy of the command still may. read: gives its
+        data, for the cache."""
+        before = self.content.inode
         try:
             reply = await self._partitions.change(self.node, command, unique, expected=(errno.ERANGE,))
         except OSError:
@@ -151,6 +218,9 @@ class OpenFile:
             self.content.learn(reply.inode)
         else:
             self._changed(reply.inode, by_the_kernel=isinstance(command, Write))
+            if self._cache is not None and read is not None and reply.inode is not None:
+                ranges = [(record.offset, record.end) for record in command.records]
+                await self._cache.written(before, reply.inode, ranges, read)
         return not reply.errno
 
     async def write_through(self, unique: int, offset: int, data: memoryview, time: int) -> None:
@@ -161,7 +231,7 @@ class OpenFile:
 
         await self.flush()
         parts = (self._record(low, high - low, read) for low, high in _by_chunks(offset, offset + len(data)))
-        await self._commit(Write(self.node, await all_or_undone(parts, self._undo), time), unique)
+        await self._commit(Write(self.node, await all_or_undone(parts, self._undo), time), unique, read)
 
     async def append(self, unique: int, data: bytes, time: int) -> None:
         """At the end that the file has for all mounts; durable when it returns."""

@@ -25,14 +25,14 @@ _HEAD: Final = _FIELDS.size + 4
 
 class Stage:
     """extents: of the file, each with what has to be added to an offset in it to find its data here. size: bytes of
-    this; time: of the last write; answered: the metaservers have refused it, or it is gone. All methods raise
-    OSError."""
+    this, written: of its data; time: of the last write; answered: the metaservers have refused it, or it is gone. All
+    methods raise OSError."""
 
     def __init__(self, folder: Path, node: int, number: int) -> None:
         """What is there already is read; a write that was cut short was never answered, and goes."""
         self.number = number
         self.extents: Extents[int] = Extents()
-        self.size = self.time = 0
+        self.size = self.written = self.time = 0
         self.answered = False
         self._path = folder / f"{node}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -76,6 +76,7 @@ class Stage:
     def _note(self, offset: int, length: int, time: int) -> None:
         self.extents.cover(offset, offset + length, self.size + _HEAD - offset)
         self.size += _HEAD + length
+        self.written += length
         self.time = time
 
     def parts(self, start: int, end: int) -> list[tuple[int, bytes]]:
@@ -89,6 +90,13 @@ class Stage:
 
     def read(self, offset: int, length: int) -> bytes:
         """Of a range without gaps."""
+        found = self.extents.within(offset, offset + length)
+        places = [(low + shift, high + shift) for low, high, shift in found]
+        first, last = min(low for low, _ in places), max(high for _, high in places)
+        if len(found) > 1 and last - first <= 2 * length:  # written in a row: one system call does
+            data = memoryview(os.pread(self._file, last - first, first))
+            if len(data) == last - first:
+                return b"".join(data[low - first : high - first] for low, high in places)
         return b"".join(data for _, data in self.parts(offset, offset + length))
 
     def name(self, batch: int) -> int:
