@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -32,14 +33,17 @@ class ControlServer:
 
     def start(self) -> None:
         self._listener = packet.listen(str(self._path))
+        self._file = self._path.stat()
         self._loop.add_reader(self._listener.fileno(), self._accept)
 
     def stop(self) -> None:
         if self._listener is not None:
             self._loop.remove_reader(self._listener.fileno())
+            with suppress(FileNotFoundError):
+                if os.path.samestat(self._path.stat(), self._file):  # names begin anew with each attachment
+                    self._path.unlink()
             self._listener.close()
             self._listener = None
-            self._path.unlink(missing_ok=True)
 
     def _accept(self) -> None:
         assert self._listener is not None

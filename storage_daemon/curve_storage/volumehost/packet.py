@@ -59,7 +59,7 @@ def listen(path: str) -> socket.socket:
         listener.bind(path)
     finally:
         os.umask(mask)
-    listener.listen(64)
+    listener.listen(socket.SOMAXCONN)
     return listener
 
 

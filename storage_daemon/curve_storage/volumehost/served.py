@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage.clock import Clock
-from curve_storage.errors import CurveError, FailedPrecondition, NotFound
+from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NotFound
 from curve_storage.fuse.handshake import SessionFacts
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.config import VolumeHostConfig
@@ -31,6 +31,7 @@ _PING_EVERY = 1.0
 PROBE = 15.0  # seconds for a call on a mount
 CLOSE = 8.0  # seconds a data process may take to close what it serves after the unmount
 STOP = 5.0
+_KEEPER = 60.0  # seconds that a keeper which has answered once is waited for
 _SHORT_LIFE = 1.0  # a process that lived less than this many seconds is replaced with a growing delay
 _STALL_AFTER = 15.0  # age in seconds of the oldest request
 
@@ -159,10 +160,7 @@ class Served(ABC):
         best = min(found, key=lambda each: ranks.get(each.report.get("stage"), 3), default=None)
         if best is not None:
             self._observe(best.report)
-        for process in found:  # before any is killed: it may be the last with the descriptor
-            self.process = process
-            with suppress(CurveError, OSError):
-                await self.ensure_kept(await self._keeper.names())
+        await self._collect(sorted(found, key=lambda each: each is not best))
         self.process = best if best is not None and best.report.get("stage") in ("serving", "opening") else None
         for process in found:
             if process is not self.process:
@@ -174,6 +172,42 @@ class Served(ABC):
             elif "prepared" not in self.report and len(found) > 1:
                 self.process.kill()  # of the first release: it would answer errors even after it has given way
         self._supervise()
+
+    async def _collect(self, found: list[DataProcess]) -> None:
+        """Before any of them is killed: it may be the last with the descriptor. The first that answers gives it."""
+        until = self._clock.monotonic() + _KEEPER
+        for process in found:
+            self.process = process
+            while True:
+                try:
+                    await self.ensure_kept(await self._keeper.names())
+                except (CurveError, OSError) as error:
+                    if getattr(error, "where", "") == str(self._keeper.path) and self._clock.monotonic() < until:
+                        await asyncio.sleep(0.2)
+                        continue
+                break
+        self.process = None
+
+    async def _rescued(self) -> bool:
+        """The keeper has no descriptor. While the connection lives, a process that is still starting may have it."""
+        until = self._clock.monotonic() + PROBE
+        while self._clock.monotonic() < until:
+            if found := await self._find_processes():
+                self._observe(found[0].report)
+                await self._collect(found)
+                if self._kept in await self._keeper.names():
+                    for process in found:
+                        process.kill()
+                        await process.end(STOP)
+                    return True
+            try:
+                await probe("statfs", self._mount_point, deadline=3.0)
+            except DeadlineExceeded:
+                continue
+            except CurveError:
+                pass
+            break  # the connection has ended, or nothing is mounted there
+        return False
 
     def _watched(self, report: dict[str, Any]) -> None:
         self._observe(report)
@@ -222,6 +256,8 @@ class Served(ABC):
             try:
                 descriptor, blob = await self._keeper.get(self._kept)
             except NotFound:
+                if await self._rescued():
+                    return  # the next round starts a process
                 await self._connection_lost()
                 self._log.error(str(self._failure))
                 return

@@ -11,7 +11,9 @@ import asyncio
 import gc
 import json
 import os
+import select
 import signal
+import socket
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -36,7 +38,7 @@ from curve_storage.volumehost.spare import await_arguments, orphaned
 DRAIN = 1.0  # seconds a predecessor answers what it holds; the rest is repeated to its successor
 _CLOSE = 3.0
 _RETRY = 0.5
-_ORPHAN = 20.0
+_ORPHAN = 20.0  # seconds that a running host has to find a process of its predecessor
 _log = logs.get("serving")
 
 
@@ -89,6 +91,8 @@ class Serving(ABC):
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, lambda: loop.create_task(self._stop()))
+        if orphaned() and not _connected(self._arguments.descriptor):
+            return 0  # it has nothing to hand on, and the name of its socket may be another's by now
         self._control.start()
         opening = loop.create_task(self._stand_aside() if orphaned() else self._begin())
         await self._finished.wait()
@@ -106,7 +110,10 @@ class Serving(ABC):
         may need the descriptor."""
         _log.warning("the host has ended before this process could be found; it serves nothing")
         self._stage = Stage.STANDBY
-        await asyncio.sleep(_ORPHAN)
+        left, host = _ORPHAN, self._arguments.control.parents[2] / "host.sock"  # see `state` for the folders
+        while left > 0 and _connected(self._arguments.descriptor):
+            await asyncio.sleep(_RETRY)
+            left = left - _RETRY if _listens(host) else _ORPHAN
         self._finished.set()
 
     async def _begin(self) -> None:
@@ -234,6 +241,20 @@ class Serving(ABC):
             "facts": self._facts.as_dict() if self._facts is not None else None,
             **load_of(self._session),
         }
+
+
+def _connected(descriptor: int) -> bool:
+    """Whether this is the descriptor of a FUSE connection that has not ended."""
+    if descriptor < 0:
+        return False
+    poll = select.poll()
+    poll.register(descriptor, select.POLLERR)
+    return not poll.poll(0)
+
+
+def _listens(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as connection:
+        return connection.connect_ex(str(path)) == 0
 
 
 def load_of(source: Any) -> dict[str, Any]:
