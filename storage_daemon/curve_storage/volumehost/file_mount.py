@@ -21,11 +21,12 @@ from curve_storage.fuse import mount
 from curve_storage.mountinfo import Mount, mounts, visible
 from curve_storage.volumehost import abort, mount_state
 from curve_storage.volumehost.config import VolumeHostConfig
-from curve_storage.volumehost.mount_state import FINISHED, MountState
+from curve_storage.volumehost.mount_state import FINISHED, UNRELEASED, MountState
 from curve_storage.volumehost.packet_client import KeeperClient
 from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.served import CLOSE, PROBE, STOP, Condition, Served
 from curve_storage.volumehost.spare import Spare
+from curve_storage.volumehost.state import write_whole
 
 _FINISH = 30.0
 """Seconds that an unmount waits for the last writes."""
@@ -139,8 +140,10 @@ class FileMount(Served):
     async def _keep_served(self) -> None:
         await super()._keep_served()
         self.released = self._failure is None
-        while self.released or not self.mounted():  # one that is lost stays until it is unmounted: else writes would
-            try:  # go to the directory below it
+        while not self.released and self.mounted():  # one that is lost stays until it is unmounted: else writes
+            await asyncio.sleep(STOP)  # would go to the directory below it
+        while True:
+            try:
                 return await self._tear_down()
             except (CurveError, OSError) as error:
                 self._log.warning("a mount that has ended cannot be forgotten yet", reason=str(error))
@@ -161,6 +164,9 @@ class FileMount(Served):
         if visible(self._mount_point, mounts()) in found:
             with suppress(NotFound):
                 await probe("unmount-lazy", self._mount_point, deadline=PROBE)
+        if not self.released:
+            with suppress(OSError):  # a full disk must not keep the mount
+                write_whole(self._folder.with_suffix(UNRELEASED), b"")
         await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
         self.process = None
         self._gone.set()

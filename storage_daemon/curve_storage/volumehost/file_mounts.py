@@ -16,7 +16,7 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost import mount_state
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.file_mount import FileMount
-from curve_storage.volumehost.mount_state import MountState
+from curve_storage.volumehost.mount_state import UNRELEASED, MountState
 from curve_storage.volumehost.packet_client import KeeperClient
 from curve_storage.volumehost.spare import Spare
 
@@ -42,6 +42,8 @@ class FileMounts:
     async def start(self) -> list[str]:
         """Every mount gets its data process back; a sentence for each that cannot."""
         problems = []
+        for note in self._config.mounts.glob("[0-9a-f]" * 16 + UNRELEASED):
+            self._release_beside(int(note.stem, 16))
         for folder in sorted(self._config.mounts.glob("[0-9a-f]" * 16)):
             try:
                 state = mount_state.load(folder)
@@ -110,15 +112,19 @@ class FileMounts:
         self.all.pop(mount.state.id, None)
         _log.info("unmounted", filesystem=mount.state.filesystem, path=mount.state.path)
         if not mount.released:
-            task = asyncio.get_running_loop().create_task(self._release(mount.state.id))
-            self._releases.add(task)
-            task.add_done_callback(self._releases.discard)
+            self._release_beside(mount.state.id)
+
+    def _release_beside(self, number: int) -> None:
+        task = asyncio.get_running_loop().create_task(self._release(number))
+        self._releases.add(task)
+        task.add_done_callback(self._releases.discard)
 
     async def _release(self, number: int) -> None:
         """No data process has told the MDS."""
         while True:
             try:
                 await self._mds().filesystems.ReleaseMount(filesystems_pb2.ReleaseRequest(mount_id=number))
+                (self._config.mounts / f"{number:016x}{UNRELEASED}").unlink(missing_ok=True)
                 return
             except CurveError as error:
                 _log.warning("the MDS does not know yet that a mount has ended", reason=str(error))

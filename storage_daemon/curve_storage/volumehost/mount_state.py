@@ -1,7 +1,8 @@
 """What the host knows of each mount of a file system across its own restarts.
 
 Layout of a mount's folder, `mounts/<id, 16 hex>`: `state.json` and its copy, `control.<generation>`, `process.log`, and
-what its data processes keep there (`client.files`).
+what its data processes keep there (`client.files`). `mounts/<id>.unreleased` is there from the end of a
+mount until the MDS knows of it.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from curve_storage.volumehost.state import write_whole
 
 FINISHED: Final = "finished"
 """A file by which the last data process says that nothing is left to do."""
+UNRELEASED: Final = ".unreleased"
 STATE: Final = "state.json"
 _VERSION: Final = 1
 
