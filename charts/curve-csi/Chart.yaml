@@ -1,8 +1,8 @@
 apiVersion: v2
 name: curve-csi
-description: CSI driver, volume host and keeper of Curve block volumes
+description: CSI drivers of Curve block volumes and shared file systems, with volume host and keeper
 type: application
 version: 0.2.0
 appVersion: "0.2.0"
 kubeVersion: ">=1.29.0-0"
-keywords: [storage, block, csi, curve]
+keywords: [storage, block, filesystem, csi, curve]

@@ -13,12 +13,17 @@ cluster:
   # Name of the CurveCluster in the release's namespace: ConfigMap <name>-client and Secret <name>-client-tls are its.
   name: curve
 
+drivers:
+  block: true  # volumes for one node at a time
+  fs: true  # the shared file system; its node plugin has the port after node.httpPort
+# Of the block driver. That of the file system has "fs." in the place of "block.", or else before it.
 driverName: block.csi.curve.io
 kubeletDir: /var/lib/kubelet
 # Folder of volume host and keeper on the nodes. The sockets are in its sub-folder volumehost.
 dataDir: /var/lib/curve
 logLevel: info
 
+# Of the block driver
 csiDriver:
   # file: the kubelet sets a volume's group only for file systems that need it
   fsGroupPolicy: File

@@ -1,3 +1,3 @@
-"""The CSI driver of Curve block volumes."""
+"""The CSI drivers of Curve: `block` and `fs`. The modules beside them are what both use."""
 
 import curve_storage as curve_storage  # first of all: it sets what gRPC reads at its import

@@ -28,7 +28,7 @@ def volume_condition(status: mds.StatusReply) -> Condition:
     return Condition(True, reasons or "Some replicas are missing", csi.DEGRADED)
 
 
-def attachment_condition(attachment: host.Attachment) -> Condition:
+def attachment_condition(attachment: host.Attachment | host.Mount) -> Condition:
     if attachment.health == host.HEALTH_HEALTHY:
         return HEALTHY
     if attachment.health == host.HEALTH_STALLED:

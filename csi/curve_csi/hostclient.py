@@ -68,5 +68,12 @@ class VolumeHost:
         reply = await self._call(self._stub.Resize, request, ATTACH_DEADLINE)
         return reply.attachment
 
+    async def mount(self, filesystem: str, path: str) -> host.Mount:
+        request = host.MountRequest(filesystem=filesystem, path=path)
+        return await self._call(self._stub.MountFilesystem, request, ATTACH_DEADLINE)
+
+    async def mounts(self) -> list[host.Mount]:
+        return list((await self._call(self._stub.ListMounts, host.ListRequest(), DEADLINE)).mounts)
+
     async def info(self, deadline: float) -> host.InfoReply:
         return await self._call(self._stub.Info, host.InfoRequest(), deadline)

@@ -16,7 +16,8 @@ class IdentityService(csi_pb2_grpc.IdentityServicer):
     """`ready` answers whether the backend can be reached; not ready is an answer, never an error, because
     a failing probe restarts pods, which helps nobody when the MDS is away."""
 
-    def __init__(self, driver: str, ready: Callable[[], Awaitable[bool]]) -> None:
+    def __init__(self, driver: str, ready: Callable[[], Awaitable[bool]], *, topology: bool = True) -> None:
+        self._topology = topology
         self._driver = driver
         self._ready = ready
 
@@ -27,10 +28,10 @@ class IdentityService(csi_pb2_grpc.IdentityServicer):
         self, request: csi.GetPluginCapabilitiesRequest, context: Any
     ) -> csi.GetPluginCapabilitiesResponse:
         service, expansion = csi.PluginCapability.Service, csi.PluginCapability.VolumeExpansion
+        kinds = [service.CONTROLLER_SERVICE] + [service.VOLUME_ACCESSIBILITY_CONSTRAINTS] * self._topology
         return csi.GetPluginCapabilitiesResponse(
             capabilities=[
-                csi.PluginCapability(service=service(type=service.CONTROLLER_SERVICE)),
-                csi.PluginCapability(service=service(type=service.VOLUME_ACCESSIBILITY_CONSTRAINTS)),
+                *(csi.PluginCapability(service=service(type=kind)) for kind in kinds),
                 csi.PluginCapability(volume_expansion=expansion(type=expansion.ONLINE)),
             ]
         )

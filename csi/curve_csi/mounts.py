@@ -7,17 +7,21 @@ import ctypes
 import errno
 import os
 import stat
+import threading
 from collections.abc import Sequence
+from concurrent.futures import Future
 from pathlib import Path
 
 from curve_csi.commands import run
-from curve_storage.errors import FailedPrecondition, Internal, InUse
+from curve_storage.errors import DeadlineExceeded, FailedPrecondition, Internal, InUse
 from curve_storage.mountinfo import Mount, mounts, visible
 
 DEADLINE = 60.0
 STANDSTILL = 600.0  # a mount replays the journal, which takes long on slow storage
 NO_REPLAY = {"ext4": "noload", "xfs": "norecovery"}
 MNT_DETACH = 2
+UMOUNT_NOFOLLOW = 8
+TEAR_DOWN = 5.0
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -88,6 +92,28 @@ async def unmount(target: str) -> None:
                 raise FailedPrecondition(
                     f"cannot unmount: {error.strerror}", where=target, todo="See the node's kernel log"
                 ) from error
+
+
+async def detach(target: str) -> None:
+    """Takes everything at `target` out of the mount table, also when it is busy or does not answer; what is open there
+    stays usable. Raises FailedPrecondition, DeadlineExceeded."""
+
+    def call(done: Future[int]) -> None:
+        failed = _libc.umount2(os.fsencode(target), MNT_DETACH | UMOUNT_NOFOLLOW)
+        done.set_result(ctypes.get_errno() if failed else 0)
+
+    while (found := at(target)) is not None:
+        # The last unmount of a file system waits for its server. In a thread of a pool that would stop later calls.
+        done: Future[int] = Future()
+        done.set_running_or_notify_cancel()
+        threading.Thread(target=call, args=(done,), daemon=True).start()
+        if not (await asyncio.wait([asyncio.wrap_future(done)], timeout=TEAR_DOWN))[0]:
+            if at(target) == found:
+                raise DeadlineExceeded("the unmount does not return", where=target, todo="It is tried again")
+        elif done.result() and at(target) == found:
+            raise FailedPrecondition(
+                f"cannot unmount: {os.strerror(done.result())}", where=target, todo="See the node's kernel log"
+            )
 
 
 def remove_folder(target: str) -> None:

@@ -84,3 +84,13 @@ affinity: {{- toYaml . | nindent 2 }}
     - {key: tls.crt, path: tls/tls.crt}
     - {key: tls.key, path: tls/tls.key}
 {{- end }}
+{{- /* kind → name of each driver that is on, as YAML. Values kept from a release without `drivers` have both. */ -}}
+{{- define "curve-csi.drivers" -}}
+{{- $on := .Values.drivers | default dict -}}
+{{- $names := dict "block" .Values.driverName "fs" (printf "fs.%s" (trimPrefix "block." .Values.driverName)) -}}
+{{- range $kind := list "block" "fs" }}
+{{- if eq (toString (get $on $kind)) "false" }}{{ $_ := unset $names $kind }}{{ end }}
+{{- end }}
+{{- if not $names }}{{ fail "drivers.block and drivers.fs are both off: switch one on" }}{{ end }}
+{{- toYaml $names }}
+{{- end }}

@@ -1,29 +1,32 @@
+{{- range $kind, $name := include "curve-csi.drivers" . | fromYaml }}
+{{- $component := eq $kind "block" | ternary "controller" "fs-controller" }}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: curve-csi-controller
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "curve-csi.labels" . | nindent 4 }}
+  name: curve-csi-{{ $component }}
+  namespace: {{ $.Release.Namespace }}
+  labels: {{- include "curve-csi.labels" $ | nindent 4 }}
 spec:
-  replicas: {{ .Values.controller.replicas }}
+  replicas: {{ $.Values.controller.replicas }}
   selector:
     matchLabels:
-      {{- include "curve-csi.selector" . | nindent 6 }}
-      app.kubernetes.io/component: controller
+      {{- include "curve-csi.selector" $ | nindent 6 }}
+      app.kubernetes.io/component: {{ $component }}
   template:
     metadata:
       labels:
-        {{- include "curve-csi.selector" . | nindent 8 }}
-        app.kubernetes.io/component: controller
-      {{- with .Values.controller.podAnnotations }}
+        {{- include "curve-csi.selector" $ | nindent 8 }}
+        app.kubernetes.io/component: {{ $component }}
+      {{- with $.Values.controller.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
       serviceAccountName: curve-csi-controller
-      {{- include "curve-csi.podCommon" (dict "root" . "part" (omit .Values.controller "affinity")) | nindent 6 }}
+      {{- include "curve-csi.podCommon" (dict "root" $ "part" (omit $.Values.controller "affinity")) | nindent 6 }}
       affinity:
-        {{- if .Values.controller.affinity }}
-        {{- toYaml .Values.controller.affinity | nindent 8 }}
+        {{- if $.Values.controller.affinity }}
+        {{- toYaml $.Values.controller.affinity | nindent 8 }}
         {{- else }}
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -32,8 +35,8 @@ spec:
               topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels:
-                  {{- include "curve-csi.selector" . | nindent 18 }}
-                  app.kubernetes.io/component: controller
+                  {{- include "curve-csi.selector" $ | nindent 18 }}
+                  app.kubernetes.io/component: {{ $component }}
         {{- end }}
       # one user for all containers: the socket is readable by its owner only
       securityContext:
@@ -44,17 +47,20 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: driver
-        image: {{ include "curve-csi.image" . }}
-        imagePullPolicy: {{ .Values.image.pullPolicy }}
+        image: {{ include "curve-csi.image" $ }}
+        imagePullPolicy: {{ $.Values.image.pullPolicy }}
         command: [curve-csi, controller]
         args:
         - --endpoint=unix:///csi/csi.sock
-        - --driver-name={{ .Values.driverName }}
+        {{- if eq $kind "fs" }}
+        - --kind=fs
+        {{- end }}
+        - --driver-name={{ $name }}
         - --client=/etc/curve/client.yaml
-        - --http=0.0.0.0:{{ .Values.controller.httpPort }}
-        - --log-level={{ .Values.logLevel }}
+        - --http=0.0.0.0:{{ $.Values.controller.httpPort }}
+        - --log-level={{ $.Values.logLevel }}
         ports:
-        - {name: http, containerPort: {{ .Values.controller.httpPort }}}
+        - {name: http, containerPort: {{ $.Values.controller.httpPort }}}
         startupProbe:
           httpGet: {path: /healthz, port: http}
           periodSeconds: 1
@@ -68,7 +74,7 @@ spec:
           httpGet: {path: /readyz, port: http}
           periodSeconds: 5
           timeoutSeconds: 5
-        resources: {{- toYaml .Values.controller.resources | nindent 10 }}
+        resources: {{- toYaml $.Values.controller.resources | nindent 10 }}
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -77,15 +83,19 @@ spec:
         - {name: socket, mountPath: /csi}
         - {name: config, mountPath: /etc/curve, readOnly: true}
         - {name: tmp, mountPath: /tmp}
+      {{- if eq $kind "fs" }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "name" "provisioner" "args" (list "--extra-create-metadata")) | nindent 6 }}
+      {{- else }}
       {{- /* Told of no topology where nobody asks for one: it would take it from any node, remember it for the claim, and
              fail for ever when that node has lost its zone meanwhile. */}}
       {{- $provisioner := list "--extra-create-metadata" "--default-fstype=ext4" "--feature-gates=Topology=true" "--immediate-topology=false" }}
-      {{- if .Values.csiDriver.storageCapacity }}
+      {{- if $.Values.csiDriver.storageCapacity }}
       {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-ownerref-level=2") }}
       {{- end }}
-      {{- include "curve-csi.sidecar" (dict "root" . "name" "provisioner" "args" $provisioner) | nindent 6 }}
-      {{- include "curve-csi.sidecar" (dict "root" . "name" "attacher" "args" (list "--default-fstype=ext4")) | nindent 6 }}
-      {{- include "curve-csi.sidecar" (dict "root" . "name" "resizer" "args" (list "--handle-volume-inuse-error=false")) | nindent 6 }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "name" "provisioner" "args" $provisioner) | nindent 6 }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "name" "attacher" "args" (list "--default-fstype=ext4")) | nindent 6 }}
+      {{- end }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "name" "resizer" "args" (list "--handle-volume-inuse-error=false")) | nindent 6 }}
       volumes:
       - {name: socket, emptyDir: {}}
       - {name: tmp, emptyDir: {}}
@@ -93,19 +103,20 @@ spec:
         projected:
           defaultMode: 0440
           sources:
-          {{- include "curve-csi.clientSources" . | nindent 10 }}
-{{- if gt (int .Values.controller.replicas) 1 }}
+          {{- include "curve-csi.clientSources" $ | nindent 10 }}
+{{- if gt (int $.Values.controller.replicas) 1 }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: curve-csi-controller
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "curve-csi.labels" . | nindent 4 }}
+  name: curve-csi-{{ $component }}
+  namespace: {{ $.Release.Namespace }}
+  labels: {{- include "curve-csi.labels" $ | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
     matchLabels:
-      {{- include "curve-csi.selector" . | nindent 6 }}
-      app.kubernetes.io/component: controller
+      {{- include "curve-csi.selector" $ | nindent 6 }}
+      app.kubernetes.io/component: {{ $component }}
+{{- end }}
 {{- end }}

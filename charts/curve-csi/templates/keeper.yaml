@@ -65,11 +65,12 @@ spec:
   podSelector:
     matchLabels: {{- include "curve-csi.selector" . | nindent 6 }}
     matchExpressions:
-    - {key: app.kubernetes.io/component, operator: In, values: [controller, node, volumehost]}
+    - {key: app.kubernetes.io/component, operator: In, values: [controller, fs-controller, node, volumehost]}
   policyTypes: [Ingress]
   ingress:
   - ports:
     - {port: {{ .Values.node.httpPort }}, protocol: TCP}
+    - {port: {{ add1 .Values.node.httpPort }}, protocol: TCP}
     - {port: {{ .Values.controller.httpPort }}, protocol: TCP}
     - {port: {{ .Values.volumehost.httpPort }}, protocol: TCP}
 {{- end }}
@@ -88,5 +89,7 @@ spec:
     matchLabels: {{- include "curve-csi.selector" . | nindent 6 }}
   podMetricsEndpoints:
   - port: http
+    interval: {{ .Values.metrics.podMonitor.interval }}
+  - port: fs-http
     interval: {{ .Values.metrics.podMonitor.interval }}
 {{- end }}

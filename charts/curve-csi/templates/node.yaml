@@ -1,4 +1,6 @@
-# The node plugin: stateless, may restart at any time. Data processes live with the volume host, not here.
+# The node plugins, a container for each driver: stateless, may restart at any time.
+# Data processes live with the volume host, not here.
+{{- $drivers := include "curve-csi.drivers" . | fromYaml }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -23,6 +25,7 @@ spec:
       serviceAccountName: curve-csi-node
       {{- include "curve-csi.podCommon" (dict "root" . "part" .Values.node) | nindent 6 }}
       containers:
+      {{- if $drivers.block }}
       - name: driver
         image: {{ include "curve-csi.image" . }}
         imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -65,9 +68,60 @@ spec:
         - {name: data, mountPath: {{ .Values.dataDir }}, mountPropagation: HostToContainer}
         - {name: dev, mountPath: /dev}
         - {name: tmp, mountPath: /tmp}
+      {{- end }}
+      {{- if $drivers.fs }}
+      - name: fs-driver
+        image: {{ include "curve-csi.image" . }}
+        imagePullPolicy: {{ .Values.image.pullPolicy }}
+        command: [curve-csi, node]
+        args:
+        - --endpoint=unix:///csi/csi.sock
+        - --kind=fs
+        - --driver-name={{ $drivers.fs }}
+        - --volumehost={{ .Values.dataDir }}/volumehost/host.sock
+        - --node-id=$(NODE_NAME)
+        - --mounts-dir={{ .Values.dataDir }}/filesystems
+        - --registration-dir=/registration
+        - --kubelet-dir={{ .Values.kubeletDir }}
+        - --http=0.0.0.0:{{ add1 .Values.node.httpPort }}
+        - --log-level={{ .Values.logLevel }}
+        env:
+        - name: NODE_NAME
+          valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+        ports:
+        - {name: fs-http, containerPort: {{ add1 .Values.node.httpPort }}}
+        startupProbe:
+          httpGet: {path: /healthz, port: fs-http}
+          periodSeconds: 1
+          failureThreshold: 300
+        livenessProbe:
+          httpGet: {path: /healthz, port: fs-http}
+          periodSeconds: 10
+          timeoutSeconds: 5
+          failureThreshold: 6
+        readinessProbe:
+          httpGet: {path: /readyz, port: fs-http}
+          periodSeconds: 5
+          timeoutSeconds: 5
+        resources: {{- toYaml .Values.node.resources | nindent 10 }}
+        securityContext:
+          privileged: true
+        volumeMounts:
+        - {name: fs-plugin, mountPath: /csi}
+        - {name: registration, mountPath: /registration}
+        - {name: kubelet, mountPath: {{ .Values.kubeletDir }}, mountPropagation: Bidirectional}
+        - {name: data, mountPath: {{ .Values.dataDir }}, mountPropagation: Bidirectional}
+        - {name: tmp, mountPath: /tmp}
+      {{- end }}
       volumes:
+      {{- if $drivers.block }}
       - name: plugin
         hostPath: {path: "{{ .Values.kubeletDir }}/plugins/{{ .Values.driverName }}", type: DirectoryOrCreate}
+      {{- end }}
+      {{- if $drivers.fs }}
+      - name: fs-plugin
+        hostPath: {path: "{{ .Values.kubeletDir }}/plugins/{{ $drivers.fs }}", type: DirectoryOrCreate}
+      {{- end }}
       - name: registration
         hostPath: {path: "{{ .Values.kubeletDir }}/plugins_registry", type: DirectoryOrCreate}
       - name: kubelet

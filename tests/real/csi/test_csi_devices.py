@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from curve_csi import blank, filesystem, mounts
+from curve_csi import mounts
+from curve_csi.block import blank, filesystem
 from curve_storage.attach import loop
 from curve_storage.attach.device import Buffer
 from curve_storage.attach.file_device import FileDevice

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from curve_csi import mounts
+from curve_csi.block.node import NodeService
 from curve_csi.hostclient import VolumeHost
-from curve_csi.node import NodeService
 from curve_csi.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import FailedPrecondition, Internal, Unavailable

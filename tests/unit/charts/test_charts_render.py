@@ -228,10 +228,26 @@ def test_controller_is_unprivileged_and_shares_one_user_for_the_socket() -> None
 
 
 def test_driver_object() -> None:
-    (driver,) = [item for item in render("curve-csi") if item["kind"] == "CSIDriver"]
+    driver, shared = [item for item in render("curve-csi") if item["kind"] == "CSIDriver"]
     assert driver["metadata"]["name"] == "block.csi.curve.io"
     assert driver["spec"]["attachRequired"] is True
     assert driver["spec"]["fsGroupPolicy"] == "File"
+    assert (shared["metadata"]["name"], shared["spec"]["attachRequired"]) == ("fs.csi.curve.io", False)
+
+
+@pytest.mark.parametrize(("off", "on", "sidecars"), [("fs", "block", 3), ("block", "fs", 2)])
+def test_each_driver_can_be_left_out(off: str, on: str, sidecars: int) -> None:
+    from curve_csi.options import parse
+
+    documents = render("curve-csi", f"drivers.{off}=false", "driverName=block.second.example")
+    name = f"{on}.second.example"
+    assert [item["metadata"]["name"] for item in documents if item["kind"] == "CSIDriver"] == [name]
+    found = [one for _, one in containers(documents)]
+    plugins = [parse([*one["command"][1:], *one["args"]]) for one in found if "curve-csi" in one.get("command", [])]
+    assert {(one.role, one.kind, one.driver) for one in plugins} == {("controller", on, name), ("node", on, name)}
+    assert sum("command" not in one for one in found) == sidecars
+    volumes = dict(pods(documents))["curve-csi-node"]["volumes"]
+    assert f"/var/lib/kubelet/plugins/{name}" in [one.get("hostPath", {}).get("path") for one in volumes]
 
 
 def test_configuration_of_the_volume_host_is_one_it_reads() -> None:
@@ -250,7 +266,7 @@ def test_configuration_of_the_volume_host_is_one_it_reads() -> None:
 
 @pytest.mark.parametrize("role", ["controller", "node"])
 def test_command_lines_are_ones_the_driver_reads(role: str) -> None:
-    from curve_csi.main import parse
+    from curve_csi.options import parse
 
     spec = dict(pods(render("curve-csi")))[f"curve-csi-{role}"]
     options = parse([role, *spec["containers"][0]["args"]])
@@ -326,6 +342,7 @@ def test_every_value_has_another_one_here(chart: str) -> None:
     given = every_value(chart)
     jsonschema.validate(given, schema(chart))
     same = [".".join(path) for path, default in leaves(values(chart)) if at(given, path) in (None, default)]
+    same = [path for path in same if not path.startswith("drivers.")]
     assert not same, f"give these another value in every_value/{chart}.yaml"
 
 
@@ -335,6 +352,8 @@ def test_every_value_has_an_effect(chart: str) -> None:
     given = every_value(chart)
     texts = [manifests(chart, given=given)]
     for path, default in leaves(values(chart)):
+        if path[0] == "drivers":
+            continue
         value = at(given, path)
         short = isinstance(value, bool) or max(map(len, words(value))) < 3
         if short or path[-1] in ("registry", "imageRegistry"):  # one registry hides the other
@@ -355,7 +374,7 @@ NEEDED = {"--enable-capacity": {"POD_NAME", "NAMESPACE"}}
 @pytest.mark.parametrize("changed", [False, True])
 @pytest.mark.parametrize("chart", ["curve-operator", "curve-csi"])
 def test_containers_are_told_what_they_understand(chart: str, changed: bool) -> None:
-    from curve_csi.main import parse
+    from curve_csi.options import parse
     from curve_operator.main import _parser
 
     for name, container in containers(render(chart, given=every_value(chart) if changed else None)):
@@ -396,7 +415,7 @@ def test_options_of_a_sidecar_may_name_its_pod() -> None:
 
 def test_capacity_is_published_when_asked_for() -> None:
     documents = render("curve-csi", "csiDriver.storageCapacity=true")
-    (driver,) = [item for item in documents if item["kind"] == "CSIDriver"]
+    driver, _ = [item for item in documents if item["kind"] == "CSIDriver"]
     assert driver["spec"]["storageCapacity"] is True
     provisioner = dict(containers(documents))["curve-csi-controller/provisioner"]
     assert "--enable-capacity" in provisioner["args"]

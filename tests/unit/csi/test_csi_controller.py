@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,8 +12,8 @@ import grpc
 import pytest
 from grpc import aio
 
-from curve_csi.backend import BlockBackend
-from curve_csi.controller import ControllerService
+from curve_csi.block.backend import BlockBackend
+from curve_csi.block.controller import ControllerService
 from curve_csi.identity import IdentityService
 from curve_csi.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
@@ -119,7 +120,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     front = make_server(interceptors=[RequestLog()])
     controller = ControllerService(backend, FixedNodes({"n1": "z1", "n2": "z2"}), DRIVER)
     csi_pb2_grpc.add_ControllerServicer_to_server(controller, front)
-    csi_pb2_grpc.add_IdentityServicer_to_server(IdentityService(DRIVER, lambda: backend.reachable(1)), front)
+    csi_pb2_grpc.add_IdentityServicer_to_server(IdentityService(DRIVER, lambda: asyncio.sleep(0, True)), front)
     listen(front, f"unix:{tmp_path / 'csi.sock'}")
     await front.start()
     channel = unix_channel(tmp_path / "csi.sock")

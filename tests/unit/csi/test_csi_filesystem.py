@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from crc32c import crc32c
 
-from curve_csi import blank, filesystem, mkfs
+from curve_csi.block import blank, filesystem, mkfs
 from curve_csi.commands import run
 from curve_storage.errors import (
     AlreadyExists,

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from curve_csi.block.limits import VOLUME_MEMORY, volumes_per_node
+from curve_csi.block.node import NodeService
 from curve_csi.hostclient import VolumeHost
-from curve_csi.limits import VOLUME_MEMORY, volumes_per_node
-from curve_csi.node import NodeService
 from curve_csi.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.units import GiB

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from curve_csi import capabilities, health, mounts, parameters, sizes, usage
+from curve_csi import health, mounts, sizes, usage
+from curve_csi.block import capabilities, parameters
 from curve_csi.locks import OperationLocks
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage import mountinfo

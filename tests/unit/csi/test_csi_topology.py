@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from curve_csi import topology
+from curve_csi.block.node import NodeService
 from curve_csi.hostclient import VolumeHost
-from curve_csi.node import NodeService
 from curve_csi.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import pluginregistration_pb2 as registration

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from curve_csi import volume_id
+from curve_csi.block import volume_id
 from curve_storage.errors import InvalidArgument, NotFound
 
 

@@ -404,7 +404,7 @@ def test_every_yaml_block_is_one_of_the_checked_kinds() -> None:
 
 
 def test_storage_class_parameters() -> None:
-    from curve_csi.parameters import KNOWN
+    from curve_csi.block.parameters import KNOWN
 
     rows = re.findall(r"^\| (`.*?) \|", (ROOT / "docs" / "install.md").read_text(), re.M)
     named = {name for row in rows for name in re.findall(r"`([\w./-]+)`", row)}

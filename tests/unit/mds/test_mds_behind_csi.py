@@ -12,8 +12,8 @@ import msgspec
 import pytest
 from grpc import aio
 
-from curve_csi.backend import BlockBackend
-from curve_csi.controller import ControllerService
+from curve_csi.block.backend import BlockBackend
+from curve_csi.block.controller import ControllerService
 from curve_csi.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc

@@ -2,6 +2,7 @@
 global: {imageRegistry: global.example.com, imagePullSecrets: [{name: pull-secret}]}
 image: {registry: own.example.com, repository: team/product, tag: "9.8.7", pullPolicy: Always}
 cluster: {name: second}
+drivers: {block: true, fs: true}  # not both can be off: see test_each_driver_can_be_left_out
 driverName: other.csi.example.com
 kubeletDir: /var/lib/k0s/kubelet
 dataDir: /srv/storage

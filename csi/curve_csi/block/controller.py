@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import base64
-import binascii
 from typing import Any
 
 from google.protobuf.wrappers_pb2 import Int64Value
 
-from curve_csi import capabilities, parameters, sizes, topology, volume_id
-from curve_csi.backend import FILESYSTEM_LABEL, BlockBackend
+from curve_csi import arguments, sizes, topology
+from curve_csi.block import capabilities, parameters, volume_id
+from curve_csi.block.backend import FILESYSTEM_LABEL, BlockBackend
 from curve_csi.health import Condition, volume_condition, volume_health
 from curve_csi.locks import OperationLocks
 from curve_csi.nodes import NodeDirectory
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
-from curve_storage.errors import Aborted, AlreadyExists, InUse, InvalidArgument, NotFound
+from curve_storage.errors import AlreadyExists, InUse, InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
 
 EPOCH = "epoch"
@@ -33,18 +32,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
         volume_id.path_for(request.name)
         capabilities.check(request.volume_capabilities)
-        if request.HasField("volume_content_source"):
-            raise InvalidArgument(
-                "volumes cannot be created from a snapshot or another volume",
-                where="volume_content_source",
-                todo="Create an empty volume and copy the data",
-            )
-        if request.mutable_parameters:
-            raise InvalidArgument(
-                "mutable parameters are not supported",
-                where="mutable_parameters",
-                todo="Remove the VolumeAttributesClass from the claim",
-            )
+        arguments.refuse_sources(request)
         chosen = parameters.parse(request.parameters)
         size = sizes.choose(request.capacity_range)
         labels = {parameters.PURGE_LABEL: chosen.on_delete}
@@ -160,20 +148,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return reply
 
     async def _page(self, limit: int, token: str) -> tuple[list[mds.Volume], str]:
-        if limit < 0:
-            raise InvalidArgument("max_entries is negative", where="max_entries", todo="Pass 0 or more")
-        after = ""
-        if token:
-            try:
-                after = base64.urlsafe_b64decode(token.encode()).decode()
-            except (binascii.Error, UnicodeError, ValueError):
-                after = ""
-            if not after.startswith(f"{volume_id.FOLDER}/"):
-                raise Aborted(
-                    "the page token is not one of ours", where="starting_token", todo="Start again without a token"
-                )
-        volumes, last = await self._backend.page(limit, after)
-        return volumes, base64.urlsafe_b64encode(last.encode()).decode() if last else ""
+        volumes, last = await self._backend.page(limit, arguments.page_start(limit, token, f"{volume_id.FOLDER}/"))
+        return volumes, arguments.page_token(last)
 
     async def _condition_of_cluster(self) -> Condition:
         return volume_condition(await self._backend.health())

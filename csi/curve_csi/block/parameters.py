@@ -6,10 +6,10 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from curve_csi.capabilities import FILESYSTEMS
+from curve_csi.arguments import RESERVED
+from curve_csi.block.capabilities import FILESYSTEMS
 from curve_storage.errors import InvalidArgument
 
-RESERVED = "csi.storage.k8s.io/"
 KNOWN = ("poolset", "owner", "user", "fsType", "fstype", "mkfsOptions", "onDelete", "accessibility", "clusterID")
 PURGE_LABEL = "csi.on-delete"
 

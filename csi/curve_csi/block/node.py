@@ -8,8 +8,10 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from curve_csi import blank, capabilities, filesystem, mounts, parameters, topology, volume_id
-from curve_csi.controller import EPOCH, WRITTEN
+from curve_csi import mounts, topology
+from curve_csi.arguments import require
+from curve_csi.block import blank, capabilities, filesystem, parameters, volume_id
+from curve_csi.block.controller import EPOCH, WRITTEN
 from curve_csi.health import HEALTHY, Condition, attachment_condition, volume_health
 from curve_csi.hostclient import VolumeHost
 from curve_csi.locks import OperationLocks
@@ -22,22 +24,15 @@ from curve_storage.errors import (
     CurveError,
     DeadlineExceeded,
     FailedPrecondition,
-    InvalidArgument,
     NotFound,
     Unavailable,
 )
 from curve_storage.proto import volumehost_pb2 as host
 from curve_storage.telemetry import logs
 
-log = logs.get("curve_csi.node")
+log = logs.get("curve_csi.block.node")
 Mode = csi.VolumeCapability.AccessMode
 USAGE_DEADLINE = 5.0
-
-
-def require(value: str, name: str) -> str:
-    if not value:
-        raise InvalidArgument(f"{name} is empty", where=name, todo="The container orchestrator has to pass it")
-    return value
 
 
 async def undo(step: Awaitable[None], where: str) -> None:

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Sequence
 
 from crc32c import crc32c
 
-from curve_csi import zeros
+from curve_csi.block import zeros
 from curve_csi.commands import run
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.units import GiB, KiB, MiB

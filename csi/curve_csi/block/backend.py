@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from curve_csi import volume_id
-from curve_csi.volume_id import VolumeId
+from curve_csi.block import volume_id
+from curve_csi.block.volume_id import VolumeId
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound, Unavailable
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.leader import MdsClient
@@ -39,10 +39,6 @@ class BlockBackend:
             status = await self._client.admin.GetStatus(mds.Empty(), timeout=DEADLINE)
             self._cluster = status.cluster_id
         return self._cluster
-
-    async def reachable(self, timeout: float) -> bool:
-        await self._client.admin.GetStatus(mds.Empty(), timeout=timeout)
-        return True
 
     async def id_of(self, volume: mds.Volume) -> VolumeId:
         return volume_id.make(await self.cluster(), volume.poolset or DEFAULT_POOLSET, volume.id)

@@ -6,17 +6,15 @@ Path: `/csi/<name>`, where a request name that is no plain DNS-like word is repl
 
 from __future__ import annotations
 
-import hashlib
 import re
 from typing import NamedTuple
 
+from curve_csi.arguments import MAX_ID, plain_name
 from curve_storage.errors import InvalidArgument, NotFound
 
 VERSION = "1"
 FOLDER = "/csi"
-MAX_ID = 128
 _WORD = re.compile(r"^[A-Za-z0-9_-]{1,48}$")
-_PLAIN_NAME = re.compile(r"^[a-z0-9]([a-z0-9-]{0,98}[a-z0-9])?$")
 
 
 class VolumeId(NamedTuple):
@@ -56,10 +54,4 @@ def parse(text: str) -> VolumeId:
 
 def path_for(name: str) -> str:
     """The path of the volume for a CreateVolume request name (1 to 128 characters, any Unicode)."""
-    if not name:
-        raise InvalidArgument("the volume name is empty", where="name", todo="Pass a name of 1 to 128 characters")
-    if len(name) > 128:
-        raise InvalidArgument("the volume name is too long", where="name", todo="Use at most 128 characters")
-    if _PLAIN_NAME.match(name):
-        return f"{FOLDER}/{name}"
-    return f"{FOLDER}/h.{hashlib.sha256(name.encode()).hexdigest()[:40]}"
+    return f"{FOLDER}/{plain_name(name)}"

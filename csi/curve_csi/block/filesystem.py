@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 
-from curve_csi import blank, mkfs
-from curve_csi.capabilities import FILESYSTEMS
+from curve_csi.block import blank, mkfs
+from curve_csi.block.capabilities import FILESYSTEMS
+from curve_csi.block.parameters import mkfs_words
 from curve_csi.commands import run
-from curve_csi.parameters import mkfs_words
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Internal
 
 PROBE_DEADLINE = 30.0

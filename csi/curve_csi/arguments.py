@@ -1,0 +1,68 @@
+"""What the requests of all drivers have: fields that must be there, names, page tokens. Pure."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+
+from curve_csi.proto import csi_pb2 as csi
+from curve_storage.errors import Aborted, InvalidArgument
+
+MAX_ID = 128
+"""Bytes of a volume id, by the CSI specification."""
+RESERVED = "csi.storage.k8s.io/"
+"""Parameters that begin so are the sidecars'."""
+_PLAIN_NAME = re.compile(r"^[a-z0-9]([a-z0-9-]{0,98}[a-z0-9])?$")
+
+
+def require(value: str, name: str) -> str:
+    if not value:
+        raise InvalidArgument(f"{name} is empty", where=name, todo="The container orchestrator has to pass it")
+    return value
+
+
+def plain_name(name: str, longest: int = 100) -> str:
+    """For the name of a CreateVolume request (1 to 128 characters, any Unicode): itself when it is a DNS-like word of
+    at most `longest` characters, else 42 characters with its SHA-256. Raises InvalidArgument."""
+    if not name:
+        raise InvalidArgument("the volume name is empty", where="name", todo="Pass a name of 1 to 128 characters")
+    if len(name) > 128:
+        raise InvalidArgument("the volume name is too long", where="name", todo="Use at most 128 characters")
+    if _PLAIN_NAME.match(name) and len(name) <= longest:
+        return name
+    return f"h.{hashlib.sha256(name.encode()).hexdigest()[:40]}"
+
+
+def refuse_sources(request: csi.CreateVolumeRequest) -> None:
+    """Raises InvalidArgument unless the volume is to be empty and without mutable parameters."""
+    if request.HasField("volume_content_source"):
+        raise InvalidArgument(
+            "volumes cannot be created from a snapshot or another volume",
+            where="volume_content_source",
+            todo="Create an empty volume and copy the data",
+        )
+    if request.mutable_parameters:
+        raise InvalidArgument(
+            "mutable parameters are not supported",
+            where="mutable_parameters",
+            todo="Remove the VolumeAttributesClass from the claim",
+        )
+
+
+def page_token(last: str) -> str:
+    """last: the key of a page's last entry, '' when no page follows."""
+    return base64.urlsafe_b64encode(last.encode()).decode()
+
+
+def page_start(limit: int, token: str, prefix: str) -> str:
+    """The key after which a page begins; '' for the first. prefix: of all keys. Raises InvalidArgument, Aborted."""
+    if limit < 0:
+        raise InvalidArgument("max_entries is negative", where="max_entries", todo="Pass 0 or more")
+    try:
+        after = base64.urlsafe_b64decode(token.encode()).decode()
+    except ValueError:
+        after = ""
+    if token and not after.startswith(prefix):
+        raise Aborted("the page token is not one of ours", where="starting_token", todo="Start again without a token")
+    return after

@@ -1,0 +1,74 @@
+"""Which volume capabilities the file system's driver serves, and what it advertises. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from curve_csi.proto import csi_pb2 as csi
+from curve_storage.errors import InvalidArgument
+
+Mode = csi.VolumeCapability.AccessMode
+READER_MODES = {Mode.SINGLE_NODE_READER_ONLY, Mode.MULTI_NODE_READER_ONLY}
+TYPE = "curvefs"
+RESTRICTIONS = frozenset({"ro", "noexec"})
+"""The mount options by which the mounts of pods can differ."""
+ALWAYS = ("nosuid", "nodev", "noatime")
+_OPTIONS = (*sorted(RESTRICTIONS), "rw", "exec", *ALWAYS, "nodiratime", "defaults")
+
+ControllerType = csi.ControllerServiceCapability.RPC
+NodeType = csi.NodeServiceCapability.RPC
+CONTROLLER = (
+    ControllerType.CREATE_DELETE_VOLUME,
+    ControllerType.LIST_VOLUMES,
+    ControllerType.EXPAND_VOLUME,
+    ControllerType.VOLUME_CONDITION,
+    ControllerType.GET_VOLUME,
+    ControllerType.SINGLE_NODE_MULTI_WRITER,
+    ControllerType.GET_VOLUME_HEALTH,
+    ControllerType.LIST_VOLUME_HEALTH,
+)
+NODE = (
+    NodeType.GET_VOLUME_STATS,
+    NodeType.VOLUME_CONDITION,
+    NodeType.SINGLE_NODE_MULTI_WRITER,
+    NodeType.VOLUME_MOUNT_GROUP,
+    NodeType.GET_VOLUME_HEALTH,
+)
+
+
+def _options(capability: csi.VolumeCapability) -> list[str]:
+    return [word for flags in capability.mount.mount_flags for word in flags.split(",") if word]
+
+
+def problem(capability: csi.VolumeCapability) -> str | None:
+    """Why the driver cannot serve this capability, as a sentence; None when it can."""
+    kind, mount = capability.WhichOneof("access_type"), capability.mount
+    if kind is None:
+        return "the capability names neither mount nor block"
+    if kind == "block":
+        return "the shared file system is no block device; use volumeMode Filesystem, or a class of block volumes"
+    if capability.access_mode.mode == Mode.UNKNOWN:
+        return "the capability has no access mode"
+    if mount.fs_type not in ("", TYPE):
+        return f"the shared file system cannot be {mount.fs_type!r}; name no fstype"
+    for option in _options(capability):
+        if option not in _OPTIONS:
+            return f"mount option {option!r} is not supported; there are {', '.join(_OPTIONS)}"
+    group = mount.volume_mount_group
+    if group and not (re.fullmatch("[0-9]{1,10}", group) and int(group) < 2**32 - 1):
+        return f"{group!r} is no number of a group"
+    return None
+
+
+def check(capabilities: Iterable[csi.VolumeCapability]) -> None:
+    """Raises InvalidArgument when there is none, or one that cannot be served."""
+    for reason in [problem(each) for each in capabilities] or ["no volume capability given"]:
+        if reason is not None:
+            raise InvalidArgument(reason, where="volume_capabilities", todo="Change the StorageClass or the claim")
+
+
+def restrictions(capability: csi.VolumeCapability, read_only: bool) -> frozenset[str]:
+    """Those of RESTRICTIONS that a pod's mount gets. Who asks for one anywhere gets it."""
+    reader = read_only or capability.access_mode.mode in READER_MODES
+    return RESTRICTIONS.intersection(_options(capability) + ["ro"] * reader)

@@ -1,0 +1,123 @@
+"""The controller service: claims made, grown, listed and deleted. Nothing is attached: any node may mount any."""
+
+from __future__ import annotations
+
+from typing import Any, NoReturn
+
+from curve_csi import arguments, sizes
+from curve_csi.arguments import require
+from curve_csi.fs import capabilities, parameters, volume_id
+from curve_csi.fs.backend import FilesBackend
+from curve_csi.health import Condition, volume_condition, volume_health
+from curve_csi.locks import OperationLocks
+from curve_csi.proto import csi_pb2 as csi
+from curve_csi.proto import csi_pb2_grpc
+from curve_storage.errors import InvalidArgument, Unimplemented
+
+
+class ControllerService(csi_pb2_grpc.ControllerServicer):
+    def __init__(self, backend: FilesBackend) -> None:
+        self._backend = backend
+        self._locks = OperationLocks()
+
+    async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
+        require(request.name, "name")
+        capabilities.check(request.volume_capabilities)
+        arguments.refuse_sources(request)
+        chosen = parameters.parse(request.parameters)
+        size = sizes.choose(request.capacity_range, "MiB")
+        cluster = await self._backend.cluster_id()
+        volume = volume_id.make(cluster, chosen.filesystem, request.name, dedicated=chosen.dedicated)
+        with self._locks.hold(str(volume), "CreateVolume"):
+            size = await self._backend.create(volume, chosen, size, request.capacity_range.limit_bytes)
+        facts = {"filesystem": chosen.filesystem}  # by this the operator knows that it is still needed
+        made = csi.Volume(volume_id=str(volume), capacity_bytes=size, volume_context=facts)
+        return csi.CreateVolumeResponse(volume=made)
+
+    async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> csi.DeleteVolumeResponse:
+        with self._locks.hold(require(request.volume_id, "volume_id"), "DeleteVolume"):
+            await self._backend.delete(request.volume_id)
+        return csi.DeleteVolumeResponse()
+
+    async def ControllerExpandVolume(
+        self, request: csi.ControllerExpandVolumeRequest, context: Any
+    ) -> csi.ControllerExpandVolumeResponse:
+        require(request.volume_id, "volume_id")
+        if not request.HasField("capacity_range"):
+            raise InvalidArgument("no capacity range given", where="capacity_range", todo="Name the size wanted")
+        with self._locks.hold(request.volume_id, "ControllerExpandVolume"):
+            size = await self._backend.grow(request.volume_id, sizes.choose(request.capacity_range, "MiB"))
+        return csi.ControllerExpandVolumeResponse(capacity_bytes=size, node_expansion_required=False)
+
+    async def ValidateVolumeCapabilities(
+        self, request: csi.ValidateVolumeCapabilitiesRequest, context: Any
+    ) -> csi.ValidateVolumeCapabilitiesResponse:
+        require(request.volume_id, "volume_id")
+        if not request.volume_capabilities:
+            raise InvalidArgument(
+                "no volume capability given", where="volume_capabilities", todo="Name those to be validated"
+            )
+        await self._backend.size(request.volume_id)
+        for capability in request.volume_capabilities:
+            if (reason := capabilities.problem(capability)) is not None:
+                return csi.ValidateVolumeCapabilitiesResponse(message=reason)
+        confirmed = csi.ValidateVolumeCapabilitiesResponse.Confirmed(
+            volume_context=request.volume_context,
+            volume_capabilities=request.volume_capabilities,
+            parameters=request.parameters,
+        )
+        return csi.ValidateVolumeCapabilitiesResponse(confirmed=confirmed)
+
+    async def _page(self, limit: int, token: str) -> tuple[dict[str, int], str]:
+        found, last = await self._backend.page(limit, arguments.page_start(limit, token, volume_id.VERSION))
+        return found, arguments.page_token(last)
+
+    async def _condition(self) -> Condition:
+        return volume_condition(await self._backend.health())
+
+    async def ListVolumes(self, request: csi.ListVolumesRequest, context: Any) -> csi.ListVolumesResponse:
+        found, token = await self._page(request.max_entries, request.starting_token)
+        status = csi.ListVolumesResponse.VolumeStatus(volume_condition=_told(await self._condition()))
+        reply = csi.ListVolumesResponse(next_token=token)
+        for text, size in found.items():
+            reply.entries.add(volume=csi.Volume(volume_id=text, capacity_bytes=size), status=status)
+        return reply
+
+    async def ControllerGetVolume(
+        self, request: csi.ControllerGetVolumeRequest, context: Any
+    ) -> csi.ControllerGetVolumeResponse:
+        volume = csi.Volume(volume_id=request.volume_id, capacity_bytes=await self._backend.size(request.volume_id))
+        status = csi.ControllerGetVolumeResponse.VolumeStatus(volume_condition=_told(await self._condition()))
+        return csi.ControllerGetVolumeResponse(volume=volume, status=status)
+
+    async def ControllerGetVolumeHealth(
+        self, request: csi.ControllerGetVolumeHealthRequest, context: Any
+    ) -> csi.ControllerGetVolumeHealthResponse:
+        await self._backend.size(request.volume_id)
+        health = volume_health(request.volume_id, await self._condition())
+        return csi.ControllerGetVolumeHealthResponse(volume_health=health)
+
+    async def ControllerListVolumeHealth(
+        self, request: csi.ControllerListVolumeHealthRequest, context: Any
+    ) -> csi.ControllerListVolumeHealthResponse:
+        found, token = await self._page(request.max_entries, request.starting_token)
+        condition = await self._condition()
+        entries = [volume_health(text, condition) for text in found]
+        return csi.ControllerListVolumeHealthResponse(entries=entries, next_token=token)
+
+    async def ControllerGetCapabilities(
+        self, request: csi.ControllerGetCapabilitiesRequest, context: Any
+    ) -> csi.ControllerGetCapabilitiesResponse:
+        make = csi.ControllerServiceCapability
+        return csi.ControllerGetCapabilitiesResponse(
+            capabilities=[make(rpc=make.RPC(type=kind)) for kind in capabilities.CONTROLLER]
+        )
+
+    async def _not_offered(self, request: Any, context: Any) -> NoReturn:
+        raise Unimplemented("claims of the file system are not attached, and its store's free space is not known")
+
+    ControllerPublishVolume = ControllerUnpublishVolume = GetCapacity = _not_offered
+
+
+def _told(condition: Condition) -> csi.VolumeCondition:
+    return csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message)

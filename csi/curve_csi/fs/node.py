@@ -1,0 +1,152 @@
+"""The node service: a publish is a bind of the node's mount (see `node_mounts`). It keeps no state, and stages
+nothing."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from typing import Any, NoReturn
+
+from curve_csi import mounts
+from curve_csi.arguments import require
+from curve_csi.commands import run
+from curve_csi.fs import capabilities, regroup, volume_id
+from curve_csi.fs.node_mounts import NodeMounts, shows
+from curve_csi.fs.volume_id import VolumeId
+from curve_csi.health import Condition, attachment_condition, volume_health
+from curve_csi.locks import OperationLocks
+from curve_csi.proto import csi_pb2 as csi
+from curve_csi.proto import csi_pb2_grpc
+from curve_csi.usage import usage_of
+from curve_storage import mountinfo
+from curve_storage.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, Internal, NotFound, Unimplemented
+
+USAGE_DEADLINE = 5.0
+_LOST = Condition(True, "The mount is lost: delete the pod, so that it is made anew", csi.INACCESSIBLE)
+
+
+class NodeService(csi_pb2_grpc.NodeServicer):
+    """Calls exclude each other by target, not by volume: a pod that waits for the cluster keeps no other from going."""
+
+    def __init__(self, shared: NodeMounts, node: str) -> None:
+        self._shared = shared
+        self._node = node
+        self._locks = OperationLocks()
+
+    async def NodePublishVolume(
+        self, request: csi.NodePublishVolumeRequest, context: Any
+    ) -> csi.NodePublishVolumeResponse:
+        require(request.volume_id, "volume_id")
+        target = _resolved(require(request.target_path, "target_path"))
+        capabilities.check([request.volume_capability])
+        volume = volume_id.parse(request.volume_id)
+        alone = request.volume_capability.access_mode.mode == capabilities.Mode.SINGLE_NODE_SINGLE_WRITER
+        with (
+            self._locks.hold(target, "NodePublishVolume") as doing,
+            self._locks.hold(f"volume {volume}", "NodePublishVolume") if alone else nullcontext(),
+        ):
+            if alone:
+                self._check_alone(volume, target)
+            await self._publish(volume, target, request, doing)
+        return csi.NodePublishVolumeResponse()
+
+    def _check_alone(self, volume: VolumeId, target: str) -> None:
+        users = [str(each.target) for each in self._shared.of_pods(mountinfo.mounts()) if shows(each, volume)]
+        if users and target not in users:
+            raise FailedPrecondition(
+                f"the volume is in use by one pod already, at {users[0]}",
+                where=target,
+                todo="ReadWriteOncePod allows one pod at a time: wait for that one to end",
+            )
+
+    async def _publish(
+        self, volume: VolumeId, target: str, request: csi.NodePublishVolumeRequest, doing: Callable[[str], None]
+    ) -> None:
+        restrictions = capabilities.restrictions(request.volume_capability, request.readonly)
+        present = mounts.at(target)
+        if present is not None and (
+            not shows(present, volume) or present.options & capabilities.RESTRICTIONS != restrictions
+        ):
+            raise AlreadyExists(
+                "another volume is mounted there, or this one with other options", where=target, todo="Unpublish that"
+            )
+        doing("mounting the file system")
+        async with self._shared.using(volume.filesystem) as mount:
+            if present is not None and present.device == mount.device:
+                return
+            source = await self._shared.directory(mount, volume)
+            group = request.volume_capability.mount.volume_mount_group
+            if group and "ro" not in restrictions:
+                doing(f"giving its files to group {group}")
+                await run([sys.executable, "-I", "-S", regroup.__file__, source, group], deadline=None)
+            await mounts.detach(target)  # of a mount that has died
+            os.makedirs(target, exist_ok=True)
+            await self._shared.bind(mount, volume, target, restrictions)
+
+    async def NodeUnpublishVolume(
+        self, request: csi.NodeUnpublishVolumeRequest, context: Any
+    ) -> csi.NodeUnpublishVolumeResponse:
+        require(request.volume_id, "volume_id")
+        target = _resolved(require(request.target_path, "target_path"))
+        with self._locks.hold(target, "NodeUnpublishVolume"):
+            await mounts.detach(target)
+            mounts.remove_folder(target)
+            with suppress(NotFound):
+                await self._shared.release(volume_id.parse(request.volume_id).filesystem)
+        return csi.NodeUnpublishVolumeResponse()
+
+    async def _look(self, text: str, path: str) -> tuple[Condition, list[csi.VolumeUsage]]:
+        """path: where it is published, '' for anywhere. The usage is empty when the mount does not tell it."""
+        volume, table = volume_id.parse(text), mountinfo.mounts()
+        candidates = [mountinfo.visible(_resolved(path), table)] if path else self._shared.of_pods(table)
+        mount = next((each for each in candidates if each is not None and shows(each, volume)), None)
+        if mount is None:
+            raise NotFound("the volume is not mounted there", where=path or text, todo="Publish it first")
+        served = await self._shared.served(mount)
+        condition = _LOST if served is None else attachment_condition(served)
+        if condition.abnormal:  # each question would leave a process that waits
+            return condition, []
+        try:
+            return condition, await usage_of(str(mount.target), USAGE_DEADLINE)
+        except (DeadlineExceeded, Internal) as error:
+            return Condition(True, f"The file system does not answer: {error}", csi.INACCESSIBLE), []
+
+    async def NodeGetVolumeStats(
+        self, request: csi.NodeGetVolumeStatsRequest, context: Any
+    ) -> csi.NodeGetVolumeStatsResponse:
+        require(request.volume_id, "volume_id")
+        condition, usage = await self._look(request.volume_id, require(request.volume_path, "volume_path"))
+        told = csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message)
+        # the kubelet drops an answer without usage, and the condition with it
+        usage = usage or [csi.VolumeUsage(unit=csi.VolumeUsage.BYTES)]
+        return csi.NodeGetVolumeStatsResponse(usage=usage, volume_condition=told)
+
+    async def NodeGetVolumeHealth(
+        self, request: csi.NodeGetVolumeHealthRequest, context: Any
+    ) -> csi.NodeGetVolumeHealthResponse:
+        condition, _ = await self._look(request.volume_id, request.volume_publish_path)
+        return csi.NodeGetVolumeHealthResponse(volume_health=volume_health(request.volume_id, condition))
+
+    async def NodeGetCapabilities(
+        self, request: csi.NodeGetCapabilitiesRequest, context: Any
+    ) -> csi.NodeGetCapabilitiesResponse:
+        make = csi.NodeServiceCapability
+        return csi.NodeGetCapabilitiesResponse(
+            capabilities=[make(rpc=make.RPC(type=kind)) for kind in capabilities.NODE]
+        )
+
+    async def NodeGetInfo(self, request: csi.NodeGetInfoRequest, context: Any) -> csi.NodeGetInfoResponse:
+        return csi.NodeGetInfoResponse(node_id=self._node)
+
+    async def _not_offered(self, request: Any, context: Any) -> NoReturn:
+        raise Unimplemented("claims of the file system are not staged, and grow without their nodes")
+
+    NodeStageVolume = NodeUnstageVolume = NodeExpandVolume = _not_offered
+
+
+def _resolved(target: str) -> str:
+    """As the mount table has it. The last part is not looked at: it may be a mount that does not answer."""
+    parent, name = os.path.split(os.path.normpath(target))
+    return os.path.join(os.path.realpath(parent), name)

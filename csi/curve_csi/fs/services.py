@@ -1,0 +1,26 @@
+"""The file system's driver, put together."""
+
+from __future__ import annotations
+
+from curve_csi.fs.backend import FilesBackend
+from curve_csi.fs.controller import ControllerService
+from curve_csi.fs.node import NodeService
+from curve_csi.fs.node_mounts import NodeMounts
+from curve_csi.hostclient import VolumeHost
+from curve_csi.nodes import NodeDirectory
+from curve_csi.options import Options
+from curve_csi.services import Chore, Services
+from curve_storage.client.cluster import Cluster
+
+
+def _controller(options: Options, cluster: Cluster, nodes: NodeDirectory) -> tuple[ControllerService, list[Chore]]:
+    backend = FilesBackend(cluster)
+    return ControllerService(backend), [backend.collect]
+
+
+def _node(options: Options, host: VolumeHost, nodes: NodeDirectory) -> tuple[NodeService, list[Chore]]:
+    shared = NodeMounts(host, options.mounts)
+    return NodeService(shared, options.node), [shared.sweep]
+
+
+SERVICES = Services(_controller, _node, topology=False)

@@ -1,0 +1,83 @@
+"""The command line of `curve-csi`."""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from curve_storage.errors import ConfigError
+
+KINDS = ("block", "fs")
+
+
+@dataclass(frozen=True)
+class Options:
+    """As given on the command line; see `curve-csi --help`."""
+
+    role: str
+    endpoint: str
+    kind: str = "block"
+    driver: str = "block.csi.curve.io"
+    client: Path | None = None
+    volumehost: str = "/var/lib/curve/volumehost/host.sock"
+    mounts: Path = Path("/var/lib/curve/filesystems")
+    node: str = ""
+    max_volumes: int = 0
+    registration: Path | None = None
+    kubelet: Path = Path("/var/lib/kubelet")
+    kubelet_endpoint: str = ""
+    http: str = ""
+    nodes: dict[str, str] = field(default_factory=dict)
+    log_level: str = "info"
+
+
+def parse(arguments: list[str]) -> Options:
+    parser = argparse.ArgumentParser(prog="curve-csi", description="The CSI drivers of Curve")
+    parser.add_argument("role", choices=("controller", "node", "all"))
+    parser.add_argument("--endpoint", required=True, help="unix:///path of the CSI socket")
+    parser.add_argument("--kind", choices=KINDS, default=Options.kind, help="volumes, or the shared file system")
+    parser.add_argument("--driver-name", default="", help="default: KIND.csi.curve.io")
+    parser.add_argument("--client", type=Path, help="client configuration of the storage cluster (controller)")
+    parser.add_argument("--volumehost", default=Options.volumehost, help="socket of the node's volume host (node)")
+    parser.add_argument(
+        "--mounts-dir", type=Path, default=Options.mounts, help="where the volume host mounts file systems (fs node)"
+    )
+    parser.add_argument("--node-id", default="", help="name of this node (node)")
+    parser.add_argument(
+        "--max-volumes", type=int, default=0, help="volumes that this node may have attached; 0: by its memory (node)"
+    )
+    parser.add_argument("--registration-dir", type=Path, help="the kubelet's plugins_registry folder (node)")
+    parser.add_argument("--kubelet-dir", type=Path, default=Options.kubelet)
+    parser.add_argument("--kubelet-endpoint", default="", help="the CSI socket's path as the kubelet sees it")
+    parser.add_argument("--http", default="", help="host:port of /metrics, /healthz and /readyz")
+    parser.add_argument(
+        "--node", action="append", default=[], metavar="NAME[=ZONE]", help="a known node; default: ask Kubernetes"
+    )
+    parser.add_argument("--log-level", default="info")
+    found = parser.parse_args(arguments)
+    nodes = dict((*entry.split("=", 1), "")[:2] for entry in found.node)
+    options = Options(
+        role=found.role,
+        endpoint=found.endpoint,
+        kind=found.kind,
+        driver=found.driver_name or f"{found.kind}.csi.curve.io",
+        client=found.client,
+        volumehost=found.volumehost,
+        mounts=found.mounts_dir,
+        node=found.node_id,
+        max_volumes=found.max_volumes,
+        registration=found.registration_dir,
+        kubelet=found.kubelet_dir,
+        kubelet_endpoint=found.kubelet_endpoint,
+        http=found.http,
+        nodes=nodes,
+        log_level=found.log_level,
+    )
+    if options.role in ("controller", "all") and options.client is None:
+        raise ConfigError("the controller needs --client", where="curve-csi", todo="Pass the client configuration")
+    if options.role in ("node", "all") and not options.node:
+        raise ConfigError("the node service needs --node-id", where="curve-csi", todo="Pass the node's name")
+    if not options.endpoint.startswith("unix:"):
+        raise ConfigError(f"endpoint {options.endpoint} is no unix socket", where="--endpoint", todo="Use unix:///PATH")
+    return options
