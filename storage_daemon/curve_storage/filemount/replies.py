@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from curve_storage.files.model import LONGEST_NAME, Inode, Usage
@@ -15,7 +15,6 @@ VALID: Final = 1
 _BEST_IO: Final = 128 * KiB
 _UNLIMITED_BYTES: Final = 1 << 50
 _UNLIMITED_FILES: Final = 1 << 32
-_ATTRIBUTES_HEAD: Final = abi.ATTR_OUT_HEAD.pack(VALID, 0, 0)
 ENTRY_SIZE: Final = abi.ENTRY_OUT_HEAD.size + abi.ATTR.size
 _SECOND: Final = 10**9
 
@@ -29,23 +28,29 @@ def _attributes(inode: Inode, links: int = 0) -> bytes:
     )  # fmt: skip
 
 
-def attributes(inode: Inode) -> bytes:
-    return _ATTRIBUTES_HEAD + _attributes(inode)
+def attributes(inode: Inode, valid: int = VALID) -> bytes:
+    return abi.ATTR_OUT_HEAD.pack(valid, 0, 0) + _attributes(inode)
 
 
-def entry(inode: Inode, links: int = 0) -> bytes:
-    """links: so many more than it has."""
-    return abi.ENTRY_OUT_HEAD.pack(inode.node, 0, VALID, VALID, 0, 0) + _attributes(inode, links)
+def entry(inode: Inode, links: int = 0, valid: int = VALID) -> bytes:
+    """links: so many more than it has. valid: seconds, of its attributes."""
+    return abi.ENTRY_OUT_HEAD.pack(inode.node, 0, VALID, valid, 0, 0) + _attributes(inode, links)
 
 
-def listing(entries: Iterable[tuple[bytes, int, int, Inode | None]], limit: int, *, plus: bool) -> bytes:
+def listing(
+    entries: Iterable[tuple[bytes, int, int, Inode | None]],
+    limit: int,
+    *,
+    plus: bool,
+    valid: Callable[[Inode], int] = lambda _: VALID,
+) -> bytes:
     """As many as fit into `limit` bytes. entries: name, position, node, and its inode but for "." and ".."."""
     out = bytearray()
     for name, position, node, inode in entries:
         kind = (stat.S_IFDIR if inode is None else inode.mode) >> 12
         record = abi.DIRENT.pack(node, position, len(name), kind) + name + bytes(-len(name) % 8)
         if plus:
-            record = (bytes(ENTRY_SIZE) if inode is None else entry(inode)) + record
+            record = (bytes(ENTRY_SIZE) if inode is None else entry(inode, valid=valid(inode))) + record
         if len(out) + len(record) > limit:
             break
         out += record

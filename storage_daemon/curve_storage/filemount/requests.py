@@ -62,7 +62,8 @@ class FileRequests(Operations):
     # ---- names
 
     async def _lookup(self, request: Request, node: int, body: memoryview) -> bytes:
-        return replies.entry(self._sizes.told(await self._files.ask(node, r.Lookup(node, _names(body)[0]))))
+        inode = self._sizes.told(await self._files.ask(node, r.Lookup(node, _names(body)[0])))
+        return replies.entry(inode, valid=self._sizes.valid(inode))
 
     async def _make(
         self, request: Request, parent: int, name: bytes | None, mode: int, umask: int, **more: int | bytes
@@ -148,7 +149,7 @@ class FileRequests(Operations):
         found = [(each.name, each.position, each.inode.node, self._files.view(each.inode)) for each in reply.entries]
         for *_, inode in found if plus else ():
             self._sizes.told(inode)
-        return replies.listing([*dots, *found], size, plus=plus)
+        return replies.listing([*dots, *found], size, plus=plus, valid=self._sizes.valid)
 
     async def _readdirplus(self, request: Request, node: int, body: memoryview) -> bytes:
         return await self._readdir(request, node, body, plus=True)
@@ -156,7 +157,8 @@ class FileRequests(Operations):
     # ---- attributes
 
     async def _getattr(self, request: Request, node: int, body: memoryview) -> bytes:
-        return replies.attributes(self._sizes.told(await self._files.ask(node, r.GetInode(node))))
+        inode = self._sizes.told(await self._files.ask(node, r.GetInode(node)))
+        return replies.attributes(inode, self._sizes.valid(inode))
 
     async def _setattr(self, request: Request, node: int, body: memoryview) -> bytes:
         valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
@@ -205,13 +207,13 @@ class FileRequests(Operations):
 
     async def _open(self, request: Request, node: int, body: memoryview) -> bytes:
         flags = abi.OPEN_IN.unpack_from(body)[0]
-        again = self._sizes.tries_again(request.pid) or request.repeated
+        again = self._sizes.tries_again(request.pid, node) or request.repeated
         believed = None if again else self._sizes.believed(node)
         try:
             handle, keep = await self._files.open(request.unique, node, flags, believed)
         except OSError as error:
             if error.errno == errno.ESTALE and not again:
-                self._sizes.refused(request.pid)
+                self._sizes.refused(request.pid, node)
             raise
         return await self._answer_open(node, handle, flags, keep=keep)
 

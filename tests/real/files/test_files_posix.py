@@ -117,24 +117,6 @@ def test_a_longer_content_is_copied_whole_after_the_next_open_anywhere(here: Pat
             assert (os.sendfile(copy, file, 0, 99) if call == "sendfile" else os.copy_file_range(file, copy, 99)) == 5
 
 
-def test_a_file_that_grows_elsewhere_is_opened_by_many_at_once(here: Path, there: Path) -> None:
-    """No open may rest on the kernel's single retry: threads of other pid namespaces cannot be told apart."""
-    (here / "log").touch()
-
-    def read(_: int) -> None:
-        for _ in range(30):
-            least = (here / "log").stat().st_size
-            with opened(there / "log", os.O_RDONLY) as file, open(os.devnull, "wb") as nowhere:
-                assert os.sendfile(nowhere.fileno(), file, 0, 1 << 20) >= least
-
-    with ThreadPoolExecutor(4) as pool, opened(here / "log", os.O_WRONLY | os.O_APPEND) as log:
-        readers = [pool.submit(read, number) for number in range(4)]
-        while not all(reader.done() for reader in readers):
-            os.write(log, b"line\n")
-    for reader in readers:
-        reader.result()
-
-
 def test_a_file_that_was_replaced_is_the_new_one_at_once(here: Path, there: Path) -> None:
     for number in range(5):
         (here / "new").write_text(str(number))

@@ -1,0 +1,34 @@
+"""Opens of a file that grows elsewhere, by threads that the kernel cannot name."""
+
+from __future__ import annotations
+
+import errno
+import os
+from typing import Any
+
+import pytest
+
+from curve_storage.fuse import abi
+from curve_storage.fuse.ops import Request
+
+
+async def test_no_open_of_another_pid_namespace_is_refused_twice(world: Any) -> None:
+    writer, reader = world.mount(1), world.mount(2)
+    await writer.open()
+
+    async def ask(opcode: int) -> bytes:
+        request = Request(next(world.numbers), False, 0, 0, pid=0)
+        return await reader.requests.handlers[opcode](reader.requests, request, world.node, memoryview(bytes(16)))
+
+    async def kept_for() -> int:
+        return abi.ATTR_OUT_HEAD.unpack_from(await ask(abi.Opcode.GETATTR))[0]
+
+    assert await kept_for() == 1
+    await writer.write(b"longer", flags=os.O_DSYNC)
+    with pytest.raises(OSError) as raised:
+        await ask(abi.Opcode.OPEN)
+    assert raised.value.errno == errno.ESTALE
+    assert await kept_for() == 0, "the next open would not learn of its size"
+    await ask(abi.Opcode.OPEN)  # of another thread
+    await writer.write(b"longer still", flags=os.O_DSYNC)
+    await ask(abi.Opcode.OPEN)  # the retry
