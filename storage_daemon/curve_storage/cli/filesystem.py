@@ -33,6 +33,15 @@ T = TypeVar("T")
 HOST_TIMEOUT = 90.0
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Of the file system.")]
 DirectoryArgument = Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The mount point.")]
+StoreOption = Annotated[
+    str,
+    typer.Option(
+        help="For its data: s3://BUCKET[/PATH], curve://HOST:PORT or a directory; empty: `file_store` of the MDS."
+    ),
+]
+EndpointOption = Annotated[str, typer.Option(help="URL of the S3 server; empty: Amazon's.")]
+RegionOption = Annotated[str, typer.Option(help="Of the bucket.")]
+PoolsetOption = Annotated[str, typer.Option(help="Of the metaservers; empty: the default one.")]
 _CREDENTIALS = {"access_key_id": "AWS_ACCESS_KEY_ID", "secret_access_key": "AWS_SECRET_ACCESS_KEY"}
 
 COLUMNS = (
@@ -58,7 +67,7 @@ LOCAL_COLUMNS = (
 )
 
 
-def _on_cluster(config: Path | None, work: Callable[[Cluster], Awaitable[T]]) -> T:
+def on_cluster(config: Path | None, work: Callable[[Cluster], Awaitable[T]]) -> T:
     async def connected() -> T:
         cluster = Cluster(load_client_config(config))
         try:
@@ -77,8 +86,16 @@ def _on_host(socket: Path | None, method: str, request: Any) -> Any:
     return run(connected())
 
 
+def store_options(store: str, endpoint: str, region: str) -> dict[str, str]:
+    """With the credentials of the environment."""
+    options = {"endpoint": endpoint, "region": region}
+    if store.startswith("s3://") or endpoint:
+        options |= {key: os.environ.get(variable, "") for key, variable in _CREDENTIALS.items()}
+    return {key: value for key, value in options.items() if value}
+
+
 def _get(config: Path | None, name: str) -> pb.Filesystem:
-    return _on_cluster(config, lambda cluster: cluster.mds.filesystems.Get(pb.NameRequest(name=name)))
+    return on_cluster(config, lambda cluster: cluster.mds.filesystems.Get(pb.NameRequest(name=name)))
 
 
 def _plain_mount(mount: pb.Mount | volumehost_pb2.Mount) -> dict[str, Any]:
@@ -105,15 +122,10 @@ def _show(filesystem: pb.Filesystem, output: Format) -> None:
 @app.command()
 def create(
     name: NameArgument,
-    store: Annotated[
-        str,
-        typer.Option(
-            help="For its data: s3://BUCKET[/PATH], curve://HOST:PORT or a directory; empty: `file_store` of the MDS."
-        ),
-    ] = "",
-    endpoint: Annotated[str, typer.Option(help="URL of the S3 server; empty: Amazon's.")] = "",
-    region: Annotated[str, typer.Option(help="Of the bucket.")] = "",
-    poolset: Annotated[str, typer.Option(help="Of the metaservers; empty: the default one.")] = "",
+    store: StoreOption = "",
+    endpoint: EndpointOption = "",
+    region: RegionOption = "",
+    poolset: PoolsetOption = "",
     keep: Annotated[
         int, typer.Option(min=LEAST_KEEP, max=1 << 30, help="Seconds that deleted data stay for who still reads them.")
     ] = KEEP,
@@ -124,15 +136,12 @@ def create(
 
     Credentials for S3 are taken from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and kept for its mounts.
     """
-    options = {"endpoint": endpoint, "region": region}
-    if store.startswith("s3://") or endpoint:
-        options |= {key: os.environ.get(variable, "") for key, variable in _CREDENTIALS.items()}
-    given = {key: value for key, value in options.items() if value}
+    given = store_options(store, endpoint, region)
 
     def work(cluster: Cluster) -> Awaitable[pb.Filesystem]:
         return administration.create(cluster, name, store=store, options=given, poolset=poolset, keep=keep)
 
-    _show(_on_cluster(config, work), output)
+    _show(on_cluster(config, work), output)
 
 
 def _refuse_unless_empty(held: Usage, where: str) -> None:
@@ -159,14 +168,14 @@ def delete(
             _refuse_unless_empty(await administration.usage(cluster, name), name)
         await administration.delete(cluster, name, leave_objects=leave_objects)
 
-    _on_cluster(config, work)
+    on_cluster(config, work)
     print(f"{name} deleted")
 
 
 @app.command("list")
 def list_(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """List the file systems."""
-    reply = _on_cluster(config, lambda cluster: cluster.mds.filesystems.List(pb.ListRequest()))
+    reply = on_cluster(config, lambda cluster: cluster.mds.filesystems.List(pb.ListRequest()))
     rows = [_plain(each) for each in reply.filesystems]
     show_rows(rows, COLUMNS, output, empty="There is no file system. Make one: curve fs create NAME")
 
@@ -276,7 +285,7 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
     async def work(cluster: Cluster) -> tuple[Usage, dict[str, Usage]]:
         return await administration.usage(cluster, name), await trees.usages(cluster, name)
 
-    held, of_trees = _on_cluster(config, work)
+    held, of_trees = on_cluster(config, work)
     rows = [{"name": tree, **msgspec.structs.asdict(each)} for tree, each in of_trees.items()]
     _show_usage(held, output, trees=rows)
     if rows and output is Format.TABLE:
@@ -304,7 +313,7 @@ def quota(
         await trees.create(cluster, name, tree.strip("/"), most_bytes=wanted.most_bytes or 0, most_files=files or 0)
         return await trees.set_quota(cluster, name, tree.strip("/"), most_bytes=wanted.most_bytes, most_files=files)
 
-    _show_usage(_on_cluster(config, work), output)
+    _show_usage(on_cluster(config, work), output)
 
 
 @app.command("delete-tree")
@@ -322,7 +331,7 @@ def delete_tree(
             _refuse_unless_empty(held, f"{name}/{tree}")
         await trees.delete(cluster, name, tree.strip("/"))
 
-    _on_cluster(config, work)
+    on_cluster(config, work)
     print(f"{tree} deleted")
 
 
@@ -334,5 +343,5 @@ def collect(name: NameArgument, config: ConfigOption = None) -> None:
         while not await administration.collect(cluster, name):
             pass
 
-    _on_cluster(config, work)
+    on_cluster(config, work)
     print("nothing more is due")

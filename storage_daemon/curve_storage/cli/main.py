@@ -1,7 +1,8 @@
 """The `curve` command: one program for volumes, file systems, cluster and playground.
 
 Exit status: 0 done; 1 failed; 2 wrong usage or argument; 3 not found; 4 the cluster or volume host cannot be reached
-or is not ready in time; 5 refused in the present state (in use, fenced, exists already); 6 no permission; 7 no space.
+or is not ready in time; 5 refused in the present state (in use, fenced, exists already); 6 no permission; 7 no space;
+8 damage was found.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from curve_storage.cli import (
     attach,
     feature_level,
     filesystem,
+    filesystem_tools,
     playground_commands,
     scheduler,
     status,
@@ -34,6 +36,7 @@ app = typer.Typer(
 )
 attach.register(volume.app)
 app.add_typer(volume.app, name="volume")
+filesystem_tools.register(filesystem.app)
 app.add_typer(filesystem.app, name="fs")
 app.add_typer(topology.servers, name="server")
 app.add_typer(topology.chunkservers, name="chunkserver")

@@ -27,6 +27,10 @@ _LONGEST: Final = 64 * MiB
 Pair = tuple[bytes, bytes]
 
 
+def encode(pairs: Iterable[Pair]) -> bytes:
+    return b"".join(_LENGTH.pack(len(part)) + part for pair in pairs for part in pair)
+
+
 class Writer:
     """The dump is what `begin`, `pairs` and `end` return, in this order."""
 
@@ -34,15 +38,16 @@ class Writer:
         self._digest = hashlib.blake2b(digest_size=_CHECKSUM)
 
     def begin(self, count: int) -> bytes:
-        return self._counted(_HEAD.pack(MAGIC, VERSION, count))
+        return self.encoded(_HEAD.pack(MAGIC, VERSION, count))
 
     def pairs(self, pairs: Iterable[Pair]) -> bytes:
-        return self._counted(b"".join(_LENGTH.pack(len(part)) + part for pair in pairs for part in pair))
+        return self.encoded(encode(pairs))
 
     def end(self) -> bytes:
-        return self._counted(_END) + self._digest.digest()
+        return self.encoded(_END) + self._digest.digest()
 
-    def _counted(self, data: bytes) -> bytes:
+    def encoded(self, data: bytes) -> bytes:
+        """In the place of `pairs`: any part of what `encode` has made."""
         self._digest.update(data)
         return data
 

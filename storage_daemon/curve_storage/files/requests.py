@@ -103,6 +103,14 @@ class DeleteTree(Request, tag=19):
     time: Time
 
 
+class Load(Request, tag=20):
+    """In the place of `Format`: keys of a dump, without their prefix. attempt: the same for all pages. EEXIST: the
+    partition is another attempt's."""
+
+    attempt: Number
+    pairs: list[tuple[bytes, bytes]]
+
+
 # ---- commands of mounts
 
 
@@ -345,6 +353,14 @@ class ListTrees(Request, tag=74):
     after: Number = 0
 
 
+class Export(Request, tag=75):
+    """For administrators: keys behind `after`, without their prefix, as they were when this view was first asked for;
+    none at the end. after None: the view is not needed any more. ESTALE: it has ended. EBUSY: there are too many."""
+
+    view: Number
+    after: bytes | None = b""
+
+
 class GetEntry(Request, tag=90):
     """nodes: its node, if there is one; number: its position."""
 
@@ -412,16 +428,17 @@ class Reply(msgspec.Struct, omit_defaults=True):
     xattrs: dict[bytes, bytes] = {}
     grant: Grant | None = None
     leased: Leased | None = None
+    pairs: list[tuple[bytes, bytes]] = []
 
 
-Administration = Format | Drop | SetQuota | MakeTree | DeleteTree
+Administration = Format | Drop | SetQuota | MakeTree | DeleteTree | Load
 Command = (
     Administration | Renew | Leave | Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | Append
     | Allocate | SetLock | CloseLocks | Sweep | Acquire | Replay | Disown | GiveBack
 )  # fmt: skip
 Query = (
     Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores | GetTree | ListTrees
-    | GetEntry | Recall | Watch
+    | Export | GetEntry | Recall | Watch
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -8,7 +8,7 @@ from typing import NamedTuple, assert_never
 from curve_storage.errors import CurveError
 from curve_storage.files import requests as r
 from curve_storage.files.requests import Head, Reply, encode
-from curve_storage.metaserver import contents, journaled, keys, leases, locks, names, sessions, sweep, trees
+from curve_storage.metaserver import contents, journaled, keys, leases, loading, locks, names, sessions, sweep, trees
 from curve_storage.metaserver.engine import Range
 from curve_storage.metaserver.partition import NOBODY, Keys, Occupied, Partition, State, ended_by, missing, refuse
 
@@ -30,7 +30,11 @@ def execute(stored: Keys, head: Head, wall: int, command: r.Command) -> Outcome:
     if isinstance(command, r.Drop):
         partition.state = State(dropped=True)
         return Outcome(encode(Reply()), partition.changes(), ((partition.prefix, keys.behind(partition.prefix)),))
+    if isinstance(command, r.Load):
+        return Outcome(encode(Reply(loading.load(partition, command))), partition.keys)
     if isinstance(command, r.Format) and not partition.exists:
+        if partition.get(keys.LOADING) is not None:
+            return Outcome(encode(Reply(errno.EEXIST)), {})
         partition.state = State(keep=command.keep * 1000, wall=wall)
         names.make_root(partition, command.time)
     elif not partition.exists or partition.state.dropped:
@@ -109,7 +113,7 @@ def _change(stored: Keys, partition: Partition, session: sessions.Session, numbe
         case r.Leave():
             session.left, session.answers = True, {}
             return leases.give_back(partition, session)
-        case r.Format() | r.Drop() | r.SetQuota() | r.MakeTree() | r.DeleteTree():
+        case r.Format() | r.Drop() | r.SetQuota() | r.MakeTree() | r.DeleteTree() | r.Load():
             refuse(errno.EINVAL)
         case _:
             assert_never(command)

@@ -32,7 +32,7 @@ decode_record: Final = msgspec.msgpack.Decoder(Record).decode
 
 def write(partition: Partition, wanted: Write) -> Reply:
     inode = partition.inode(wanted.node)
-    if not all(map(_fits, wanted.records)):
+    if not all(map(fits, wanted.records)):
         refuse(errno.EINVAL)
     with _changing(partition, inode):
         _add(partition, inode, wanted.records)
@@ -48,7 +48,7 @@ def append(partition: Partition, wanted: Append) -> Reply:
     for record in wanted.records:
         placed.append(msgspec.structs.replace(record, offset=end))
         end += record.length
-    if not all(map(_fits, placed)):
+    if not all(map(fits, placed)):
         return Reply(errno.ERANGE, inode=inode)
     return write(partition, Write(wanted.node, placed, wanted.time))
 
@@ -88,7 +88,7 @@ def _changing(partition: Partition, inode: Inode) -> Iterator[None]:
         partition.count(inode, -inode.used)
 
 
-def _fits(record: Record) -> bool:
+def fits(record: Record) -> bool:
     if record.end > LARGEST or record.offset // CHUNK != (record.end - 1) // CHUNK:
         return False
     if record.objects is not None:

@@ -136,6 +136,11 @@ class Frozen:
         self._among = among
         cursor.seek_to_first()
 
+    def seek(self, key: bytes) -> None:
+        """`take` goes on at this key, or the next one."""
+        if self._cursor is not None:
+            self._cursor.seek(key)
+
     def take(self, size: int) -> list[Pair]:
         """The next pairs, of about `size` bytes; none at the end, after which it begins anew. Raises Aborted when the
         engine was closed."""

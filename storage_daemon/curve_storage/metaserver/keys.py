@@ -14,6 +14,7 @@ Every key of a partition begins with file system and partition, u32 each; file s
     g time node order          a record whose objects are to be deleted
     q node                     a tree
     z node                     a directory of a deleted tree: the position up to which it is emptied
+    b                          it was filled from a dump, or is being: the attempt
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ NAMELESS: Final = b"u"
 GARBAGE: Final = b"g"
 TREE: Final = b"q"
 DOOMED: Final = b"z"
+LOADING: Final = b"b"
 
 
 def prefix(filesystem: int, partition: int) -> bytes:

@@ -18,9 +18,11 @@ from rocksdict import Cache
 
 from curve_storage.consensus.api import CheckpointPace, Membership, SnapshotSink, SnapshotSource
 from curve_storage.errors import Corruption, CurveError, NewerVersion
-from curve_storage.files.requests import HEAD, Head, Query, Reply, decode_command
+from curve_storage.files.requests import HEAD, Export, Head, Query, Reply, decode_command
 from curve_storage.metaserver import commands, keys, queries, transfer
 from curve_storage.metaserver.engine import Engine
+from curve_storage.metaserver.exports import Exports
+from curve_storage.metaserver.partition import Keys
 from curve_storage.replica import exchange
 from curve_storage.replica.disk_error import data_lost
 from curve_storage.units import MiB
@@ -55,11 +57,23 @@ def create(path: Path, cache: Cache) -> None:
         engine.close()
 
 
+def execute(stored: Keys, header: bytes, payload: memoryview, where: str) -> commands.Outcome:
+    """Of a command's log entry. Raises NewerVersion, and what `stored` raises."""
+    _check_format(header[0], where)
+    try:
+        command = decode_command(payload)
+    except msgspec.ValidationError as error:  # the leader has understood it
+        raise NewerVersion(f"a command that is not known here: {error}", todo="Run a newer version") from error
+    head = Head._make(HEAD.unpack_from(header, _STAMP.size))
+    return commands.execute(stored, head, _STAMP.unpack_from(header)[1], command)
+
+
 class Machine:
     """Implements consensus.api.StateMachine. Raises Corruption, NewerVersion, StoreReadOnly, DiskFailed."""
 
     def __init__(self, path: Path, around: Surroundings) -> None:
         self.path = path
+        self._where = str(path)
         self.busy = asyncio.Lock()
         """Held while a thread works on the engine or its directory."""
         self.damage: Corruption | None = None
@@ -79,6 +93,7 @@ class Machine:
             engine.close()
             raise
         self.applied = self._durable = int.from_bytes(applied)
+        self.exports = Exports(engine)
 
     def durable_index(self) -> int:
         return self._durable
@@ -86,23 +101,16 @@ class Machine:
     def apply(self, index: int, term: int, header: bytes, payload: memoryview) -> bytes | CurveError | None:
         if self.damage is not None:
             raise self.damage
-        outcome = self._execute(header, payload) if header else commands.Outcome(b"", {})
+        outcome = execute(self.engine, header, payload, self._where) if header else commands.Outcome(b"", {})
         outcome.changes[keys.APPLIED] = index.to_bytes(8)
         self.engine.write(outcome.changes, outcome.ranges)
         self.applied = index
         return outcome.result
 
-    def _execute(self, header: bytes, payload: memoryview) -> commands.Outcome:
-        _check_format(header[0], str(self.path))
-        try:
-            command = decode_command(payload)
-        except msgspec.ValidationError as error:  # the leader has understood it
-            raise NewerVersion(f"a command that is not known here: {error}", todo="Run a newer version") from error
-        head = Head._make(HEAD.unpack_from(header, _STAMP.size))
-        return commands.execute(self.engine, head, _STAMP.unpack_from(header)[1], command)
-
     def answer(self, head: Head, query: Query) -> Reply:
         try:
+            if isinstance(query, Export):
+                return self.exports.answer(head, query)
             return queries.answer(self.engine, head, query)
         except Corruption as error:
             self.damage = error

@@ -18,7 +18,7 @@ from curve_storage.metaserver.partition import Partition, refuse
 
 DIRECTORY_SIZE: Final = 4096
 _TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
-_decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
+decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
 
 
 def make_root(partition: Partition, time: int) -> None:
@@ -41,7 +41,7 @@ def find(partition: Partition, parent: int, name: bytes) -> Entry | None:
     if name in (b"", b".", b"..") or b"/" in name or b"\0" in name:
         refuse(errno.EINVAL)
     found = partition.get(keys.key(keys.ENTRY, parent) + name)
-    return None if found is None else _decode_entry(found)
+    return None if found is None else decode_entry(found)
 
 
 def make(partition: Partition, wanted: Make) -> Reply:

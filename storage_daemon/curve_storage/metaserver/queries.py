@@ -70,6 +70,8 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
                 more=sweep.has_work(partition),
                 number=partition.state.keep,
             )
+        case r.Export():
+            refuse(errno.EINVAL)  # see `exports`
         case _:
             assert_never(query)
 

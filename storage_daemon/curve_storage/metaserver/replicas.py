@@ -86,6 +86,8 @@ class MetaStore:
 
     async def housekeeping(self) -> None:
         self._measure()
+        for each in self._copysets.by_group.values():
+            each.exports.expire(self._clock.monotonic())
         self._copysets.empty_trash(self._clock.monotonic(), urgent=self.full)
 
     def failed(self, error: CurveError) -> None:

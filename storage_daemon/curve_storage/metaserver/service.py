@@ -32,7 +32,7 @@ from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
-_GROWING = (r.Format, r.MakeTree, r.Make, r.Link, r.Write, r.Append, r.SetXattr)
+_GROWING = (r.Format, r.Load, r.MakeTree, r.Make, r.Link, r.Write, r.Append, r.SetXattr)
 _READERS_TOO = (r.Renew, r.Leave, r.GiveBack, r.SetLock, r.CloseLocks)
 
 log = logs.get("metaserver")
@@ -80,6 +80,8 @@ class MetaService:
 
     def _query(self, request: Request) -> None:
         head, query = self._head(request, write=False), r.decode_query(request.payload)
+        if head.session and isinstance(query, r.Export):
+            raise PermissionDenied("a mount's token does not allow an export", todo="Use `curve fs dump`")
         if self._host.lease_valid(head.group):
             self._answer(request, head, query)
             return

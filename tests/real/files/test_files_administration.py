@@ -123,6 +123,9 @@ def test_data_in_s3(files: Files, s3: str, tmp_path: Path) -> None:
         stored = sorted((tmp_path / "bucket").glob("below/ins3-*/*/*"))
         assert b"".join(path.read_bytes() for path in stored) == data
         stored[1].unlink()
+        said = files.curve("fs", "fsck", "ins3", status=8).stdout
+        assert f"{stored[1].name} is missing" in said and said.endswith("2 files, 3 objects, 1 problems\n")
+        assert "belong to no file" not in said
         with pytest.raises(OSError, match="Input/output"), open(mounted.one / "file", "rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             file.read()

@@ -107,6 +107,7 @@ def test_kill_9_of_anything_is_not_noticed(files: Files, mounted: Mounted, tmp_p
             files.kill(*kinds[number % len(kinds)])
             files.heal()
             running.goes_on()
+        files.curve("fs", "fsck", mounted.name, "--data")
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/volumehost")
@@ -148,6 +149,19 @@ def test_a_replica_whose_database_is_lost_is_rebuilt_from_a_copy(
         files.kill("metaserver3")
         files.playground.start_missing(files.playground.layout(), leave=["metaserver3"])
         running.goes_on()
+
+
+def test_after_kill_9_of_all_metaservers_exactly_the_synced_files_are_there(files: Files, mounted: Mounted) -> None:
+    for number in range(100):
+        (mounted.one / str(number)).touch()
+        if number % 10 == 0:
+            (mounted.one / str(number)).unlink()
+    folder = os.open(mounted.one, os.O_RDONLY)
+    os.fsync(folder)
+    os.close(folder)
+    files.kill(*METASERVERS)
+    files.heal()
+    assert sorted(map(int, os.listdir(mounted.other))) == [number for number in range(100) if number % 10]
 
 
 def test_open_files_their_writes_and_their_locks_outlive_the_data_process(files: Files, mounted: Mounted) -> None:

@@ -79,6 +79,7 @@ def test_kill_9_of_the_object_server_is_not_noticed(files: Files, server: Server
                     away.rename(server.data)
                 server.start()
                 running.goes_on()
+            files.curve("fs", "fsck", "served", "--data")
         assert list(server.data.glob("*/*/*")) and "curve_objectserver_disk_free_bytes" in str(server.page("metrics"))
     files.curve("fs", "delete", "served", "--yes")
     assert not list(server.data.iterdir())

@@ -63,7 +63,7 @@ def opened(path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> Iterator[int]:
 
 # ---- the flags of open(2): the founding document's survey
 
-ACCEPTED = ("NOCTTY", "TRUNC", "NONBLOCK", "DSYNC", "SYNC", "ASYNC", "DIRECT", "NOATIME", "CLOEXEC")
+ACCEPTED = ("NOCTTY", "TRUNC", "NONBLOCK", "DSYNC", "SYNC", "ASYNC", "DIRECT", "NOATIME", "CLOEXEC", "LARGEFILE")
 CASES = {
     "create": ("new", 0, os.O_CREAT | os.O_WRONLY, 0),
     "exclusive": ("file", 0o666, os.O_CREAT | os.O_EXCL, errno.EEXIST),
@@ -99,6 +99,20 @@ def test_open_flags(here: Path, case: str) -> None:
             if flags & os.O_PATH:
                 with refused(errno.EBADF):
                     os.write(file, b"x")
+
+
+def test_two_descriptors_of_a_file_have_their_own_flags_and_offsets(here: Path) -> None:
+    (here / "file").write_bytes(b"0123456789")
+    with opened(here / "file", os.O_RDWR) as plain, opened(here / "file", os.O_WRONLY | os.O_APPEND) as appending:
+        assert os.read(plain, 2) == b"01"
+        os.write(appending, b"end")
+        os.write(plain, b"xx")
+        assert [fcntl.fcntl(each, fcntl.F_GETFL) & SHOWN for each in (plain, appending)] == [
+            os.O_RDWR,
+            os.O_WRONLY | os.O_APPEND,
+        ]
+        assert [os.lseek(each, 0, os.SEEK_CUR) for each in (plain, appending)] == [4, 13]
+    assert (here / "file").read_bytes() == b"01xx456789end"
 
 
 def test_a_shorter_content_is_seen_whole_by_the_next_open_anywhere(here: Path, there: Path) -> None:
@@ -170,6 +184,20 @@ def test_times_are_kept_to_the_nanosecond_and_reading_changes_none(here: Path, t
     (there / "file").read_bytes()
     info = (there / "file").stat()
     assert (info.st_atime_ns, info.st_mtime_ns) == (-1_500_000_001, 1_234_567_890_123_456_789)
+
+
+def test_hard_links_share_their_data_and_a_renamed_directory_keeps_its_inodes(here: Path, there: Path) -> None:
+    (here / "old" / "below").mkdir(parents=True)
+    (here / "old" / "below" / "file").write_bytes(b"first")
+    os.link(here / "old" / "below" / "file", here / "link")
+    (here / "symbolic").symlink_to("new/below/file")
+    inside = ("", "below", "below/file")
+    before = [(here / "old" / each).stat().st_ino for each in inside]
+    (here / "old").rename(here / "new")
+    (there / "link").write_bytes(b"second")
+    assert [(there / "new" / each).stat().st_ino for each in inside] == before
+    assert (here / "symbolic").read_bytes() == b"second" and (there / "link").stat().st_nlink == 2
+    assert sorted(os.listdir(there)) == ["link", "new", "symbolic"]
 
 
 def test_names_are_any_bytes_up_to_255(here: Path, there: Path) -> None:

@@ -58,10 +58,25 @@ async def test_a_copy_is_of_one_moment_while_commands_go_on(replica: Any, replic
     for piece in pieces:
         await sink.piece(piece)
     await sink.commit(source.index)
+    assert max(len(piece.data) for piece in pieces) < 160 * 1024, "so much is read in one turn of the loop"
     assert len(pieces) > 2 and target.everything() == before and target.machine.durable_index() == source.index
     assert sorted(path.name for path in target.path.parent.iterdir()) == [replica.path.name, target.path.name]
     with pytest.raises(Aborted):
         await pieces_of(outgoing)
+
+
+async def test_a_copy_touches_no_other_replica_of_the_same_daemon(replica: Any, replicas: Any) -> None:
+    target, other = replicas(), replicas()
+    other.do(r.Format(1, 60))
+    fill(other, 3)
+    await other.machine.checkpoint()
+    before, tables = other.everything(), {path: path.read_bytes() for path in other.path.rglob("*.sst")}
+    source, sink = await replica.machine.snapshot(), await target.machine.restore()
+    for piece in await pieces_of(source):
+        await sink.piece(piece)
+    await sink.commit(source.index)
+    assert target.everything() == replica.everything() != before == other.everything()
+    assert tables and tables == {path: path.read_bytes() for path in other.path.rglob("*.sst")}
 
 
 async def test_a_damaged_copy_does_not_take_the_replicas_place(replica: Any, replicas: Any) -> None:

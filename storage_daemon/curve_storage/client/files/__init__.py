@@ -1,6 +1,7 @@
 """The client of a file system.
 
 administration           making, deleting, quota; `trees`: directories with a quota of their own
+dumps, fsck              export and import, the check
 filesystem               one mount: what the kernel asks, in its terms; `chores`: what it does beside
 open_file, locking       one file while it is open
 staging, handles         what a successor finds in the mount's folder

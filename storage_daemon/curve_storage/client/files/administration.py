@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
@@ -62,10 +63,17 @@ async def administered(cluster: Cluster, name: str) -> AsyncIterator[tuple[FileG
 
 
 async def create(
-    cluster: Cluster, name: str, *, store: str, options: Mapping[str, str], poolset: str = "", keep: int = KEEP
+    cluster: Cluster,
+    name: str,
+    *,
+    store: str,
+    options: Mapping[str, str],
+    poolset: str = "",
+    keep: int = KEEP,
+    fill: Callable[[ObjectStore, Partitions], Awaitable[None]] | None = None,
 ) -> pb.Filesystem:
-    """One that exists with this store is left as it is. Raises CurveError; for a store that does not work nothing is
-    left."""
+    """One that exists with this store is left as it is. fill: gives it its content; None: it is empty. Raises
+    CurveError; for a store that does not work nothing is left."""
     service = cluster.mds.filesystems
     access = await service.Create(pb.CreateRequest(name=name, store=store, store_options=options, poolset=poolset))
     filesystem = access.filesystem
@@ -80,7 +88,11 @@ async def create(
                 with suppress(CurveError):
                     await service.CancelCreation(pb.IdRequest(id=filesystem.id))
                 raise
-            await partitions.change(ROOT, Format(int(cluster.clock.wall() * 1e9), keep))
+            empty = Format(int(cluster.clock.wall() * 1e9), keep)
+            if fill is not None:
+                await fill(objects, partitions)
+            elif (await partitions.change(ROOT, empty, expected=(errno.EEXIST,))).errno:
+                raise FailedPrecondition("its import has not come to an end", where=name, todo="Delete it first")
     made: pb.Filesystem = await service.FinishCreation(pb.IdRequest(id=filesystem.id))
     return made
 

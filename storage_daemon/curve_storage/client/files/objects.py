@@ -79,7 +79,7 @@ class RecordObjects:
 
         def load(block: int) -> tuple[bytes, bytes]:
             data = read(offset + block * BLOCK, min(BLOCK, length - block * BLOCK))
-            return data, _checksums(data)
+            return data, checksums_of(data)
 
         async def put(block: int) -> bytes:
             async with self._uploads:
@@ -145,7 +145,7 @@ class RecordObjects:
         assert record.objects is not None
         end, name = min(-(-end // PIECE) * PIECE, record.length), record.objects.name(node, start // BLOCK)
         data = await self._patiently(lambda: self.store.get(name, start % BLOCK, end - start))
-        if len(data) != end - start or not record.objects.checksums.startswith(_checksums(data), start // PIECE * 4):
+        if len(data) != end - start or not record.objects.checksums.startswith(checksums_of(data), start // PIECE * 4):
             raise Corruption(
                 "an object is not as it was written", where=f"{self.store.where}/{name}", todo="Restore it in the store"
             )
@@ -169,7 +169,7 @@ class RecordObjects:
             task.cancel()
 
 
-def _checksums(data: bytes) -> bytes:
+def checksums_of(data: bytes) -> bytes:
     view = memoryview(data)
     sums = [crc32c(view[at : at + PIECE]) for at in range(0, len(data), PIECE)]
     return struct.pack(f"<{len(sums)}I", *sums)

@@ -1,0 +1,142 @@
+"""A check of a file system, also while it is in use: its metadata of one moment, and its records against the store.
+
+Nothing is changed. What cannot be read ends the check with that error: it is never reported as missing.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.files import dumps
+from curve_storage.client.files.administration import administered, check_store
+from curve_storage.client.files.objects import checksums_of, together
+from curve_storage.client.files.partitions import Partitions
+from curve_storage.errors import NotFound
+from curve_storage.files.model import BLOCK, CHUNK, NODE_BITS, PIECE, Record
+from curve_storage.files.requests import GetRecords
+from curve_storage.metaserver import check, keys
+from curve_storage.metaserver.engine import Engine
+from curve_storage.metaserver.partition import Partition
+from curve_storage.objectstore.api import MARK, ObjectStore
+
+MOST_SHOWN: Final = 1000
+_READERS: Final = 8
+_LISTED: Final = bytes(8) + b"object/"
+"""Begins the keys, in the scratch engine, of objects that no record was found for yet."""
+
+
+@dataclass(frozen=True)
+class Finding:
+    """path: empty where it has none."""
+
+    node: int
+    path: str
+    what: str
+
+
+@dataclass
+class Report:
+    """findings: the first MOST_SHOWN of `problems`. unnamed: objects that no record names, which is no damage: they
+    are being written, or were when their process died."""
+
+    files: int = 0
+    objects: int = 0
+    unnamed: int = 0
+    unnamed_bytes: int = 0
+    problems: int = 0
+    findings: list[Finding] = field(default_factory=list)
+
+
+async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> Report:
+    """read_data: all objects are read against their checksums, not only looked for. Raises CurveError."""
+    async with administered(cluster, name) as (grant, partitions):
+        store = grant.store(cluster)
+        await check_store(store, grant.filesystem)
+        with dumps.scratch() as engine:
+            async for page in dumps.exported(partitions, grant.filesystem.id):
+                engine.write(dict(page))
+            return await _Run(engine, partitions, store, read_data).report(grant.filesystem.id)
+
+
+class _Run:
+    def __init__(self, engine: Engine, partitions: Partitions, store: ObjectStore, read_data: bool) -> None:
+        self._engine = engine
+        self._partitions = partitions
+        self._store = store
+        self._read_data = read_data
+        self._report = Report()
+        self._found: list[check.Problem] = []
+
+    async def report(self, filesystem: int) -> Report:
+        report, after = self._report, ""
+        while page := await self._store.listing(after):  # after the metadata: objects are stored before their records
+            after = page[-1][0]
+            sizes = {_key(name): size for name, size in page if name != MARK}
+            self._engine.write({key: size.to_bytes(8) for key, size in sizes.items()})
+            report.unnamed += len(sizes)
+            report.unnamed_bytes += sum(sizes.values())
+        for first in self._partitions.firsts:
+            partition = Partition(self._engine, filesystem, first >> NODE_BITS)
+            report.files += partition.state.usage.files
+            for problem in check.problems(partition):
+                self._note(problem)
+            records = check.records(partition)
+            await together(self._look_at(records) for _ in range(_READERS))
+            for node, _, record in check.records(partition, keys.GARBAGE):
+                for name in record.objects.names(node, record.length) if record.objects else ():
+                    self._claim(name)
+            paths = check.paths(partition, {node for node, _ in self._found})
+            report.findings += [Finding(node, os.fsdecode(paths.get(node, b"")), what) for node, what in self._found]
+            self._found.clear()
+        return report
+
+    def _note(self, problem: check.Problem) -> None:
+        self._report.problems += 1
+        if self._report.problems <= MOST_SHOWN:
+            self._found.append(problem)
+
+    def _claim(self, name: str) -> int | None:
+        """Its size, if it was listed."""
+        found = self._engine.get(_key(name))
+        if found is None:
+            return None
+        self._engine.write({_key(name): None})
+        self._report.unnamed -= 1
+        self._report.unnamed_bytes -= int.from_bytes(found)
+        return int.from_bytes(found)
+
+    async def _look_at(self, records: Iterator[tuple[int, int, Record]]) -> None:
+        for node, order, record in records:
+            assert record.objects is not None
+            for block, name in enumerate(record.objects.names(node, record.length)):
+                self._report.objects += 1
+                length = min(BLOCK, record.length - block * BLOCK)
+                if self._claim(name) == length and not self._read_data:
+                    continue
+                fault = await self._fault(name, length, record.objects.checksums[block * BLOCK // PIECE * 4 :])
+                if fault and await self._is_still_there(node, order, record):
+                    start = record.offset + block * BLOCK
+                    self._note((node, f"the object {name} {fault}: {length} bytes at {start}"))
+
+    async def _fault(self, name: str, length: int, expected: bytes) -> str:
+        try:
+            data = await self._store.get(name, 0, length)
+        except NotFound:
+            return "is missing"
+        if len(data) != length:
+            return "is too short"
+        return "" if expected.startswith(checksums_of(data)) else "is damaged"
+
+    async def _is_still_there(self, node: int, order: int, record: Record) -> bool:
+        """Else its objects were rightly deleted while this ran."""
+        query = GetRecords(node, record.offset // CHUNK, max(0, order - 1))
+        return (order, record) in (await self._partitions.ask(node, query, expected=(errno.ESTALE,))).records
+
+
+def _key(name: str) -> bytes:
+    return _LISTED + os.fsencode(name)

@@ -1,0 +1,54 @@
+"""Log records as the founding document on metadata persistence has them: what a command did to one key.
+
+    SET: 0x01 · key length u32 · key · value length u32 · value · checksum of all that, 8 bytes
+    DEL: 0x02 · key length u32 · key · checksum
+
+Integers and checksum are those of `dump`. The raft log holds commands; `metaserver.replay` makes these from them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from typing import BinaryIO, Final
+
+from curve_storage.errors import Corruption
+from curve_storage.units import MiB
+
+_SET: Final = b"\x01"
+_DEL: Final = b"\x02"
+_CHECKSUM: Final = 8
+_LONGEST: Final = 64 * MiB
+
+Change = tuple[bytes, bytes | None]
+"""A key and its value; None: it is deleted."""
+
+
+def encode(key: bytes, value: bytes | None) -> bytes:
+    record = _DEL + _counted(key) if value is None else _SET + _counted(key) + _counted(value)
+    return record + hashlib.blake2b(record, digest_size=_CHECKSUM).digest()
+
+
+def read(file: BinaryIO, where: str) -> Iterator[Change]:
+    """Raises Corruption at the first record that is not intact."""
+    offset = 0
+    while kind := file.read(1):
+        key = _part(file)
+        value = _part(file) if kind == _SET else None
+        record = encode(key, value)
+        if record[:1] != kind or file.read(_CHECKSUM) != record[-_CHECKSUM:]:
+            raise Corruption(
+                "a log record is cut short, or its checksum does not match",
+                where=f"{where} offset {offset}",
+                todo="Have it made anew",
+            )
+        offset += len(record)
+        yield key, value
+
+
+def _counted(part: bytes) -> bytes:
+    return len(part).to_bytes(4, "little") + part
+
+
+def _part(file: BinaryIO) -> bytes:
+    return file.read(min(int.from_bytes(file.read(4), "little"), _LONGEST))
