@@ -120,6 +120,14 @@ class Filesystems:
             if record is not None and record.status == pb.FILESYSTEM_STATUS_CREATING:
                 await self._core.state.commit(delete=[record])
 
+    async def set_store_options(self, number: int, options: Mapping[str, str]) -> None:
+        """Mounts get them with their next token. Raises NotFound."""
+        async with self._changing:
+            record = self._core.tables.filesystems.get(number)
+            if record is None:
+                raise NotFound("it was deleted meanwhile", where=f"file system {number}", todo="See `curve fs list`")
+            await self._core.state.commit(replace(record, store_options=dict(options)))
+
     async def delete(self, name: str) -> FilesystemRecord:
         """From here on nobody can mount it. Raises NotFound, InUse."""
         async with self._changing:

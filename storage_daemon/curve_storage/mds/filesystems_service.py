@@ -59,6 +59,10 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
         await self._run(context, lambda term: term.filesystems.finish_deletion(request.id))
         return pb.Empty()
 
+    async def SetStoreOptions(self, request: pb.StoreOptionsRequest, context: Context[Any, Any]) -> pb.Empty:
+        await self._run(context, lambda term: term.filesystems.set_store_options(request.id, request.store_options))
+        return pb.Empty()
+
     async def Get(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Filesystem:
         known = (await self._confirmed(context)).filesystems
         record = known.find(request.name)

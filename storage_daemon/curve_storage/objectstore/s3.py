@@ -19,19 +19,31 @@ _SAID = 400
 
 class S3Store:
     """Implements api.ObjectStore. options: endpoint, region, access_key_id, secret_access_key; what is missing is taken
-    from the AWS variables of the environment, or from the machine's role."""
+    from the AWS variables of the environment, or from the machine's role. When their owner changes them, the next
+    request uses the new ones."""
 
     def __init__(self, bucket: str, prefix: str, options: Mapping[str, str]) -> None:
         self.where = f"s3://{bucket}/{prefix}"
-        config: Any = dict(options)
+        self._bucket, self._prefix, self._options = bucket, prefix, options
         with self._errors():
-            self._store = obstore.store.S3Store(
-                bucket,
-                prefix=prefix,
-                config=config,
-                client_options={"allow_http": True},
-                retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=10)},  # callers go on, and say why
-            )
+            self._open()
+
+    def _open(self) -> None:
+        config: Any = dict(self._options)
+        self._opened = obstore.store.S3Store(
+            self._bucket,
+            prefix=self._prefix,
+            config=config,
+            client_options={"allow_http": True},
+            retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=10)},  # callers go on, and say why
+        )
+        self._opened_with = config
+
+    @property
+    def _store(self) -> obstore.store.S3Store:
+        if self._opened_with != self._options:
+            self._open()
+        return self._opened
 
     async def prepare(self) -> None:
         """A prefix need not be made."""

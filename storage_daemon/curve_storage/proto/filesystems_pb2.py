@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%curve_storage/proto/filesystems.proto\x12\x14\x63urve.filesystems.v1\"@\n\tPartition\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0f\n\x07pool_id\x18\x02 \x01(\r\x12\x12\n\ncopyset_id\x18\x03 \x01(\r\"V\n\x05Mount\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x11\n\tread_only\x18\x04 \x01(\x08\x12\x12\n\nmounted_ms\x18\x05 \x01(\x04\"\xf3\x01\n\nFilesystem\x12\n\n\x02id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x36\n\x06status\x18\x03 \x01(\x0e\x32&.curve.filesystems.v1.FilesystemStatus\x12\r\n\x05store\x18\x04 \x01(\t\x12\x0e\n\x06prefix\x18\x05 \x01(\t\x12\x12\n\ncreated_ms\x18\x06 \x01(\x04\x12\x33\n\npartitions\x18\x07 \x03(\x0b\x32\x1f.curve.filesystems.v1.Partition\x12+\n\x06mounts\x18\x08 \x03(\x0b\x32\x1b.curve.filesystems.v1.Mount\"\xdf\x01\n\x06\x41\x63\x63\x65ss\x12\x34\n\nfilesystem\x18\x01 \x01(\x0b\x32 .curve.filesystems.v1.Filesystem\x12\x45\n\rstore_options\x18\x02 \x03(\x0b\x32..curve.filesystems.v1.Access.StoreOptionsEntry\x12\r\n\x05token\x18\x03 \x01(\x0c\x12\x14\n\x0ctoken_ttl_ms\x18\x04 \x01(\x04\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xc0\x01\n\rCreateRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05store\x18\x02 \x01(\t\x12L\n\rstore_options\x18\x03 \x03(\x0b\x32\x35.curve.filesystems.v1.CreateRequest.StoreOptionsEntry\x12\x0f\n\x07poolset\x18\x04 \x01(\t\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x1b\n\x0bNameRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x17\n\tIdRequest\x12\n\n\x02id\x18\x01 \x01(\r\"\r\n\x0bListRequest\"B\n\tListReply\x12\x35\n\x0b\x66ilesystems\x18\x01 \x03(\x0b\x32 .curve.filesystems.v1.Filesystem\"W\n\x0cMountRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12*\n\x05mount\x18\x02 \x01(\x0b\x32\x1b.curve.filesystems.v1.Mount\x12\r\n\x05\x61gain\x18\x03 \x01(\x08\"\"\n\x0eReleaseRequest\x12\x10\n\x08mount_id\x18\x01 \x01(\x06\"\x07\n\x05\x45mpty*o\n\x10\x46ilesystemStatus\x12\x1e\n\x1a\x46ILESYSTEM_STATUS_CREATING\x10\x00\x12\x1b\n\x17\x46ILESYSTEM_STATUS_READY\x10\x01\x12\x1e\n\x1a\x46ILESYSTEM_STATUS_DELETING\x10\x02\x32\xa3\x06\n\x0b\x46ilesystems\x12K\n\x06\x43reate\x12#.curve.filesystems.v1.CreateRequest\x1a\x1c.curve.filesystems.v1.Access\x12S\n\x0e\x46inishCreation\x12\x1f.curve.filesystems.v1.IdRequest\x1a .curve.filesystems.v1.Filesystem\x12N\n\x0e\x43\x61ncelCreation\x12\x1f.curve.filesystems.v1.IdRequest\x1a\x1b.curve.filesystems.v1.Empty\x12I\n\x06\x44\x65lete\x12!.curve.filesystems.v1.NameRequest\x1a\x1c.curve.filesystems.v1.Access\x12N\n\x0e\x46inishDeletion\x12\x1f.curve.filesystems.v1.IdRequest\x1a\x1b.curve.filesystems.v1.Empty\x12J\n\x03Get\x12!.curve.filesystems.v1.NameRequest\x1a .curve.filesystems.v1.Filesystem\x12J\n\x04List\x12!.curve.filesystems.v1.ListRequest\x1a\x1f.curve.filesystems.v1.ListReply\x12M\n\nAdminister\x12!.curve.filesystems.v1.NameRequest\x1a\x1c.curve.filesystems.v1.Access\x12M\n\tOpenMount\x12\".curve.filesystems.v1.MountRequest\x1a\x1c.curve.filesystems.v1.Access\x12Q\n\x0cReleaseMount\x12$.curve.filesystems.v1.ReleaseRequest\x1a\x1b.curve.filesystems.v1.Emptyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%curve_storage/proto/filesystems.proto\x12\x14\x63urve.filesystems.v1\"@\n\tPartition\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0f\n\x07pool_id\x18\x02 \x01(\r\x12\x12\n\ncopyset_id\x18\x03 \x01(\r\"V\n\x05Mount\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x11\n\tread_only\x18\x04 \x01(\x08\x12\x12\n\nmounted_ms\x18\x05 \x01(\x04\"\xf3\x01\n\nFilesystem\x12\n\n\x02id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x36\n\x06status\x18\x03 \x01(\x0e\x32&.curve.filesystems.v1.FilesystemStatus\x12\r\n\x05store\x18\x04 \x01(\t\x12\x0e\n\x06prefix\x18\x05 \x01(\t\x12\x12\n\ncreated_ms\x18\x06 \x01(\x04\x12\x33\n\npartitions\x18\x07 \x03(\x0b\x32\x1f.curve.filesystems.v1.Partition\x12+\n\x06mounts\x18\x08 \x03(\x0b\x32\x1b.curve.filesystems.v1.Mount\"\xdf\x01\n\x06\x41\x63\x63\x65ss\x12\x34\n\nfilesystem\x18\x01 \x01(\x0b\x32 .curve.filesystems.v1.Filesystem\x12\x45\n\rstore_options\x18\x02 \x03(\x0b\x32..curve.filesystems.v1.Access.StoreOptionsEntry\x12\r\n\x05token\x18\x03 \x01(\x0c\x12\x14\n\x0ctoken_ttl_ms\x18\x04 \x01(\x04\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xc0\x01\n\rCreateRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05store\x18\x02 \x01(\t\x12L\n\rstore_options\x18\x03 \x03(\x0b\x32\x35.curve.filesystems.v1.CreateRequest.StoreOptionsEntry\x12\x0f\n\x07poolset\x18\x04 \x01(\t\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xaa\x01\n\x13StoreOptionsRequest\x12\n\n\x02id\x18\x01 \x01(\r\x12R\n\rstore_options\x18\x02 \x03(\x0b\x32;.curve.filesystems.v1.StoreOptionsRequest.StoreOptionsEntry\x1a\x33\n\x11StoreOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x1b\n\x0bNameRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x17\n\tIdRequest\x12\n\n\x02id\x18\x01 \x01(\r\"\r\n\x0bListRequest\"B\n\tListReply\x12\x35\n\x0b\x66ilesystems\x18\x01 \x03(\x0b\x32 .curve.filesystems.v1.Filesystem\"W\n\x0cMountRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12*\n\x05mount\x18\x02 \x01(\x0b\x32\x1b.curve.filesystems.v1.Mount\x12\r\n\x05\x61gain\x18\x03 \x01(\x08\"\"\n\x0eReleaseRequest\x12\x10\n\x08mount_id\x18\x01 \x01(\x06\"\x07\n\x05\x45mpty*o\n\x10\x46ilesystemStatus\x12\x1e\n\x1a\x46ILESYSTEM_STATUS_CREATING\x10\x00\x12\x1b\n\x17\x46ILESYSTEM_STATUS_READY\x10\x01\x12\x1e\n\x1a\x46ILESYSTEM_STATUS_DELETING\x10\x02\x32\xfe\x06\n\x0b\x46ilesystems\x12K\n\x06\x43reate\x12#.curve.filesystems.v1.CreateRequest\x1a\x1c.curve.filesystems.v1.Access\x12S\n\x0e\x46inishCreation\x12\x1f.curve.filesystems.v1.IdRequest\x1a .curve.filesystems.v1.Filesystem\x12N\n\x0e\x43\x61ncelCreation\x12\x1f.curve.filesystems.v1.IdRequest\x1a\x1b.curve.filesystems.v1.Empty\x12I\n\x06\x44\x65lete\x12!.curve.filesystems.v1.NameRequest\x1a\x1c.curve.filesystems.v1.Access\x12N\n\x0e\x46inishDeletion\x12\x1f.curve.filesystems.v1.IdRequest\x1a\x1b.curve.filesystems.v1.Empty\x12Y\n\x0fSetStoreOptions\x12).curve.filesystems.v1.StoreOptionsRequest\x1a\x1b.curve.filesystems.v1.Empty\x12J\n\x03Get\x12!.curve.filesystems.v1.NameRequest\x1a .curve.filesystems.v1.Filesystem\x12J\n\x04List\x12!.curve.filesystems.v1.ListRequest\x1a\x1f.curve.filesystems.v1.ListReply\x12M\n\nAdminister\x12!.curve.filesystems.v1.NameRequest\x1a\x1c.curve.filesystems.v1.Access\x12M\n\tOpenMount\x12\".curve.filesystems.v1.MountRequest\x1a\x1c.curve.filesystems.v1.Access\x12Q\n\x0cReleaseMount\x12$.curve.filesystems.v1.ReleaseRequest\x1a\x1b.curve.filesystems.v1.Emptyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,8 +35,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ACCESS_STOREOPTIONSENTRY']._serialized_options = b'8\001'
   _globals['_CREATEREQUEST_STOREOPTIONSENTRY']._loaded_options = None
   _globals['_CREATEREQUEST_STOREOPTIONSENTRY']._serialized_options = b'8\001'
-  _globals['_FILESYSTEMSTATUS']._serialized_start=1155
-  _globals['_FILESYSTEMSTATUS']._serialized_end=1266
+  _globals['_STOREOPTIONSREQUEST_STOREOPTIONSENTRY']._loaded_options = None
+  _globals['_STOREOPTIONSREQUEST_STOREOPTIONSENTRY']._serialized_options = b'8\001'
+  _globals['_FILESYSTEMSTATUS']._serialized_start=1328
+  _globals['_FILESYSTEMSTATUS']._serialized_end=1439
   _globals['_PARTITION']._serialized_start=63
   _globals['_PARTITION']._serialized_end=127
   _globals['_MOUNT']._serialized_start=129
@@ -51,20 +53,24 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CREATEREQUEST']._serialized_end=882
   _globals['_CREATEREQUEST_STOREOPTIONSENTRY']._serialized_start=636
   _globals['_CREATEREQUEST_STOREOPTIONSENTRY']._serialized_end=687
-  _globals['_NAMEREQUEST']._serialized_start=884
-  _globals['_NAMEREQUEST']._serialized_end=911
-  _globals['_IDREQUEST']._serialized_start=913
-  _globals['_IDREQUEST']._serialized_end=936
-  _globals['_LISTREQUEST']._serialized_start=938
-  _globals['_LISTREQUEST']._serialized_end=951
-  _globals['_LISTREPLY']._serialized_start=953
-  _globals['_LISTREPLY']._serialized_end=1019
-  _globals['_MOUNTREQUEST']._serialized_start=1021
-  _globals['_MOUNTREQUEST']._serialized_end=1108
-  _globals['_RELEASEREQUEST']._serialized_start=1110
-  _globals['_RELEASEREQUEST']._serialized_end=1144
-  _globals['_EMPTY']._serialized_start=1146
-  _globals['_EMPTY']._serialized_end=1153
-  _globals['_FILESYSTEMS']._serialized_start=1269
-  _globals['_FILESYSTEMS']._serialized_end=2072
+  _globals['_STOREOPTIONSREQUEST']._serialized_start=885
+  _globals['_STOREOPTIONSREQUEST']._serialized_end=1055
+  _globals['_STOREOPTIONSREQUEST_STOREOPTIONSENTRY']._serialized_start=636
+  _globals['_STOREOPTIONSREQUEST_STOREOPTIONSENTRY']._serialized_end=687
+  _globals['_NAMEREQUEST']._serialized_start=1057
+  _globals['_NAMEREQUEST']._serialized_end=1084
+  _globals['_IDREQUEST']._serialized_start=1086
+  _globals['_IDREQUEST']._serialized_end=1109
+  _globals['_LISTREQUEST']._serialized_start=1111
+  _globals['_LISTREQUEST']._serialized_end=1124
+  _globals['_LISTREPLY']._serialized_start=1126
+  _globals['_LISTREPLY']._serialized_end=1192
+  _globals['_MOUNTREQUEST']._serialized_start=1194
+  _globals['_MOUNTREQUEST']._serialized_end=1281
+  _globals['_RELEASEREQUEST']._serialized_start=1283
+  _globals['_RELEASEREQUEST']._serialized_end=1317
+  _globals['_EMPTY']._serialized_start=1319
+  _globals['_EMPTY']._serialized_end=1326
+  _globals['_FILESYSTEMS']._serialized_start=1442
+  _globals['_FILESYSTEMS']._serialized_end=2336
 # @@protoc_insertion_point(module_scope)

@@ -42,6 +42,7 @@ class FilesystemsStub:
     Delete: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]
     """refused while it is mounted"""
     FinishDeletion: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.IdRequest, _filesystems_pb2.Empty]
+    SetStoreOptions: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.StoreOptionsRequest, _filesystems_pb2.Empty]
     Get: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Filesystem]
     List: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.ListRequest, _filesystems_pb2.ListReply]
     Administer: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]
@@ -60,6 +61,7 @@ class FilesystemsAsyncStub(FilesystemsStub):
     Delete: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]  # type: ignore[assignment]
     """refused while it is mounted"""
     FinishDeletion: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.IdRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
+    SetStoreOptions: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.StoreOptionsRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
     Get: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Filesystem]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.ListRequest, _filesystems_pb2.ListReply]  # type: ignore[assignment]
     Administer: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]  # type: ignore[assignment]
@@ -103,6 +105,13 @@ class FilesystemsServicer(metaclass=_abc_1.ABCMeta):
     def FinishDeletion(
         self,
         request: _filesystems_pb2.IdRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]: ...
+
+    @_abc_1.abstractmethod
+    def SetStoreOptions(
+        self,
+        request: _filesystems_pb2.StoreOptionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]: ...
 

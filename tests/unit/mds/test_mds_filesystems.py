@@ -46,6 +46,15 @@ async def test_a_creation_may_be_repeated_and_counts_when_it_is_finished(cluster
     assert (await known.create("b", "/store", {}, "")).partitions != first.partitions
 
 
+async def test_options_of_the_store_are_replaced_whole_and_only_of_the_one_meant(cluster: Any) -> None:
+    known = await with_metaservers(cluster)
+    first = await known.finish_creation((await known.create("a", "s3://b", {"region": "r", "key": "1"}, "")).id)
+    await known.set_store_options(first.id, {"key": "2"})
+    assert known.ready("a").store_options == {"key": "2"}
+    with pytest.raises(NotFound):
+        await known.set_store_options(first.id + 1, {})
+
+
 async def test_a_mount_keeps_it_from_being_deleted_and_never_meets_its_namesake(cluster: Any) -> None:
     known = await with_metaservers(cluster)
     first = await known.finish_creation((await known.create("a", "/store", {}, "")).id)

@@ -97,6 +97,24 @@ async def create(
     return made
 
 
+async def check(cluster: Cluster, name: str) -> None:
+    """That its store answers from here, and is the right one. Raises what `check_store` raises, NotFound."""
+    async with administered(cluster, name) as (grant, _):
+        await check_store(grant.store(cluster), grant.filesystem)
+
+
+async def set_store_options(cluster: Cluster, name: str, options: Mapping[str, str]) -> None:
+    """Another endpoint or other credentials, in place of all it has; mounts follow within half a minute. Raises
+    CurveError, and changes nothing, when they do not lead to its objects."""
+    access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))
+    access.store_options.clear()
+    access.store_options.update(options)
+    async with _granted(cluster, access) as (grant, _):
+        await check_store(grant.store(cluster), grant.filesystem)
+    request = pb.StoreOptionsRequest(id=access.filesystem.id, store_options=options)
+    await cluster.mds.filesystems.SetStoreOptions(request)
+
+
 async def delete(cluster: Cluster, name: str, *, leave_objects: bool = False) -> None:
     """With all that it holds, for good. Raises InUse while it is mounted, CurveError."""
     service = cluster.mds.filesystems

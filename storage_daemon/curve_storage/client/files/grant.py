@@ -51,10 +51,13 @@ class FileGrant:
     async def renew_or_reopen(self, generation: int) -> None:
         """Raises CurveError."""
         try:
-            self.token = (await self._again()).token
+            access = await self._again()
         except (NotFound, FailedPrecondition) as error:
             self.on_lost(Fenced(error.what, where=error.where, todo=error.todo))
             raise
+        self.token = access.token
+        self._options.clear()  # in place: stores that are open look at it
+        self._options.update(access.store_options)
 
     async def keep(self) -> None:
         """Until cancelled. While no MDS answers, the token stays good."""
