@@ -54,7 +54,7 @@ spec:
         type: object
         required:
         - spec
-        description: 'A Curve storage cluster: etcd, MDS and one chunkserver per disk'
+        description: 'A Curve storage cluster: etcd, MDS, one chunkserver per disk, and metaservers for file systems'
         properties:
           apiVersion:
             type: string
@@ -292,6 +292,269 @@ spec:
                 default:
                   count: 3
                   port: 6700
+              tls:
+                properties:
+                  enabled:
+                    default: true
+                    description: Mutual TLS between all daemons and clients; certificates are made and renewed by
+                      the operator
+                    type: boolean
+                    x-kubernetes-validations:
+                    - message: tls.enabled cannot change on a running cluster
+                      rule: self == oldSelf
+                type: object
+                default:
+                  enabled: true
+              placement:
+                properties:
+                  nodeSelector:
+                    type: object
+                    additionalProperties:
+                      type: string
+                    maxProperties: 100
+                  tolerations:
+                    items:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                    maxItems: 32
+                    type: array
+                  nodeAffinity:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  priorityClassName:
+                    maxLength: 253
+                    type: string
+                type: object
+                description: Of every daemon that gives none of its own
+              logLevel:
+                default: info
+                enum:
+                - debug
+                - info
+                - warning
+                - error
+                type: string
+              cleanupConfirm:
+                enum:
+                - Confirm
+                - confirm
+                - ''
+                type: string
+                description: 'Confirm: deletion goes ahead while volumes exist, and the daemons'' data on the nodes
+                  is removed'
+              curveVersion:
+                properties:
+                  image:
+                    maxLength: 512
+                    minLength: 1
+                    pattern: ^\S+$
+                    type: string
+                    description: Image of all daemons; `spec.image` is the present spelling
+                  imagePullPolicy:
+                    enum:
+                    - IfNotPresent
+                    - Always
+                    - Never
+                    - ''
+                    type: string
+                type: object
+              hostDataDir:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: Older spelling of dataDir
+              dataDirHostPath:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: Older spelling of dataDir
+              logDir:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: 'Not used: daemons log to standard error'
+              logDirHostPath:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: 'Not used: daemons log to standard error'
+              snapShotClone:
+                properties:
+                  enable:
+                    default: false
+                    type: boolean
+                  port:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  dummyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  proxyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  s3Config:
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  s3:
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  config:
+                    type: object
+                    additionalProperties:
+                      type: string
+                    maxProperties: 100
+                type: object
+              snapshotclone:
+                properties:
+                  enable:
+                    default: false
+                    type: boolean
+                  port:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  dummyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  proxyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  s3Config:
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  s3:
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  config:
+                    type: object
+                    additionalProperties:
+                      type: string
+                    maxProperties: 100
+                type: object
+              monitor:
+                properties:
+                  enable:
+                    default: false
+                    type: boolean
+                  monitorHost:
+                    maxLength: 253
+                    type: string
+                  prometheus:
+                    properties:
+                      containerImage:
+                        maxLength: 512
+                        minLength: 1
+                        pattern: ^\S+$
+                        type: string
+                      dataDir:
+                        maxLength: 512
+                        type: string
+                      listenPort:
+                        maximum: 65535
+                        minimum: 1
+                        type: integer
+                      retentionTime:
+                        maxLength: 32
+                        type: string
+                      retentionSize:
+                        maxLength: 32
+                        type: string
+                    type: object
+                  grafana:
+                    properties:
+                      containerImage:
+                        maxLength: 512
+                        minLength: 1
+                        pattern: ^\S+$
+                        type: string
+                      dataDir:
+                        maxLength: 512
+                        type: string
+                      listenPort:
+                        maximum: 65535
+                        minimum: 1
+                        type: integer
+                      userName:
+                        maxLength: 128
+                        type: string
+                      passWord:
+                        maxLength: 128
+                        type: string
+                    type: object
+                  nodeExporter:
+                    properties:
+                      containerImage:
+                        maxLength: 512
+                        minLength: 1
+                        pattern: ^\S+$
+                        type: string
+                      listenPort:
+                        maximum: 65535
+                        minimum: 1
+                        type: integer
+                    type: object
+                type: object
               storage:
                 properties:
                   resources:
@@ -533,92 +796,113 @@ spec:
                   httpPort: 8201
                   wipeDevices: false
                   pool: *id003
-              tls:
+              metaserver:
                 properties:
-                  enabled:
-                    default: true
-                    description: Mutual TLS between all daemons and clients; certificates are made and renewed by
-                      the operator
-                    type: boolean
-                    x-kubernetes-validations:
-                    - message: tls.enabled cannot change on a running cluster
-                      rule: self == oldSelf
-                type: object
-                default:
-                  enabled: true
-              placement:
-                properties:
-                  nodeSelector:
+                  resources:
                     type: object
-                    additionalProperties:
-                      type: string
-                    maxProperties: 100
-                  tolerations:
-                    items:
-                      type: object
-                      x-kubernetes-preserve-unknown-fields: true
-                    maxItems: 32
-                    type: array
-                  nodeAffinity:
-                    type: object
+                    description: Requests and limits of the container
                     x-kubernetes-preserve-unknown-fields: true
-                  priorityClassName:
-                    maxLength: 253
-                    type: string
-                type: object
-                description: Of every daemon that gives none of its own
-              logLevel:
-                default: info
-                enum:
-                - debug
-                - info
-                - warning
-                - error
-                type: string
-              cleanupConfirm:
-                enum:
-                - Confirm
-                - confirm
-                - ''
-                type: string
-                description: 'Confirm: deletion goes ahead while volumes exist, and the daemons'' data on the nodes
-                  is removed'
-              curveVersion:
-                properties:
-                  image:
+                  placement:
+                    properties:
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                        maxProperties: 100
+                      tolerations:
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        maxItems: 32
+                        type: array
+                      nodeAffinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        maxLength: 253
+                        type: string
+                    type: object
+                  config:
+                    maxProperties: 100
+                    type: object
+                    description: Keys of the daemon's configuration file (dots go into sections) and their values
+                      as YAML
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                  count:
+                    maximum: 100
+                    minimum: 1
+                    type: integer
+                    description: At least so many; unless given one for each replica of the pool, or for each of
+                      nodes
+                  nodes:
+                    items:
+                      maxLength: 253
+                      pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                      type: string
+                    maxItems: 100
+                    type: array
+                    description: Unless given they stand beside chunkservers, in distinct zones
+                  directory:
                     maxLength: 512
-                    minLength: 1
-                    pattern: ^\S+$
+                    pattern: ^/[^\s:]*$
                     type: string
-                    description: Image of all daemons; `spec.image` is the present spelling
-                  imagePullPolicy:
-                    enum:
-                    - IfNotPresent
-                    - Always
-                    - Never
-                    - ''
-                    type: string
+                    description: "On the nodes, for the folders meta0, meta1 \u2026 of new metaservers; unless given,\
+                      \ one in dataDir with the cluster's namespace and name in it"
+                  port:
+                    default: 6800
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  httpPort:
+                    default: 6801
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  pool:
+                    properties:
+                      replicas:
+                        maximum: 7
+                        minimum: 1
+                        type: integer
+                        description: As in storage.pool unless given
+                      zones:
+                        maximum: 7
+                        minimum: 1
+                        type: integer
+                        description: Distinct zones of a copyset
+                      copysets:
+                        maximum: 1000
+                        minimum: 1
+                        type: integer
+                        description: In all; chosen by the MDS unless given
+                    type: object
+                    default: {}
+                  externalPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: 'Not used: all clients connect to port'
+                  copySets:
+                    maximum: 1000
+                    minimum: 1
+                    type: integer
+                    description: 'Not used: see pool.copysets'
+                  instances:
+                    maximum: 64
+                    minimum: 1
+                    type: integer
+                    description: 'Not used: see count'
                 type: object
-              hostDataDir:
-                maxLength: 512
-                pattern: ^/[^\s:]*$
-                type: string
-                description: Older spelling of dataDir
-              dataDirHostPath:
-                maxLength: 512
-                pattern: ^/[^\s:]*$
-                type: string
-                description: Older spelling of dataDir
-              logDir:
-                maxLength: 512
-                pattern: ^/[^\s:]*$
-                type: string
-                description: 'Not used: daemons log to standard error'
-              logDirHostPath:
-                maxLength: 512
-                pattern: ^/[^\s:]*$
-                type: string
-                description: 'Not used: daemons log to standard error'
+                x-kubernetes-validations:
+                - message: 'metaserver.config: a metaserver''s name, addresses, place and folder cannot change.
+                    Set them back'
+                  rule: (!(has(self.config)) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                    || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
+                    (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                    || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
+                description: Daemons for the metadata of shared file systems; none unless given, {} suffices
               copysets:
                 maximum: 1000
                 minimum: 1
@@ -643,183 +927,6 @@ spec:
                       maxLength: 4096
                       type: string
                     maxProperties: 100
-                type: object
-              snapShotClone:
-                properties:
-                  enable:
-                    default: false
-                    type: boolean
-                  port:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  dummyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  proxyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  s3Config:
-                    properties:
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: 'Not used: keys do not belong in a resource'
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: 'Not used: keys do not belong in a resource'
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                      bucketName:
-                        maxLength: 256
-                        type: string
-                    type: object
-                  s3:
-                    properties:
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: 'Not used: keys do not belong in a resource'
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: 'Not used: keys do not belong in a resource'
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                      bucketName:
-                        maxLength: 256
-                        type: string
-                    type: object
-                  config:
-                    type: object
-                    additionalProperties:
-                      type: string
-                    maxProperties: 100
-                type: object
-              snapshotclone:
-                properties:
-                  enable:
-                    default: false
-                    type: boolean
-                  port:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  dummyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  proxyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  s3Config:
-                    properties:
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: 'Not used: keys do not belong in a resource'
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: 'Not used: keys do not belong in a resource'
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                      bucketName:
-                        maxLength: 256
-                        type: string
-                    type: object
-                  s3:
-                    properties:
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: 'Not used: keys do not belong in a resource'
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: 'Not used: keys do not belong in a resource'
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                      bucketName:
-                        maxLength: 256
-                        type: string
-                    type: object
-                  config:
-                    type: object
-                    additionalProperties:
-                      type: string
-                    maxProperties: 100
-                type: object
-              monitor:
-                properties:
-                  enable:
-                    default: false
-                    type: boolean
-                  monitorHost:
-                    maxLength: 253
-                    type: string
-                  prometheus:
-                    properties:
-                      containerImage:
-                        maxLength: 512
-                        minLength: 1
-                        pattern: ^\S+$
-                        type: string
-                      dataDir:
-                        maxLength: 512
-                        type: string
-                      listenPort:
-                        maximum: 65535
-                        minimum: 1
-                        type: integer
-                      retentionTime:
-                        maxLength: 32
-                        type: string
-                      retentionSize:
-                        maxLength: 32
-                        type: string
-                    type: object
-                  grafana:
-                    properties:
-                      containerImage:
-                        maxLength: 512
-                        minLength: 1
-                        pattern: ^\S+$
-                        type: string
-                      dataDir:
-                        maxLength: 512
-                        type: string
-                      listenPort:
-                        maximum: 65535
-                        minimum: 1
-                        type: integer
-                      userName:
-                        maxLength: 128
-                        type: string
-                      passWord:
-                        maxLength: 128
-                        type: string
-                    type: object
-                  nodeExporter:
-                    properties:
-                      containerImage:
-                        maxLength: 512
-                        minLength: 1
-                        pattern: ^\S+$
-                        type: string
-                      listenPort:
-                        maximum: 65535
-                        minimum: 1
-                        type: integer
-                    type: object
                 type: object
             type: object
             x-kubernetes-validations:
@@ -901,6 +1008,13 @@ spec:
                       desired:
                         type: integer
                     type: object
+                  metaserver:
+                    properties:
+                      ready:
+                        type: integer
+                      desired:
+                        type: integer
+                    type: object
                 type: object
               disks:
                 items:
@@ -918,7 +1032,7 @@ spec:
                       description: What the MDS takes for one machine; as it was first, like the zone
                       type: string
                     state:
-                      enum:
+                      enum: &id004
                       - Waiting
                       - Preparing
                       - Formatting
@@ -931,10 +1045,36 @@ spec:
                       type: integer
                     message:
                       type: string
-                  required:
+                  required: &id005
                   - name
                   - node
                   - path
+                  type: object
+                type: array
+              metaservers:
+                items:
+                  properties:
+                    name:
+                      description: Of the daemon
+                      type: string
+                    node:
+                      type: string
+                    path:
+                      type: string
+                    zone:
+                      type: string
+                    server:
+                      description: What the MDS takes for one machine; as it was first, like the zone
+                      type: string
+                    state:
+                      enum: *id004
+                      type: string
+                    progress:
+                      description: Percent of the chunk pool prepared
+                      type: integer
+                    message:
+                      type: string
+                  required: *id005
                   type: object
                 type: array
               etcdMembers:
@@ -998,11 +1138,22 @@ spec:
                 type: array
               volumes:
                 type: integer
+              storeVolumes:
+                description: Those of them that are the store of a CurveFilesystem
+                type: integer
+              filesystems:
+                type: integer
+              filesystemsInUse:
+                description: Those of them that keep the cluster from being deleted
+                type: integer
               clusterId:
                 description: Known once the MDS has answered
                 type: string
               poolCreated:
                 description: From then on volumes may exist
+                type: boolean
+              metaPoolCreated:
+                description: From then on file systems may exist
                 type: boolean
               mdsLeader:
                 type: string
@@ -1080,3 +1231,15 @@ spec:
             one in self.spec.etcd.endpoints)'
           message: etcd.endpoints must keep one of the present addresses, or it may be another etcd, without the
             metadata. Add the new addresses first, and remove the old ones after that
+        - rule: '!(has(self.status) && has(self.status.metaPoolCreated) && self.status.metaPoolCreated && has(oldSelf.spec.metaserver))
+            || has(self.spec.metaserver)'
+          message: 'metaserver cannot be taken away since their pool was made: file systems may live there. Keep
+            at least `metaserver: {}` in spec'
+        - rule: '!(has(self.status) && has(self.status.metaPoolCreated) && self.status.metaPoolCreated && has(oldSelf.spec.metaserver))
+            || !has(self.spec.metaserver) || (has(self.spec.metaserver.pool.replicas) == has(oldSelf.spec.metaserver.pool.replicas)
+            && (!has(self.spec.metaserver.pool.replicas) || self.spec.metaserver.pool.replicas == oldSelf.spec.metaserver.pool.replicas)
+            && has(self.spec.metaserver.pool.zones) == has(oldSelf.spec.metaserver.pool.zones) && (!has(self.spec.metaserver.pool.zones)
+            || self.spec.metaserver.pool.zones == oldSelf.spec.metaserver.pool.zones) && has(self.spec.metaserver.pool.copysets)
+            == has(oldSelf.spec.metaserver.pool.copysets) && (!has(self.spec.metaserver.pool.copysets) || self.spec.metaserver.pool.copysets
+            == oldSelf.spec.metaserver.pool.copysets))'
+          message: metaserver.pool is fixed since the pool was made. Set it back

@@ -26,6 +26,11 @@ class Edit:
     refused: str = ""
     why: str = ""
 
+    @property
+    def base(self) -> dict[str, Any]:
+        """The spec before the edit."""
+        return {**BASE, "metaserver": {}} if self.field.startswith("metaserver.") else BASE
+
     def applied(self) -> dict[str, Any]:
         """The spec after the edit."""
         path = self.field.split("[")[0].split(".")
@@ -34,7 +39,7 @@ class Edit:
             inner = put(node.get(parts[0], {}), parts[1:]) if parts[1:] else self.value
             return {**node, parts[0]: inner}
 
-        return put(BASE, path)
+        return put(self.base, path)
 
 
 def _safe(why: str, **fields: Any) -> Iterator[Edit]:
@@ -80,9 +85,19 @@ EDITS = (
         storage__config={"open_chunks": "99"},
         storage__httpPort=8301,
         chunkserver__config={"open_chunks": "99"},
+        metaserver__resources={"requests": {"cpu": "1"}},
+        metaserver__placement=PLACEMENT,
+        metaserver__config={"cache": "1Gi"},
+        metaserver__httpPort=6811,
     ),
     *_safe("chunkservers report their address at every start, as they do after a change of their pod's",
            storage__port=8300, chunkserver__port=8300),
+    *_safe("metaservers report their address at every start", metaserver__port=6810),
+    *_safe("only new metaservers follow it; those there are keep running where their data are",
+           metaserver__count=5, metaserver__nodes=["n0"], metaserver__directory="/srv/meta"),
+    *_safe(UNUSED, metaserver__externalPort=1, metaserver__copySets=9, metaserver__instances=2),
+    *(Edit(f"metaserver.pool.{key}", 2, "metaserver.pool is fixed") for key in ("replicas", "zones", "copysets")),
+    Edit("metaserver.config", {"data": "/data/other"}, "metaserver.config: a metaserver's name"),
     *_safe("the first MDS stays, and names the leader to those who know fewer or more", mds__count=1, mds__instances=1),
     *_safe("members of etcd stay where their data are; chunkservers as with storage.nodes", nodes=["n0"]),
     *_safe(MORE, storage__useAllNodes=True, storage__nodeSelector={"disk": "yes"}, storage__nodes=["n0", "n1"],

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: curve-cluster
-description: A Curve storage cluster and its StorageClasses
+description: A Curve storage cluster, a shared file system, and their StorageClasses
 type: application
 version: 0.2.0
 appVersion: "0.2.0"

@@ -25,6 +25,25 @@ storageClasses:
   parameters:
     csi.storage.k8s.io/fstype: ext4
 
+# A shared file system for ReadWriteMany claims: metaservers (spec.metaserver, unless it is given), a CurveFilesystem
+# and its StorageClass.
+filesystem:
+  enabled: true
+  name: shared
+  # As in `kubectl explain curvefilesystem.spec`. Without s3 its data lie on a volume of 10Gi (objectServer.size) of
+  # the class curve-block, or of the first of storageClasses when none has that name.
+  spec: {}
+  storageClass:
+    enabled: true
+    name: curve-fs
+    default: false
+    reclaimPolicy: Delete
+    volumeBindingMode: Immediate
+    allowVolumeExpansion: true
+    mountOptions: []
+    parameters: {}
+
+# Of the block driver; that of file systems has "fs." in place of "block."
 driverName: block.csi.curve.io
 
 # The daemons' ports: only pods of the cluster, the operator and the driver may connect. The node plugin's pods need

@@ -90,6 +90,12 @@ class CreatePool:
     zones: int
     copysets: int
     scatter_width: int
+    reason: str = ""
+    meta: bool = False
+
+
+@dataclass(frozen=True)
+class RaiseFeatureLevel:
     reason: str
 
 
@@ -108,6 +114,7 @@ Action = (
     | IssueCertificate
     | StoreKeyring
     | CreatePool
+    | RaiseFeatureLevel
     | ConfirmDeletion
     | SetFinalizers
 )
@@ -132,6 +139,10 @@ class Plan:
 
     def add(self, action: Action) -> None:
         self.actions.append(action)
+
+    def require(self, action: RaiseFeatureLevel) -> None:
+        """In place of the pools of this round: with one the cluster would no longer be new when it has failed."""
+        self.actions = [*(each for each in self.actions if not isinstance(each, CreatePool)), action]
 
     def wait(self, sentence: str) -> None:
         if sentence not in self.waiting:

@@ -1,4 +1,4 @@
-"""kopf's part: watching. Every event of a cluster or of what it owns wakes that cluster's worker, nothing more.
+"""kopf's part: watching. Every event of a resource or of what it owns wakes that one's worker, nothing more.
 
 Low-level event handlers are used on purpose: they keep no progress, no diff base and no finalizer on the objects, so
 there is no second place where a step could be remembered. A restart lists everything, which wakes every cluster.
@@ -11,10 +11,11 @@ from typing import Any
 
 import kopf
 
-from curve_operator import names
+from curve_operator import names, resources
 from curve_operator.metrics import WATCH_EVENTS
 
-Wake = Callable[[str, str], None]
+Wake = Callable[[str, str, str], None]
+"""Kind, namespace, name."""
 
 OWNED = (("apps", "v1", "statefulsets"), ("", "v1", "secrets"), ("", "v1", "configmaps"))
 
@@ -22,11 +23,22 @@ OWNED = (("apps", "v1", "statefulsets"), ("", "v1", "secrets"), ("", "v1", "conf
 def registry(wake: Wake) -> kopf.OperatorRegistry:
     found = kopf.OperatorRegistry()
 
-    @kopf.on.event(names.GROUP, names.VERSION, names.PLURAL, registry=found, id="cluster")
-    async def cluster(namespace: str | None, name: str | None, **_: Any) -> None:
-        WATCH_EVENTS.labels("cluster").inc()
-        if namespace and name:
-            wake(namespace, name)
+    def wake_all(label: str | None, namespace: str | None, name: str | None) -> None:
+        """Objects do not say of which kind their cluster is; the round of one that does not exist ends at once."""
+        for each in resources.ALL:
+            if each.label == label and namespace and name:
+                wake(each.kind, namespace, name)
+
+    for resource in resources.ALL:
+
+        @kopf.on.event(names.GROUP, names.VERSION, resource.plural, registry=found, id=resource.plural, param=resource)
+        async def own(
+            namespace: str | None, name: str | None, spec: Mapping[str, Any], param: Any = None, **_: Any
+        ) -> None:
+            WATCH_EVENTS.labels("filesystem" if param is resources.FILESYSTEM else "cluster").inc()
+            if namespace and name:
+                wake(param.kind, namespace, name)
+            wake_all(names.APPLICATION, namespace, spec.get("clusterName"))  # its deletion may wait for this one
 
     ours = {names.LABEL_MANAGED_BY: names.FIELD_MANAGER}
     for group, version, plural in OWNED:
@@ -34,9 +46,7 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
         @kopf.on.event(group, version, plural, registry=found, id=f"owned-{plural}", labels=ours)
         async def owned(namespace: str | None, labels: Mapping[str, str], plural: str = plural, **_: Any) -> None:
             WATCH_EVENTS.labels(plural).inc()
-            instance = labels.get(names.LABEL_INSTANCE)
-            if namespace and instance:
-                wake(namespace, instance)
+            wake_all(labels.get(names.LABEL_NAME), namespace, labels.get(names.LABEL_INSTANCE))
 
     @kopf.on.login(registry=found, id="login")
     def login(settings: kopf.OperatorSettings, **_: Any) -> kopf.ConnectionInfo | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import builtins
 import json
 import ssl
 import tempfile
@@ -19,6 +20,7 @@ from typing import Any
 import aiohttp
 import kopf
 
+from curve_operator import names, resources
 from curve_storage.errors import (
     Aborted,
     AlreadyExists,
@@ -50,10 +52,11 @@ RESOURCES: dict[tuple[str, str], str] = {
     ("apps/v1", "StatefulSet"): "statefulsets",
     ("batch/v1", "Job"): "jobs",
     ("coordination.k8s.io/v1", "Lease"): "leases",
-    ("operator.curve.io/v1", "CurveCluster"): "curveclusters",
     ("policy/v1", "PodDisruptionBudget"): "poddisruptionbudgets",
+    ("storage.k8s.io/v1", "CSIDriver"): "csidrivers",
+    **{(names.API, each.kind): each.plural for each in resources.ALL},
 }
-CLUSTER_SCOPED = {"nodes", "persistentvolumes"}
+CLUSTER_SCOPED = {"csidrivers", "nodes", "persistentvolumes"}
 
 
 class Kube:
@@ -87,6 +90,18 @@ class Kube:
             token = answer.get("metadata", {}).get("continue", "")
             if not token:
                 return items
+
+    async def list_known(self, kind: str, namespace: str = "") -> builtins.list[Manifest]:
+        """Resources of one of our kinds; there are none of a kind whose definition is not installed."""
+        try:
+            return await self.list(names.API, kind, namespace)
+        except NotFound:
+            return []
+
+    async def set_finalizers(self, kind: str, metadata: Mapping[str, Any], finalizers: Sequence[str]) -> None:
+        """Of one of our resources, as it was read. Raises Aborted: one that was added meanwhile must not be lost."""
+        body = {"metadata": {"finalizers": [*finalizers], "resourceVersion": metadata["resourceVersion"]}}
+        await self.patch(names.API, kind, metadata["name"], metadata["namespace"], body)
 
     async def apply(self, manifest: Manifest, manager: str) -> Manifest:
         """Server-side apply; fields that others own and this manifest names are taken over."""

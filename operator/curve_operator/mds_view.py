@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 
+from curve_operator.cluster.security import data
 from curve_operator.observed import ChunkserverView, MdsView, PoolView
-from curve_operator.security import data
 from curve_operator.settings import Settings
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
 from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError
+from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.leader import MdsClient
 
@@ -30,23 +34,26 @@ class MdsConnection:
 
     def __init__(self) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="curve-operator-")
-        self._client: MdsClient | None = None
+        self._cluster: Cluster | None = None
         self._key: tuple[object, ...] = ()
 
     async def close(self) -> None:
-        if self._client is not None:
-            await self._client.close()
-            self._client = None
+        if self._cluster is not None:
+            await self._cluster.close()
+            self._cluster = None
         self._directory.cleanup()
 
     async def client(self, settings: Settings, secret: object) -> MdsClient:
+        return (await self.cluster(settings, secret)).mds
+
+    async def cluster(self, settings: Settings, secret: object) -> Cluster:
         """The connection, made anew when addresses or certificates changed."""
         files = {name: data(secret, name) for name in ("ca.crt", "tls.crt", "tls.key")} if settings.tls else {}  # type: ignore[arg-type]
         key = (tuple(settings.mds_addresses), tuple(sorted(files.items())))
-        if self._client is not None and key == self._key:
-            return self._client
-        if self._client is not None:
-            await self._client.close()
+        if self._cluster is not None and key == self._key:
+            return self._cluster
+        if self._cluster is not None:
+            await self._cluster.close()
         tls = None
         if settings.tls:
             base = Path(self._directory.name)
@@ -55,13 +62,15 @@ class MdsConnection:
                 path.touch(mode=0o600)
                 path.write_bytes(content)
             tls = TlsFiles(ca=base / "ca.crt", cert=base / "tls.crt", key=base / "tls.key")
-        self._client = MdsClient(settings.mds_addresses, tls=tls, deadline=TIMEOUT)
+        self._cluster = Cluster(ClientConfig(mds=settings.mds_addresses, tls=tls), deadline=TIMEOUT)
         self._key = key
-        return self._client
+        return self._cluster
 
 
-async def look(client: MdsClient, *, want_names: bool) -> MdsView:
-    """want_names: also the paths of some volumes, for a deletion that must say what blocks it."""
+async def look(client: MdsClient, *, want_names: bool, volumes: bool = True) -> MdsView:
+    """want_names: also the paths of some volumes, for a deletion that must say what blocks it.
+
+    volumes False: the cluster is meant to have no pool for them."""
     try:
         status = await client.admin.GetStatus(pb.Empty(), timeout=TIMEOUT)
         servers = await client.topology.ListChunkServers(pb.ListChunkServersRequest(), timeout=TIMEOUT)
@@ -71,9 +80,17 @@ async def look(client: MdsClient, *, want_names: bool) -> MdsView:
                 pb.ListDirectoryRequest(path="/", recursive=True), timeout=TIMEOUT
             )
             paths = tuple(entry.path for entry in listing.entries if not entry.directory)[:NAMES_SHOWN]
+        filesystems: tuple[str, ...] = ()
+        if any(pool.kind == pb.POOL_KIND_META for pool in status.pools):  # an older MDS knows of none
+            listed = await client.filesystems.List(filesystems_pb2.ListRequest(), timeout=TIMEOUT)
+            filesystems = tuple(item.name for item in listed.filesystems)
     except CurveError as error:
         return MdsView(error=str(error))
-    return view(status, servers, paths)
+    found = replace(view(status, servers, paths), filesystems=filesystems)
+    if volumes:
+        return found
+    reasons = tuple(reason.message for reason in status.reasons if reason.code != "no_pool")
+    return replace(found, reasons=reasons, health=found.health if reasons else "healthy")
 
 
 def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple[str, ...] = ()) -> MdsView:
@@ -83,7 +100,15 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
         reasons=tuple(reason.message for reason in status.reasons),
         leader=next((member.name for member in status.mds if member.leader), ""),
         pools=tuple(
-            PoolView(pool.name, pool.replicas, pool.copysets, pool.copysets_healthy, pool.capacity, pool.used)
+            PoolView(
+                pool.name,
+                pool.replicas,
+                pool.copysets,
+                pool.copysets_healthy,
+                pool.capacity,
+                pool.used,
+                pool.kind == pb.POOL_KIND_META,
+            )
             for pool in status.pools
         ),
         chunkservers=tuple(
@@ -99,6 +124,7 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 disk_path=item.disk_path,
                 version=item.version,
                 silent=item.online != pb.ONLINE_STATE_ONLINE,
+                meta=item.kind == pb.POOL_KIND_META,
             )
             for item in servers.chunkservers
             if item.admin != pb.ADMIN_STATE_RETIRED  # the MDS lists it for good
@@ -112,4 +138,7 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
         capacity=status.capacity,
         used=status.used,
         versions=tuple(status.versions),
+        level=status.feature_level.level,
+        next_level=status.feature_level.next,
+        level_note=status.feature_level.note,
     )

@@ -4,18 +4,32 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Mapping, Sequence
 
 GROUP = "operator.curve.io"
 VERSION = "v1"
+API = f"{GROUP}/{VERSION}"
 KIND = "CurveCluster"
 PLURAL = "curveclusters"
+CURVEFS_KIND = "Curvefs"
+FILESYSTEM_KIND = "CurveFilesystem"
 FIELD_MANAGER = "curve-operator"
 FINALIZER = f"{GROUP}/cluster-protection"
+FILESYSTEM_FINALIZER = f"{GROUP}/filesystem-protection"
 
+APPLICATION = "curve"
+STORE_APPLICATION = "curve-objectserver"
+"""Not the cluster's: a store is no daemon of it, and must not go when those do."""
+OBJECT_SERVER = "objectserver"
+META_POOL = "fs_meta"
+"""No pool of volumes can have this name."""
+
+LABEL_NAME = "app.kubernetes.io/name"
 LABEL_COMPONENT = "app.kubernetes.io/component"
 LABEL_INSTANCE = "app.kubernetes.io/instance"
 LABEL_MANAGED_BY = "app.kubernetes.io/managed-by"
 LABEL_DAEMON = f"{GROUP}/daemon"
+LABEL_CLUSTER = f"{GROUP}/cluster"
 ANNOTATION_TEMPLATE = f"{GROUP}/template-hash"
 ANNOTATION_ZONE = f"{GROUP}/zone"
 ANNOTATION_SERVER = f"{GROUP}/server"
@@ -47,12 +61,39 @@ def short_hash(text: str, length: int = 6) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:length]
 
 
+def paused(annotations: Mapping[str, str]) -> bool:
+    return annotations.get(ANNOTATION_PAUSE, "").lower() in ("true", "yes", "1")
+
+
+def some(items: Sequence[str], shown: int = 5) -> str:
+    """The first few, and how many more."""
+    return ", ".join(items[:shown]) + (f" and {len(items) - shown} more" if len(items) > shown else "")
+
+
 def chunkserver_name(cluster: str, node: str, path: str) -> str:
+    return _disk_name(cluster, "cs", node, path)
+
+
+def metaserver_name(cluster: str, node: str, path: str) -> str:
+    return _disk_name(cluster, "ms", node, path)
+
+
+def store_name(filesystem: str) -> str:
+    """Of the object server of a file system: its StatefulSet, Service and ConfigMap."""
+    return f"{filesystem}-objects"
+
+
+def store_claim(filesystem: str) -> str:
+    """Its beginning tells a store's PersistentVolume from others when the claim is gone."""
+    return f"curve-objects-{filesystem}"
+
+
+def _disk_name(cluster: str, role: str, node: str, path: str) -> str:
     """Readable where it fits, with a hash of node and path always: two disks never get one name."""
     digest = short_hash(f"{node}\0{path}")
-    room = MAX_WORKLOAD_NAME - len(f"{cluster}-cs--{digest}")
+    room = MAX_WORKLOAD_NAME - len(f"{cluster}-{role}--{digest}")
     readable = slug(f"{node}-{path.removeprefix('/dev/').rsplit('/', 1)[-1]}")[: max(room, 0)].strip("-")
-    return "-".join(part for part in (cluster, "cs", readable, digest) if part)
+    return "-".join(part for part in (cluster, role, readable, digest) if part)
 
 
 def member_suffix(index: int) -> str:
@@ -61,11 +102,15 @@ def member_suffix(index: int) -> str:
 
 def labels(cluster: str, component: str = "") -> dict[str, str]:
     base = {
-        "app.kubernetes.io/name": "curve",
+        LABEL_NAME: APPLICATION,
         LABEL_INSTANCE: cluster,
         LABEL_MANAGED_BY: FIELD_MANAGER,
     }
     return {**base, LABEL_COMPONENT: component} if component else base
+
+
+def store_labels(cluster: str, filesystem: str) -> dict[str, str]:
+    return {**labels(filesystem, OBJECT_SERVER), LABEL_NAME: STORE_APPLICATION, LABEL_CLUSTER: cluster}
 
 
 def selector(cluster: str) -> str:

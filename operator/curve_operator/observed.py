@@ -27,11 +27,12 @@ class PoolView:
     copysets_healthy: int
     capacity: int
     used: int
+    meta: bool = False
 
 
 @dataclass(frozen=True)
 class ChunkserverView:
-    """silent: it has missed beats, though not enough to count as offline."""
+    """silent: it has missed beats, though not enough to count as offline. meta: a metaserver."""
 
     id: int
     address: str
@@ -44,6 +45,7 @@ class ChunkserverView:
     disk_path: str
     version: str
     silent: bool = False
+    meta: bool = False
 
     @property
     def serving(self) -> bool:
@@ -70,6 +72,13 @@ class MdsView:
     capacity: int = 0
     used: int = 0
     versions: tuple[str, ...] = ()
+    level: int = 0
+    next_level: int = 0
+    level_note: str = ""
+    filesystems: tuple[str, ...] = ()
+
+    def pool(self, name: str) -> PoolView | None:
+        return next((item for item in self.pools if item.name == name), None)
 
     @property
     def known(self) -> bool:
@@ -80,9 +89,28 @@ NO_MDS = MdsView(error="no MDS is ready yet")
 
 
 @dataclass(frozen=True)
+class FilesystemView:
+    """A CurveFilesystem, as its own status has it. in_use: what its deletion would lose."""
+
+    name: str
+    in_use: str = ""
+    deleting: bool = False
+
+
+@dataclass(frozen=True)
+class StoreView:
+    """The PersistentVolume of an object server. leaving: its claim was deleted; stranded: and its driver is gone."""
+
+    volume: str
+    leaving: bool = False
+    stranded: bool = False
+
+
+@dataclass(frozen=True)
 class Observed:
-    """objects: by (kind, name). persistent_volumes: of this cluster (deletion only). answers: pod → why it is not
-    ready, as it says itself. taken: (node, path) that another CurveCluster has → a sentence on it.
+    """objects: by (kind, name). persistent_volumes: of this cluster, but for `stores` (deletion only).
+    answers: pod → why it is not ready, as it says itself.
+    taken: (node, path) that another CurveCluster has → a sentence on it.
     claims: PersistentVolumeClaims of etcd that are to be wiped (deletion only). mds_view: of whatever cluster it is."""
 
     resource: Manifest
@@ -94,6 +122,12 @@ class Observed:
     answers: Mapping[str, str] = field(default_factory=dict)
     taken: Mapping[tuple[str, str], str] = field(default_factory=dict)
     claims: tuple[str, ...] = ()
+    filesystems: tuple[FilesystemView, ...] = ()
+    stores: tuple[StoreView, ...] = ()
+
+    @property
+    def created(self) -> datetime:
+        return moment(self.resource["metadata"].get("creationTimestamp") or "1970-01-01T00:00:00Z")
 
     @property
     def deleting(self) -> bool:
@@ -117,9 +151,10 @@ class Observed:
             if kind == "StatefulSet" and component_of(item) == component
         ]
 
-    def existing_chunkservers(self) -> list[Existing]:
+    def existing(self, role: str) -> list[Existing]:
+        """Chunkservers or metaservers."""
         found = []
-        for item in self.workloads("chunkserver"):
+        for item in self.workloads(role):
             annotations = item["metadata"].get("annotations") or {}
             found.append(
                 Existing(
@@ -146,13 +181,13 @@ class Observed:
         """It has daemons, or had them: what it keeps on the nodes must find its way back."""
         return bool(self.cluster_id) or any(kind == "StatefulSet" for kind, _ in self.objects)
 
-    def remembered_chunkservers(self) -> list[Existing]:
+    def remembered(self, role: str) -> list[Existing]:
         """As the status has them; none of a cluster that never ran: it only asked for its disks."""
         if not self.status.get("clusterId"):
             return []
         return [
             Existing(item["name"], item["node"], item["path"], item.get("zone", ""), item.get("server", ""))
-            for item in self.status.get("disks") or []
+            for item in self.status.get("disks" if role == "chunkserver" else "metaservers") or []
         ]
 
     def etcd_nodes(self) -> dict[str, str]:
@@ -206,6 +241,12 @@ class Observed:
     def pods_of(self, daemon: str) -> list[Manifest]:
         return [pod for pod in self.pods if (pod["metadata"].get("labels") or {}).get(names.LABEL_DAEMON) == daemon]
 
+    def view_of(self, daemon: str) -> ChunkserverView | None:
+        """The MDS's entry of a chunkserver or metaserver, found by the address of its pod."""
+        hosts = {(pod.get("status") or {}).get("podIP") for pod in self.pods_of(daemon)}
+        hosts.discard(None)
+        return next((item for item in self.mds.chunkservers if item.address.rsplit(":", 1)[0] in hosts), None)
+
     def unseen(self, pods: Sequence[Manifest], now: datetime) -> str:
         """Why nobody knows whether any of a workload's pods runs; empty: it is known of one at least.
 
@@ -225,6 +266,11 @@ class Observed:
             else:
                 return ""
         return why
+
+
+def moment(text: str) -> datetime:
+    """A time as Kubernetes writes it."""
+    return datetime.fromisoformat(text.replace("Z", "+00:00"))
 
 
 def component_of(item: Manifest) -> str:
@@ -288,7 +334,7 @@ def ready_since(item: Manifest) -> datetime | None:
             and condition.get("status") == "True"
             and condition.get("lastTransitionTime")
         ):
-            return datetime.fromisoformat(str(condition["lastTransitionTime"]).replace("Z", "+00:00"))
+            return moment(str(condition["lastTransitionTime"]))
     return None
 
 

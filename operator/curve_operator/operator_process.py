@@ -8,11 +8,12 @@ from dataclasses import dataclass
 
 import kopf
 
-from curve_operator import handlers
+from curve_operator import handlers, resources
+from curve_operator.cluster.reconcile import Reconciler
+from curve_operator.filesystem.reconcile import FilesystemReconciler
 from curve_operator.kube import Kube, connect
 from curve_operator.lease import Lease
 from curve_operator.metrics import LEADER
-from curve_operator.reconcile import Reconciler
 from curve_operator.work import Workers
 from curve_storage.clock import SystemClock
 from curve_storage.errors import ConfigError
@@ -38,7 +39,7 @@ class OperatorProcess:
                 "no image for the daemons", where="--image", todo="Pass --image or set CURVE_IMAGE in the Deployment"
             )
         clock = SystemClock()
-        self._workers: Workers | None = None
+        self._workers: dict[str, Workers] = {}
         endpoint = HttpEndpoint(*self.http, metrics.registry(), self._health, lambda: None)
         await endpoint.start()
         try:
@@ -61,18 +62,24 @@ class OperatorProcess:
             await endpoint.stop()
 
     def _health(self) -> str | None:
-        return self._workers.stuck() if self._workers is not None else None
+        return next((why for each in self._workers.values() if (why := each.stuck())), None)
 
     async def _lead(self, kube: Kube, lease: Lease, clock: SystemClock, stop: asyncio.Event) -> int:
         lost = asyncio.Event()
-        reconciler = Reconciler(kube, self.image, self.identity, lease.held, namespaces=self.namespaces)
-        self._workers = workers = Workers(reconciler.round, clock)
+        reconcilers: dict[str, Reconciler | FilesystemReconciler] = {
+            each.kind: Reconciler(
+                kube, self.image, self.identity, lease.held, namespaces=self.namespaces, kind=each.kind
+            )
+            for each in resources.CLUSTERS
+        }
+        reconcilers[resources.FILESYSTEM.kind] = FilesystemReconciler(kube, self.image, self.identity, lease.held)
+        self._workers = workers = {kind: Workers(each.round, clock, kind=kind) for kind, each in reconcilers.items()}
         ending = asyncio.Event()
         tasks = {
             "lease": asyncio.create_task(lease.keep(lost.set)),
             "watch": asyncio.create_task(
                 kopf.operator(
-                    registry=handlers.registry(workers.wake),
+                    registry=handlers.registry(lambda kind, namespace, name: workers[kind].wake(namespace, name)),
                     settings=handlers.settings(),
                     standalone=True,
                     clusterwide=not self.namespaces,
@@ -94,14 +101,16 @@ class OperatorProcess:
                     log.error("part of the operator died", part=name, error=str(task.exception()))
             return 1
         finally:
-            await workers.close()  # first of all: nothing may act once the Lease is given up
+            # first of all: nothing may act once the Lease is given up
+            await asyncio.gather(*(each.close() for each in workers.values()))
             ending.set()
             await asyncio.wait([tasks["watch"]], timeout=5)
             for task in tasks.values():
                 task.cancel()
             await asyncio.gather(*tasks.values(), return_exceptions=True)
-            await reconciler.close()
-            self._workers = None
+            for reconciler in reconcilers.values():
+                await reconciler.close()
+            self._workers = {}
 
 
 async def _first(*tasks: asyncio.Task[object]) -> None:

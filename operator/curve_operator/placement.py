@@ -28,7 +28,7 @@ class Node:
 
 @dataclass(frozen=True)
 class Slot:
-    """One disk and its chunkserver."""
+    """One disk and its chunkserver or metaserver."""
 
     name: str
     node: str
@@ -39,7 +39,7 @@ class Slot:
 
 @dataclass(frozen=True)
 class Existing:
-    """A chunkserver that runs already, as its StatefulSet says: its zone and server never change.
+    """A daemon that runs already, as its StatefulSet says: its zone and server never change.
 
     server: "" when an older release did not write it down."""
 
@@ -57,6 +57,8 @@ class Layout:
     etcd_nodes: tuple[str, ...]
     missing_nodes: tuple[str, ...]
     notes: tuple[str, ...]
+    metaservers: tuple[Slot, ...] = ()
+    metaservers_removed: tuple[Existing, ...] = ()
 
 
 def layout(
@@ -77,7 +79,7 @@ def layout(
     missing = tuple(dict.fromkeys(request.node for request in requests if request.node not in known))
     before = {item.name: item for item in existing}
     needed = settings.storage.pool.zones or settings.storage.pool.replicas
-    zones, notes = _zones(requests, known, needed)
+    zones, notes = zones_of(requests, known, needed)
     places = _places(remembered)
     for node, on_node in _places(existing).items():
         places.setdefault(node, {}).update(on_node)
@@ -185,7 +187,7 @@ def _matches(taint: Mapping[str, Any], toleration: Mapping[str, Any]) -> bool:
     return toleration.get("operator") == "Exists" or toleration.get("value", "") == taint.get("value", "")
 
 
-def _zones(
+def zones_of(
     requests: Sequence[NodeRequest], known: Mapping[str, Node], needed: int
 ) -> tuple[dict[str, str], tuple[str, ...]]:
     """Zone of each node; a node without one spreads its disks over zone1 … zoneN (tests, small installations)."""

@@ -13,6 +13,17 @@ from curve_operator.observed import containers_ready, left_behind, ready_replica
 Manifest = Mapping[str, Any]
 
 
+def keep(plan: Plan, wanted: Sequence[dict[str, Any]], live: Callable[[str, str], Manifest | None]) -> None:
+    """Plan creation and repair of objects that may change at any time. live: by kind and name."""
+    for manifest in wanted:
+        kind, name = manifest["kind"], manifest["metadata"]["name"]
+        present = live(kind, name)
+        if present is None:
+            plan.add(Apply(manifest, f"{kind} {name} does not exist yet"))
+        elif field := first_difference(manifest, present):
+            plan.add(Apply(manifest, f"{kind} {name}: {field} is not as wanted"))
+
+
 def roll(
     plan: Plan,
     component: str,

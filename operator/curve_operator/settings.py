@@ -1,4 +1,4 @@
-"""What a `CurveCluster` means once every spelling is resolved: the only form the rest of the operator reads."""
+"""What a cluster's resource means once every spelling is resolved: the only form the rest of the operator reads."""
 
 from __future__ import annotations
 
@@ -63,6 +63,8 @@ class MdsSettings:
 
 @dataclass(frozen=True)
 class StorageSettings:
+    """wanted False: a cluster without volumes."""
+
     all_nodes: bool
     node_selector: dict[str, str]
     requests: tuple[NodeRequest, ...]
@@ -72,6 +74,22 @@ class StorageSettings:
     copysets_per_chunkserver: int
     wipe_devices: bool
     pool: Pool
+    pods: PodOptions
+    wanted: bool = True
+
+
+@dataclass(frozen=True)
+class MetaserverSettings:
+    """count: at least so many; nodes: none for beside chunkservers; copysets 0: the MDS chooses."""
+
+    count: int
+    nodes: tuple[str, ...]
+    directory: str
+    port: int
+    http_port: int
+    replicas: int
+    zones: int
+    copysets: int
     pods: PodOptions
 
 
@@ -94,6 +112,8 @@ class Settings:
     etcd: EtcdSettings
     mds: MdsSettings
     storage: StorageSettings
+    metaserver: MetaserverSettings | None = None
+    kind: str = names.KIND
     notes: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
     labels: dict[str, str] = field(default_factory=dict)

@@ -6,11 +6,26 @@ import json
 from typing import Any
 
 from curve_operator import names
+from curve_operator.models.filesystem import FilesystemSpec
 from curve_operator.models.schema import structural
 from curve_operator.models.spec import ClusterSpec
 
 STRING: dict[str, Any] = {"type": "string"}
 STRINGS: dict[str, Any] = {"type": "object", "additionalProperties": {"type": "string"}}
+NAME: dict[str, Any] = {
+    "type": "string",
+    "maxLength": names.MAX_CLUSTER_NAME,
+    "pattern": "^[a-z]([a-z0-9-]*[a-z0-9])?$",
+}
+CLASS: dict[str, Any] = {
+    "name": {"type": "string", "minLength": 1},
+    "default": {"type": "boolean"},
+    "reclaimPolicy": {"enum": ["Delete", "Retain"]},
+    "volumeBindingMode": {"enum": ["Immediate", "WaitForFirstConsumer"]},
+    "allowVolumeExpansion": {"type": "boolean"},
+    "mountOptions": {"type": "array", "items": STRING},
+    "parameters": STRINGS,
+}
 
 
 def cluster_chart() -> dict[str, Any]:
@@ -20,11 +35,7 @@ def cluster_chart() -> dict[str, Any]:
         **_closed(
             {
                 "global": {"type": "object"},
-                "name": {
-                    "type": "string",
-                    "maxLength": names.MAX_CLUSTER_NAME,
-                    "pattern": "^[a-z]([a-z0-9-]*[a-z0-9])?$",
-                },
+                "name": NAME,
                 "spec": _strict(structural(ClusterSpec)),
                 "labels": STRINGS,
                 "annotations": STRINGS,
@@ -32,19 +43,17 @@ def cluster_chart() -> dict[str, Any]:
                 "storageClasses": {
                     "type": "array",
                     "items": _closed(
-                        {
-                            "name": {"type": "string", "minLength": 1},
-                            "default": {"type": "boolean"},
-                            "reclaimPolicy": {"enum": ["Delete", "Retain"]},
-                            "volumeBindingMode": {"enum": ["Immediate", "WaitForFirstConsumer"]},
-                            "allowVolumeExpansion": {"type": "boolean"},
-                            "allowedTopologies": {"type": "array", "items": {"type": "object"}},
-                            "mountOptions": {"type": "array", "items": STRING},
-                            "parameters": STRINGS,
-                        },
-                        ["name"],
+                        {**CLASS, "allowedTopologies": {"type": "array", "items": {"type": "object"}}}, ["name"]
                     ),
                 },
+                "filesystem": _closed(
+                    {
+                        "enabled": {"type": "boolean"},
+                        "name": NAME,
+                        "spec": _strict(structural(FilesystemSpec)),
+                        "storageClass": _closed({"enabled": {"type": "boolean"}, **CLASS}),
+                    }
+                ),
                 "networkPolicy": _closed({"enabled": {"type": "boolean"}}),
                 "monitoring": _closed(
                     {

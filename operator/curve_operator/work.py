@@ -1,14 +1,15 @@
-"""One task per cluster: it runs a round when woken and when its time has come, and never two at once."""
+"""One task per resource of a kind: it runs a round when woken and when its time has come, and never two at once."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
+from curve_operator import names
 from curve_operator.kube import pause
-from curve_operator.metrics import CLUSTERS, DURATION, ERRORS, ROUNDS
-from curve_operator.reconcile import Outcome
+from curve_operator.metrics import CLUSTERS, DURATION, ERRORS, FILESYSTEMS, ROUNDS
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
@@ -21,11 +22,27 @@ MAX_BACKOFF = 60.0
 STALE = 300.0
 """A worker without a finished round for this long makes the operator unhealthy."""
 
+SETTLED = 30.0
+WAITING = 5.0
+ACTED = 0.5
+"""Seconds until the next round, by what the last one found."""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """again: seconds until the next look; gone: the resource is no more."""
+
+    again: float
+    gone: bool = False
+
+
 Round = Callable[[str, str], Awaitable[Outcome]]
 
 
 class Workers:
-    def __init__(self, run: Round, clock: Clock, gather: float = GATHER) -> None:
+    def __init__(self, run: Round, clock: Clock, gather: float = GATHER, kind: str = names.KIND) -> None:
+        self._kind = kind
+        self._counted = FILESYSTEMS if kind == names.FILESYSTEM_KIND else CLUSTERS
         self._run = run
         self._clock = clock
         self._gather = gather
@@ -42,12 +59,12 @@ class Workers:
         if event is None:
             event = self._wakes[key] = asyncio.Event()
             self._finished[key] = self._clock.monotonic()
-            self._tasks[key] = asyncio.create_task(self._work(key, event), name=f"cluster {namespace}/{name}")
-            CLUSTERS.set(len(self._tasks))
+            self._tasks[key] = asyncio.create_task(self._work(key, event), name=f"{self._kind} {namespace}/{name}")
+            self._counted.inc()
         event.set()
 
     def stuck(self) -> str | None:
-        """For the health endpoint: the cluster whose rounds do not end, if any."""
+        """For the health endpoint: the resource whose rounds do not end, if any."""
         now = self._clock.monotonic()
         for (namespace, name), at in self._finished.items():
             if now - at > STALE:
@@ -79,7 +96,13 @@ class Workers:
                 ERRORS.inc()
                 wait = min(MAX_BACKOFF, 2.0 ** min(failures, 6)) * random.uniform(0.8, 1.2)
                 known = isinstance(error, CurveError)
-                log.error("round failed", cluster=f"{namespace}/{name}", error=str(error), exc_info=not known)
+                log.error(
+                    "round failed",
+                    kind=self._kind,
+                    resource=f"{namespace}/{name}",
+                    error=str(error),
+                    exc_info=not known,
+                )
                 wake.clear()  # events do not shorten the wait: the API server may be the one in trouble
                 await asyncio.sleep(min(wait, 1.0))
                 continue
@@ -98,4 +121,4 @@ class Workers:
     def _forget(self, key: tuple[str, str]) -> None:
         for table in (self._wakes, self._tasks, self._finished):
             table.pop(key, None)
-        CLUSTERS.set(len(self._tasks))
+        self._counted.dec()

@@ -1,3 +1,7 @@
+{{- $spec := deepCopy .Values.spec }}
+{{- if and (include "curve-cluster.filesystem" . | fromYaml).enabled (not (hasKey $spec "metaserver")) }}
+{{- $_ := set $spec "metaserver" dict }}
+{{- end }}
 apiVersion: operator.curve.io/v1
 kind: CurveCluster
 metadata:
@@ -9,4 +13,4 @@ metadata:
   {{- with .Values.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
-spec: {{- toYaml .Values.spec | nindent 2 }}
+spec: {{- toYaml $spec | nindent 2 }}

@@ -27,24 +27,48 @@ spec:
   - ports:
     - {port: 2381, protocol: TCP}
     - {port: 6701, protocol: TCP}
+    - {port: 6801, protocol: TCP}
     - {port: 8201, protocol: TCP}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Values.name }}-objects
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "curve-cluster.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: curve-objectserver
+      operator.curve.io/cluster: {{ .Values.name }}
+  policyTypes: [Ingress]
+  ingress:
+  - from:
+    - namespaceSelector: {}
+      podSelector:
+        matchExpressions:
+        - {key: app.kubernetes.io/name, operator: In, values: [curve-operator, curve-csi]}
+  - ports:
+    - {port: 6901, protocol: TCP}
 {{- end }}
 {{- if .Values.monitoring.podMonitor.enabled }}
+{{- $daemons := dict "app.kubernetes.io/name" "curve" "app.kubernetes.io/instance" .Values.name }}
+{{- $stores := dict "app.kubernetes.io/name" "curve-objectserver" "operator.curve.io/cluster" .Values.name }}
+{{- range $suffix, $selector := dict "" $daemons "-objects" $stores }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ .Values.name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ $.Values.name }}{{ $suffix }}
+  namespace: {{ $.Release.Namespace }}
   labels:
-    {{- include "curve-cluster.labels" . | nindent 4 }}
-    {{- with .Values.monitoring.podMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+    {{- include "curve-cluster.labels" $ | nindent 4 }}
+    {{- with $.Values.monitoring.podMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
   selector:
-    matchLabels:
-      app.kubernetes.io/name: curve
-      app.kubernetes.io/instance: {{ .Values.name }}
+    matchLabels: {{- toYaml $selector | nindent 6 }}
   podMetricsEndpoints:
   - port: http
-    interval: {{ .Values.monitoring.podMonitor.interval }}
+    interval: {{ $.Values.monitoring.podMonitor.interval }}
+{{- end }}
 {{- end }}

@@ -12,10 +12,13 @@ metadata:
 {{- if .Values.rbac.create }}
 {{- $rules := `
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters]
+  resources: [curveclusters, curvefs]
   verbs: [get, list, watch, patch, update]
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters/status, curveclusters/finalizers]
+  resources: [curvefilesystems]
+  verbs: [get, list, watch, patch, update, delete]
+- apiGroups: [operator.curve.io]
+  resources: [curveclusters/status, curveclusters/finalizers, curvefs/status, curvefs/finalizers, curvefilesystems/status]
   verbs: [get, patch, update]
 - apiGroups: [""]
   resources: [configmaps, secrets, services]
@@ -34,7 +37,7 @@ metadata:
   verbs: [get, list, watch, delete]
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
-  verbs: [get, list, delete]
+  verbs: [get, list, create, patch, delete]
 - apiGroups: [""]
   resources: [events]
   verbs: [create, patch]
@@ -50,6 +53,9 @@ rules:
 - apiGroups: [""]
   resources: [nodes, persistentvolumes]
   verbs: [get, list, watch]
+- apiGroups: [storage.k8s.io]
+  resources: [csidrivers]
+  verbs: [get]
 {{- if not .Values.currentNamespaceOnly }}
 - apiGroups: [""]
   resources: [namespaces]
@@ -112,7 +118,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters, curveclusters/status]
+  resources: [curveclusters, curveclusters/status, curvefs, curvefs/status, curvefilesystems, curvefilesystems/status]
   verbs: [get, list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -124,6 +130,6 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters]
+  resources: [curveclusters, curvefs, curvefilesystems]
   verbs: [create, update, patch, delete]
 {{- end }}

@@ -1,1 +1,1 @@
-"""The `CurveCluster` resource as typed models; the CRD is generated from them."""
+"""The resources as typed models; the CRDs are generated from them."""

@@ -1,4 +1,4 @@
-"""`CurveCluster.spec`: what an administrator asks for."""
+"""`spec` of a `CurveCluster` or a `Curvefs`: what an administrator asks for."""
 
 from __future__ import annotations
 
@@ -40,14 +40,30 @@ AFTER_THE_POOL = [
         f"!({POOL_MADE}) || ({fixed('name', 'replicas', 'zones', 'copysets', within='spec.storage.pool.')})",
         "name, replicas, zones and copysets of storage.pool are fixed since the pool was made. Set them back",
     ),
-    rule(
-        f"!({POOL_MADE}) || !has(self.{ENDPOINTS}) || !has(oldSelf.{ENDPOINTS}) || size(oldSelf.{ENDPOINTS}) == 0"
-        f" || oldSelf.{ENDPOINTS}.exists(one, one in self.{ENDPOINTS})",
-        "etcd.endpoints must keep one of the present addresses, or it may be another etcd, without the metadata. "
-        "Add the new addresses first, and remove the old ones after that",
-    ),
 ]
 """Rules of the whole resource: they look at its status. Before there is a pool, all of this can still be corrected."""
+KEEP_ETCD = rule(
+    f"!({POOL_MADE}) || !has(self.{ENDPOINTS}) || !has(oldSelf.{ENDPOINTS}) || size(oldSelf.{ENDPOINTS}) == 0"
+    f" || oldSelf.{ENDPOINTS}.exists(one, one in self.{ENDPOINTS})",
+    "etcd.endpoints must keep one of the present addresses, or it may be another etcd, without the metadata. "
+    "Add the new addresses first, and remove the old ones after that",
+)
+_HAD_META_POOL = (
+    "has(self.status) && has(self.status.metaPoolCreated) && self.status.metaPoolCreated"
+    " && has(oldSelf.spec.metaserver)"
+)
+AFTER_THE_META_POOL = [
+    rule(
+        f"!({_HAD_META_POOL}) || has(self.spec.metaserver)",
+        "metaserver cannot be taken away since their pool was made: file systems may live there. "
+        "Keep at least `metaserver: {}` in spec",
+    ),
+    rule(
+        f"!({_HAD_META_POOL}) || !has(self.spec.metaserver)"
+        f" || ({fixed('replicas', 'zones', 'copysets', within='spec.metaserver.pool.')})",
+        "metaserver.pool is fixed since the pool was made. Set it back",
+    ),
+]
 
 
 class Placement(ApiModel):
@@ -236,6 +252,43 @@ class Storage(Daemon):
     pool: Pool = Pool()
 
 
+class MetaPool(ApiModel):
+    replicas: int | None = Field(default=None, ge=1, le=7, description="As in storage.pool unless given")
+    zones: int | None = Field(default=None, ge=1, le=7, description="Distinct zones of a copyset")
+    copysets: int | None = Field(default=None, ge=1, le=1000, description="In all; chosen by the MDS unless given")
+
+
+class Metaserver(Daemon):
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            rule(
+                fixed_keys("config", CHUNKSERVER_KEYS),
+                "metaserver.config: a metaserver's name, addresses, place and folder cannot change. Set them back",
+            )
+        )
+    )
+    count: int | None = Field(
+        default=None,
+        ge=1,
+        le=100,
+        description="At least so many; unless given one for each replica of the pool, or for each of nodes",
+    )
+    nodes: list[NODE_NAME] | None = Field(
+        default=None, max_length=100, description="Unless given they stand beside chunkservers, in distinct zones"
+    )
+    directory: ABSOLUTE_PATH | None = Field(
+        default=None,
+        description="On the nodes, for the folders meta0, meta1 … of new metaservers; unless given, one in dataDir "
+        "with the cluster's namespace and name in it",
+    )
+    port: PORT = 6800
+    http_port: PORT = 6801
+    pool: MetaPool = MetaPool()
+    external_port: PORT | None = Field(default=None, description="Not used: all clients connect to port")
+    copy_sets: int | None = Field(default=None, ge=1, le=1000, description="Not used: see pool.copysets")
+    instances: int | None = Field(default=None, ge=1, le=64, description="Not used: see count")
+
+
 class Tls(ApiModel):
     enabled: bool = Field(
         default=True,
@@ -244,26 +297,22 @@ class Tls(ApiModel):
     )
 
 
-class ClusterSpec(ApiModel):
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            rule(
-                "!(has(self.dataDir) && has(self.hostDataDir)) || self.dataDir == self.hostDataDir",
-                "dataDir and hostDataDir are two spellings of one field: give one",
-            ),
-            rule(
-                "(has(self.dataDir) ? self.dataDir : has(self.hostDataDir) ? self.hostDataDir :"
-                " has(self.dataDirHostPath) ? self.dataDirHostPath : '/var/lib/curve') =="
-                " (has(oldSelf.dataDir) ? oldSelf.dataDir : has(oldSelf.hostDataDir) ? oldSelf.hostDataDir :"
-                " has(oldSelf.dataDirHostPath) ? oldSelf.dataDirHostPath : '/var/lib/curve')",
-                "the data directory cannot change: the daemons' data would be left behind. Set dataDir back",
-            ),
-            rule(
-                fixed_keys("chunkserver.config", CHUNKSERVER_KEYS),
-                "chunkserver.config: a chunkserver's name, addresses, place and folder cannot change. Set them back",
-            ),
-        )
-    )
+_DATA_DIR = (
+    rule(
+        "!(has(self.dataDir) && has(self.hostDataDir)) || self.dataDir == self.hostDataDir",
+        "dataDir and hostDataDir are two spellings of one field: give one",
+    ),
+    rule(
+        "(has(self.dataDir) ? self.dataDir : has(self.hostDataDir) ? self.hostDataDir :"
+        " has(self.dataDirHostPath) ? self.dataDirHostPath : '/var/lib/curve') =="
+        " (has(oldSelf.dataDir) ? oldSelf.dataDir : has(oldSelf.hostDataDir) ? oldSelf.hostDataDir :"
+        " has(oldSelf.dataDirHostPath) ? oldSelf.dataDirHostPath : '/var/lib/curve')",
+        "the data directory cannot change: the daemons' data would be left behind. Set dataDir back",
+    ),
+)
+
+
+class _Cluster(ApiModel):
     image: IMAGE | None = Field(default=None, description="Curve image; the operator's own unless given")
     image_pull_policy: Literal["IfNotPresent", "Always", "Never"] | None = None
     image_pull_secrets: list[str] | None = Field(
@@ -279,7 +328,6 @@ class ClusterSpec(ApiModel):
     )
     etcd: Etcd = Etcd()
     mds: Mds = Mds()
-    storage: Storage = Storage()
     tls: Tls = Tls()
     placement: Placement | None = Field(default=None, description="Of every daemon that gives none of its own")
     log_level: Literal["debug", "info", "warning", "error"] = "info"
@@ -292,8 +340,30 @@ class ClusterSpec(ApiModel):
     data_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Older spelling of dataDir")
     log_dir: ABSOLUTE_PATH | None = Field(default=None, description="Not used: daemons log to standard error")
     log_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Not used: daemons log to standard error")
-    copysets: int | None = Field(default=None, ge=1, le=1000, description="Older spelling of storage.copySets")
-    chunkserver: ChunkserverSection | None = None
     snap_shot_clone: SnapShotClone | None = None
     snapshotclone: SnapShotClone | None = None
     monitor: Monitor | None = None
+
+
+class ClusterSpec(_Cluster):
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            *_DATA_DIR,
+            rule(
+                fixed_keys("chunkserver.config", CHUNKSERVER_KEYS),
+                "chunkserver.config: a chunkserver's name, addresses, place and folder cannot change. Set them back",
+            ),
+        )
+    )
+    storage: Storage = Storage()
+    metaserver: Metaserver | None = Field(
+        default=None, description="Daemons for the metadata of shared file systems; none unless given, {} suffices"
+    )
+    copysets: int | None = Field(default=None, ge=1, le=1000, description="Older spelling of storage.copySets")
+    chunkserver: ChunkserverSection | None = None
+
+
+class CurvefsSpec(_Cluster):
+    model_config = ConfigDict(json_schema_extra=rules(*_DATA_DIR))
+    metaserver: Metaserver = Metaserver()
+    copysets: int | None = Field(default=None, ge=1, le=1000, description="Not used: see metaserver.pool.copysets")

@@ -31,6 +31,7 @@ class Daemons(ApiModel):
     etcd: DaemonCount = DaemonCount()
     mds: DaemonCount = DaemonCount()
     chunkserver: DaemonCount = DaemonCount()
+    metaserver: DaemonCount = DaemonCount()
 
 
 class CopysetCount(ApiModel):
@@ -90,13 +91,18 @@ class ClusterStatus(ApiModel):
     ready: str = Field(default="", description="Daemons ready of those wanted")
     daemons: Daemons = Daemons()
     disks: list[DiskStatus] = []
+    metaservers: list[DiskStatus] = []
     etcd_members: list[EtcdMember] = Field(default=[], description="Those with data on a node")
     copysets: CopysetCount = CopysetCount()
     capacity: Capacity = Capacity()
     pools: list[PoolStatus] = []
     volumes: int = 0
+    store_volumes: int = Field(default=0, description="Those of them that are the store of a CurveFilesystem")
+    filesystems: int = 0
+    filesystems_in_use: int = Field(default=0, description="Those of them that keep the cluster from being deleted")
     cluster_id: str = Field(default="", description="Known once the MDS has answered")
     pool_created: bool = Field(default=False, description="From then on volumes may exist")
+    meta_pool_created: bool = Field(default=False, description="From then on file systems may exist")
     mds_leader: str = ""
     version: str = ""
     versions: list[str] = Field(default=[], description="More than one during an upgrade")

@@ -11,9 +11,9 @@ import pytest
 from etcd_cluster import EtcdCluster
 
 from curve_operator import disk
-from curve_operator.daemon_config import etcd_command
 from curve_operator.interpret import interpret
-from curve_operator.manifests import etcd_directory
+from curve_operator.roles.etcd import command as etcd_command
+from curve_operator.roles.etcd import directory as etcd_directory
 from curve_operator.settings import Settings
 from curve_storage.config import EtcdConfig
 from curve_storage.coordination.etcd import EtcdClient

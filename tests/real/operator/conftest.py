@@ -1,4 +1,4 @@
-"""`kubernetes` is one control plane for the session, with the CRD and three nodes: use names of your own in it."""
+"""`kubernetes` is one control plane for the session, with the CRDs and three nodes: use names of your own in it."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from collections.abc import Iterator
 import pytest
 from control_plane import ControlPlane
 
-from curve_operator import crd
+from curve_operator import crd, resources
 
 
 @pytest.fixture(scope="session")
 def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
     with ControlPlane(tmp_path_factory.mktemp("control-plane")) as plane:
         nodes = [{"apiVersion": "v1", "kind": "Node", "metadata": {"name": f"n{index}"}} for index in range(3)]
-        plane.make(crd.render(), *nodes)
-        done = plane.kubectl("wait", "--for=condition=Established", f"crd/{crd.definition()['metadata']['name']}")
+        plane.make(*map(crd.render, resources.ALL), *nodes)
+        done = plane.kubectl("wait", "--for=condition=Established", "crd", "--all")
         assert done.returncode == 0, done.stderr
         yield plane
 
@@ -25,7 +25,8 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlan
 def nothing_left(kubernetes: ControlPlane) -> Iterator[None]:
     """Clusters that exist lay claim to disks, so that those of other tests would be refused."""
     yield
-    kubernetes.kubectl("delete", "curveclusters", "--all", "--all-namespaces", "--wait=false")
-    for item in json.loads(kubernetes.kubectl("get", "curveclusters", "-A", "-o", "json").stdout)["items"]:
-        place = ("-n", item["metadata"]["namespace"], item["metadata"]["name"])
-        kubernetes.kubectl("patch", "curvecluster", *place, "--type=merge", '--patch={"metadata":{"finalizers":null}}')
+    kinds = ",".join(f"{each.plural}.operator.curve.io" for each in resources.ALL)
+    kubernetes.kubectl("delete", kinds, "--all", "--all-namespaces", "--wait=false")
+    for item in json.loads(kubernetes.kubectl("get", kinds, "-A", "-o", "json").stdout)["items"]:
+        place = (item["kind"], "-n", item["metadata"]["namespace"], item["metadata"]["name"])
+        kubernetes.kubectl("patch", *place, "--type=merge", '--patch={"metadata":{"finalizers":null}}')

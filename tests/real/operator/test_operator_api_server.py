@@ -5,8 +5,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from pathlib import Path
@@ -18,19 +20,21 @@ from cluster_edits import BASE, EDITS
 from control_plane import ControlPlane, kubelets, program
 
 from curve_operator import names
+from curve_operator.cluster.dependents import with_dependents
+from curve_operator.cluster.observe import KINDS
+from curve_operator.cluster.reconcile import Reconciler
+from curve_operator.interpret import interpret
 from curve_operator.kube import Kube, connect
-from curve_operator.observe import KINDS
-from curve_operator.observed import ready_since
-from curve_operator.reconcile import Reconciler
+from curve_operator.observed import Observed, StoreView, ready_since
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
 API = "operator.curve.io/v1"
 
 
-def resource(name: str, spec: Any) -> str:
+def resource(name: str, spec: Any, kind: str = "CurveCluster") -> str:
     document = {
         "apiVersion": API,
-        "kind": "CurveCluster",
+        "kind": kind,
         "metadata": {"name": name, "namespace": "default"},
         "spec": yaml.safe_load(spec) if isinstance(spec, str) else spec,
     }
@@ -91,16 +95,17 @@ def test_bad_resources_are_refused_with_what_to_do(kubernetes: ControlPlane, nam
 def healthy(plane: ControlPlane, specs: dict[str, Any], *, pool: bool = True) -> None:
     """Clusters by name, as they are once a pool was made, or before."""
     plane.make(*(resource(name, spec) for name, spec in specs.items()))
-    status = [json.loads(resource(name, spec)) | {"status": {"poolCreated": pool}} for name, spec in specs.items()]
+    made = {"poolCreated": pool, "metaPoolCreated": pool}
+    status = [json.loads(resource(name, spec)) | {"status": made} for name, spec in specs.items()]
     done = plane.kubectl("replace", "--subresource=status", "-f", "-", text="\n---\n".join(map(json.dumps, status)))
     assert done.returncode == 0, done.stderr
 
 
-def refusals(plane: ControlPlane, specs: dict[str, Any]) -> dict[str, str]:
+def refusals(plane: ControlPlane, specs: dict[str, Any], kind: str = "CurveCluster") -> dict[str, str]:
     """What the API server says when these clusters get these specs; nothing is changed."""
-    text = "\n---\n".join(resource(name, spec) for name, spec in specs.items())
+    text = "\n---\n".join(resource(name, spec, kind) for name, spec in specs.items())
     done = plane.kubectl("replace", "--dry-run=server", "-f", "-", text=text)
-    found = dict(re.findall(r'CurveCluster\S* "(.+?)" is invalid: (.*)', done.stderr))
+    found = dict(re.findall(r'Curve\S* "(.+?)" is invalid: (.*)', done.stderr))
     accepted = re.findall(r"/(\S+) replaced", done.stdout)
     assert {*found, *accepted} == set(specs), done.stderr
     return found
@@ -109,8 +114,8 @@ def refusals(plane: ControlPlane, specs: dict[str, Any]) -> dict[str, str]:
 @pytest.mark.parametrize("back", [False, True], ids=["there", "and-back"])
 def test_edits_of_a_healthy_cluster_are_refused_or_safe(kubernetes: ControlPlane, back: bool) -> None:
     edits = {f"edit{'-back' if back else ''}-{number}": edit for number, edit in enumerate(EDITS)}
-    before = {name: edit.applied() if back else BASE for name, edit in edits.items()}
-    after = {name: BASE if back else edit.applied() for name, edit in edits.items()}
+    before = {name: edit.applied() if back else edit.base for name, edit in edits.items()}
+    after = {name: edit.base if back else edit.applied() for name, edit in edits.items()}
     healthy(kubernetes, before)
     found = refusals(kubernetes, after)
     wrong = [
@@ -144,6 +149,136 @@ def test_an_existing_etcd_changes_its_addresses_but_is_not_exchanged(kubernetes:
 def test_another_spelling_is_no_change(kubernetes: ControlPlane) -> None:
     healthy(kubernetes, {"spelling": {**BASE, "hostDataDir": "/a", "etcd": {"port": 2390}}})
     assert refusals(kubernetes, {"spelling": {**BASE, "dataDir": "/a", "etcd": {"peerPort": 2390}}}) == {}
+
+
+def test_metaservers_may_come_and_not_go(kubernetes: ControlPlane) -> None:
+    some = {**BASE, "metaserver": {}}
+    healthy(kubernetes, {"come": BASE, "go": some})
+    healthy(kubernetes, {"early": some}, pool=False)
+    found = refusals(kubernetes, {"come": some, "go": BASE, "early": BASE})
+    assert set(found) == {"go"} and "Keep at least `metaserver: {}`" in found["go"]
+
+
+def test_edits_of_a_file_system_that_would_leave_its_data_behind(kubernetes: ControlPlane) -> None:
+    s3 = {"bucket": "b", "endpoint": "http://one", "secretRef": {"name": "a"}}
+    edits: dict[str, tuple[Any, Any, str]] = {
+        "cluster": ({}, {"clusterName": "other"}, "clusterName cannot change"),
+        "to-s3": ({}, {"s3": s3}, "cannot move between"),
+        "from-s3": ({"s3": s3}, {}, "cannot move between"),
+        "class": ({}, {"objectServer": {"storageClassName": "fast"}}, "storageClassName cannot change"),
+        "folder": ({}, {"objectServer": {"config": {"data": "/tmp"}}}, "Leave them out"),
+        "bucket": ({"s3": s3}, {"s3": {**s3, "bucket": "c"}}, "the data lie there"),
+        "path": ({"s3": s3}, {"s3": {**s3, "path": "below"}}, "the data lie there"),
+        "keys": ({"s3": s3}, {"s3": {**s3, "endpoint": "http://two", "secretRef": {"name": "b"}}}, ""),
+        "larger": ({}, {"objectServer": {"size": "1Ti"}, "quota": {"size": "500Gi", "files": 10**10}}, ""),
+    }
+    kubernetes.make(*(resource(name, edit[0], names.FILESYSTEM_KIND) for name, edit in edits.items()))
+    found = refusals(kubernetes, {name: edit[1] for name, edit in edits.items()}, names.FILESYSTEM_KIND)
+    assert set(found) == {name for name, edit in edits.items() if edit[2]}
+    assert all(edits[name][2] in said for name, said in found.items()), found
+
+
+FS_ONE_HOST = """
+curveVersion: {image: "curve2operator/curvefs:monitor-v2.4.0-beta2", imagePullPolicy: IfNotPresent}
+nodes: [n0]
+hostDataDir: /curvefs
+etcd: {peerPort: 23800, clientPort: 23790}
+mds: {port: 6700, dummyPort: 7700}
+metaserver: {port: 16800, externalPort: 16800, copySets: 100}
+snapShotClone: {enable: true, port: 5555, s3Config: {ak: a, sk: b, nosAddress: "http://s3", bucketName: curvefs}}
+monitor:
+  enable: true
+  nodeExporter: {containerImage: "prom/node-exporter:latest", listenPort: 9100}
+  prometheus: {dataDir: /tmp/monitor/prometheus, listenPort: 9090, retentionTime: 7d, retentionSize: 256GB}
+  grafana: {dataDir: /tmp/monitor/grafana, listenPort: 3000, userName: admin, passWord: curve}
+"""
+FS_LATER = """
+curveVersion: {image: "opencurvedocker/curvefs:v2.3"}
+nodes: [n0, n1, n2]
+dataDir: /curvefs/data
+logDir: /curvefs/logs
+copysets: 100
+metaserver: {port: 16800, externalPort: 16800, copySets: 100, instances: 1}
+"""
+
+
+@pytest.mark.parametrize("sample", [FS_ONE_HOST, FS_LATER], ids=["one-host", "later"])
+async def test_upstream_samples_of_curvefs_apply_unchanged(kubernetes: ControlPlane, kube: Kube, sample: str) -> None:
+    text = resource("my-fscluster", sample, names.CURVEFS_KIND)
+    done = await asyncio.to_thread(kubernetes.kubectl, "apply", "--validate=strict", "-f", "-", text=text)
+    assert done.returncode == 0, done.stderr
+    reconciler = Reconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
+    await reconciler.round("default", "my-fscluster")
+    await reconciler.close()
+    found = await kube.get(API, names.CURVEFS_KIND, "my-fscluster", "default")
+    assert found is not None
+    conditions = {item["type"]: item["status"] for item in found["status"]["conditions"]}
+    assert (conditions["Accepted"], conditions["Reconciled"]) == ("True", "True") and "PoolReady" not in conditions
+    assert any("curve:test is used" in note for note in found["status"]["notes"])
+    configs = await kube.list("v1", "ConfigMap", "default", names.selector("my-fscluster"))
+    assert len([item for item in configs if "0.0.0.0:16800" in item["data"].get("metaserver.yaml", "")]) == 3
+    selector = f"--selector={names.selector('my-fscluster')}"
+    await asyncio.to_thread(kubernetes.kubectl, "delete", "statefulsets,configmaps", selector, "--wait=false")
+
+
+async def test_a_namesake_of_the_other_kind_takes_nothing_with_it(kubernetes: ControlPlane, kube: Kube) -> None:
+    kubernetes.make(resource("namesake", BASE))
+    operator = Operator(kube, "namesake")
+    await operator.round()
+    before = await operator.objects()
+    kubernetes.make(resource("namesake", {"nodes": ["n0"], "cleanupConfirm": "Confirm"}, names.CURVEFS_KIND))
+    other = Reconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
+    await other.round("default", "namesake")
+    found = await kube.get(API, names.CURVEFS_KIND, "namesake", "default")
+    assert found is not None and "a CurveCluster in this namespace has the same name" in found["status"]["message"]
+    await kube.delete(API, names.CURVEFS_KIND, "namesake", "default")
+    assert (await other.round("default", "namesake")).gone
+    assert uids((await operator.objects()).values()) == uids(before.values())
+    await operator.close()
+
+
+async def test_only_the_volume_of_a_store_is_no_reason_to_keep_a_cluster(kubernetes: ControlPlane, kube: Kube) -> None:
+    """A store is a claim of a file system that exists, or one that was deleted and whose volume follows it."""
+
+    def volume(name: str, claim: str, policy: str = "Delete", handle: str = "1.c-9.default.1", **csi: str) -> Any:
+        spec = {"csi": {"driver": "block.csi.curve.io", "volumeHandle": handle, **csi},
+                "persistentVolumeReclaimPolicy": policy,
+                "claimRef": {"namespace": "default", "name": claim}, "capacity": {"storage": "1Gi"},
+                "accessModes": ["ReadWriteOnce"]}  # fmt: skip
+        return {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}
+
+    def claim(filesystem: str) -> Any:
+        labels = names.store_labels("stores", filesystem)
+        metadata = {"name": names.store_claim(filesystem), "namespace": "default", "labels": labels}
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata,
+                "spec": {**spec, "volumeName": f"pv-{filesystem}"}}  # fmt: skip
+
+    filesystem = json.loads(resource("live", {"clusterName": "stores"}, names.FILESYSTEM_KIND))
+    filesystem["metadata"]["finalizers"] = [names.FILESYSTEM_FINALIZER]
+    kubernetes.make(
+        filesystem,
+        *(claim(name) for name in ("live", "kept")),
+        *(volume(f"pv-{name}", names.store_claim(name)) for name in ("live", "kept", "leaving")),
+        volume("pv-stranded", names.store_claim("stranded"), driver="gone.csi.curve.io"),
+        volume("pv-retained", names.store_claim("retained"), "Retain"),
+        volume("pv-files", "data", handle="1.c-9/live/tree", driver="fs.csi.curve.io"),
+        volume("pv-foreign", "other", handle="1.c-8.default.1"),
+        {
+            "apiVersion": "storage.k8s.io/v1",
+            "kind": "CSIDriver",
+            "metadata": {"name": "block.csi.curve.io"},
+            "spec": {},
+        },
+    )
+    cluster = json.loads(resource("stores", {**BASE, "metaserver": {}})) | {"status": {"clusterId": "c-9"}}
+    cluster["metadata"]["uid"] = "u"
+    settings = interpret(cluster, default_image="")
+    assert (await with_dependents(kube, settings, Observed(cluster, {}))).stores == (StoreView("pv-live"),)
+    cluster["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
+    found = await with_dependents(kube, settings, Observed(cluster, {}))
+    assert found.persistent_volumes == ("pv-files", "pv-kept", "pv-retained")
+    assert found.stores == (StoreView("pv-leaving", True), StoreView("pv-live"), StoreView("pv-stranded", True, True))
 
 
 class Operator:
@@ -263,7 +398,7 @@ async def test_a_confirmed_cleanup_takes_the_claims_of_etcd(kubernetes: ControlP
 
     async def claims() -> dict[str, bool]:
         """name → whether it is being deleted; nobody here takes the finalizer of claims away."""
-        found = await kube.list("v1", "PersistentVolumeClaim", "default")
+        found = await kube.list("v1", "PersistentVolumeClaim", "default", f"!{names.LABEL_CLUSTER}")
         return {item["metadata"]["name"]: bool(item["metadata"].get("deletionTimestamp")) for item in found}
 
     members = {f"data-claimed-etcd-{member}-0" for member in "abc"}
@@ -338,12 +473,67 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
         assert time.monotonic() < deadline, "the policy never took effect"
     for cascade in ("background", "foreground", "orphan"):
         assert "2 volume(s) exist" in refusal(cascade) and "operator.curve.io/confirm-deletion=full" in refusal(cascade)
+    change({"status": {"storeVolumes": 2}}, "--subresource=status")
+    assert refusal() == ""
+    change({"status": {"filesystemsInUse": 1}}, "--subresource=status")
+    assert "1 file system(s) are in use" in refusal()
+    kubernetes.make({**cluster, "kind": names.FILESYSTEM_KIND, "spec": {}})
+    filesystem = ("curvefilesystem", "full", "-n", "guarded")
+    assert kubernetes.kubectl("delete", *filesystem, "--dry-run=server").returncode == 0
+    mark = '--patch={"status": {"inUse": "it is mounted"}}'
+    kubernetes.kubectl("patch", *filesystem, "--subresource=status", "--type=merge", mark)
+    said = kubernetes.kubectl("delete", *filesystem).stderr
+    assert "it is mounted. Delete them first, or lose them: kubectl annotate curvefilesystem full -n guarded" in said
+    kubernetes.kubectl("annotate", *filesystem, f"{names.ANNOTATION_CONFIRM}=full")
+    assert kubernetes.kubectl("delete", *filesystem).returncode == 0
     change({"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "other"}}})
     assert refusal()
     change({"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "full"}}})
     assert refusal() == ""
     change({"metadata": {"annotations": None}, "spec": {"cleanupConfirm": "Confirm"}})
     assert refusal() == ""
+
+
+async def test_the_program_looks_after_every_kind_with_the_rights_of_its_chart(
+    kubernetes: ControlPlane, kube: Kube, tmp_path: Path
+) -> None:
+    chart = Path(__file__).resolve().parents[3] / "charts" / "curve-operator"
+    values = ("--namespace=rights", "--set=currentNamespaceOnly=true", "--show-only=templates/rbac.yaml")
+    command = [program("helm"), "template", "operator", chart, *values]
+    rendered = await asyncio.to_thread(subprocess.check_output, command, text=True)
+    kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "rights"}}, rendered)
+    account = next(item for item in yaml.safe_load_all(rendered) if item["kind"] == "ServiceAccount")
+    config = yaml.safe_load(kubernetes.kubeconfig.read_text())
+    token = kubernetes.kubectl("create", "token", account["metadata"]["name"], "-n", "rights").stdout.strip()
+    config["users"][0]["user"] = {"token": token}
+    (tmp_path / "kubeconfig").write_text(json.dumps(config))
+    specs = {
+        names.KIND: ("curve", {**BASE, "metaserver": {}}),
+        names.CURVEFS_KIND: ("older", {"nodes": ["n0"]}),
+        names.FILESYSTEM_KIND: ("shared", {}),
+    }
+    for kind, (name, spec) in specs.items():
+        kubernetes.make(resource(name, spec, kind).replace('"default"', '"rights"'))
+    options = ("--image=curve:test", "--namespace=rights", "--lease-namespace=rights", "--http=127.0.0.1:0")
+    environment = {**os.environ, "KUBECONFIG": str(tmp_path / "kubeconfig")}
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "curve_operator.main", *options, env=environment
+    )
+    try:
+        async with asyncio.timeout(120):
+            for kind, (name, _) in specs.items():
+                while not (status := (await kube.get(API, kind, name, "rights") or {}).get("status")):
+                    await asyncio.sleep(0.2)
+                conditions = {item["type"]: item for item in status["conditions"]}
+                assert conditions["Reconciled"]["status"] == "True", conditions["Reconciled"]
+                assert status["phase"] != "Failed", status["message"]
+            for kind, (name, _) in specs.items():
+                await kube.delete(API, kind, name, "rights")
+                while await kube.get(API, kind, name, "rights"):
+                    await asyncio.sleep(0.2)
+    finally:
+        process.kill()
+        await process.wait()
 
 
 async def test_rounds_settle(kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -130,8 +130,7 @@ def test_images_can_come_from_another_registry(chart: str) -> None:
 
 def test_crd_is_in_the_operator_chart_and_kept() -> None:
     found = [item for item in render("curve-operator") if item["kind"] == "CustomResourceDefinition"]
-    assert len(found) == 1
-    assert found[0]["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+    assert [item["metadata"]["annotations"]["helm.sh/resource-policy"] for item in found] == ["keep"] * 3
     assert not [
         item for item in render("curve-operator", "crds.enabled=false") if item["kind"] == "CustomResourceDefinition"
     ]
@@ -149,11 +148,13 @@ def test_operator_is_restricted_and_may_do_what_it_does() -> None:
             group in rule["apiGroups"] and resource in rule["resources"] and verb in rule["verbs"] for rule in rules
         )
 
+    from curve_operator import resources
+    from curve_operator.cluster.observe import KINDS
+    from curve_operator.filesystem.observe import KINDS as STORE_KINDS
     from curve_operator.handlers import OWNED
     from curve_operator.kube import RESOURCES
-    from curve_operator.observe import KINDS
 
-    for api, kind in KINDS:
+    for api, kind in (*KINDS, *STORE_KINDS):
         group = api.rpartition("/")[0]
         for verb in ("list", "create", "patch", "delete"):
             assert allowed(group, RESOURCES[api, kind], verb), (kind, verb)
@@ -161,7 +162,14 @@ def test_operator_is_restricted_and_may_do_what_it_does() -> None:
         assert allowed(group, plural, "watch"), plural
     for verb in ("get", "create", "update"):
         assert allowed("coordination.k8s.io", "leases", verb)
-    assert allowed("operator.curve.io", "curveclusters/status", "patch")
+    (own,) = [
+        item for item in documents if item["kind"] == "ClusterRole" and item["metadata"]["name"].endswith("operator")
+    ]
+    rules = own["rules"]
+    for each in resources.ALL:
+        assert all(allowed("operator.curve.io", each.plural, verb) for verb in ("get", "list", "watch", "patch"))
+        assert allowed("operator.curve.io", f"{each.plural}/status", "patch")
+    assert allowed("operator.curve.io", "curvefilesystems", "delete") and allowed("storage.k8s.io", "csidrivers", "get")
     for resource in ("nodes", "persistentvolumes", "persistentvolumeclaims", "pods"):
         assert allowed("", resource, "list")
     for resource in ("persistentvolumeclaims", "pods"):
@@ -194,7 +202,7 @@ def test_only_the_own_namespace() -> None:
     cluster_roles = [
         item for item in documents if item["kind"] == "ClusterRole" and item["metadata"]["name"].endswith("operator")
     ]
-    assert [rule["resources"] for rule in cluster_roles[0]["rules"]] == [["nodes", "persistentvolumes"]]
+    assert [rule["resources"] for rule in cluster_roles[0]["rules"]] == [["nodes", "persistentvolumes"], ["csidrivers"]]
 
 
 def test_node_side() -> None:
@@ -276,7 +284,7 @@ def test_command_lines_are_ones_the_driver_reads(role: str) -> None:
 
 def test_default_storage_class_and_cluster() -> None:
     documents = render("curve-cluster", "storageClasses[0].default=true", "storageClasses[0].name=fast")
-    classes = [item for item in documents if item["kind"] == "StorageClass"]
+    classes = [item for item in documents if item.get("provisioner") == "block.csi.curve.io"]
     assert classes[0]["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] == "true"
     assert classes[0]["allowVolumeExpansion"] is True
     (cluster,) = [item for item in documents if item["kind"] == "CurveCluster"]
@@ -284,6 +292,27 @@ def test_default_storage_class_and_cluster() -> None:
 
     cluster["metadata"]["uid"] = "u"
     assert interpret(cluster, default_image="i").problems == ()
+
+
+def test_a_shared_file_system_comes_by_default_and_can_be_turned_off() -> None:
+    def parts(*settings: str) -> dict[str, Any]:
+        return {item.get("provisioner", item["kind"]): item for item in render("curve-cluster", *settings)}
+
+    found = parts("name=mine")
+    assert found["CurveCluster"]["spec"]["metaserver"] == {}
+    assert (found["CurveFilesystem"]["metadata"]["name"], found["CurveFilesystem"]["spec"]) == (
+        "shared",
+        {"clusterName": "mine"},
+    )
+    files = found["fs.csi.curve.io"]
+    assert (files["metadata"]["name"], files["parameters"]) == ("curve-fs", {"filesystem": "shared"})
+    assert files["allowVolumeExpansion"] is True
+    found = parts("storageClasses[0].name=fast", "spec.metaserver.count=5", "filesystem.spec.objectServer.size=1Ti")
+    assert found["CurveFilesystem"]["spec"]["objectServer"] == {"size": "1Ti", "storageClassName": "fast"}
+    assert found["CurveCluster"]["spec"]["metaserver"] == {"count": 5}
+    assert "fs.csi.curve.io" not in parts("filesystem.storageClass.enabled=false")
+    found = parts("filesystem.enabled=false")
+    assert set(found) == {"CurveCluster", "block.csi.curve.io"} and "metaserver" not in found["CurveCluster"]["spec"]
 
 
 @pytest.mark.parametrize("chart", NAMES)
@@ -350,6 +379,8 @@ def test_every_value_has_another_one_here(chart: str) -> None:
 def test_every_value_has_an_effect(chart: str) -> None:
     """Each is seen in the manifests, switches and short words by the difference that they make."""
     given = every_value(chart)
+    if chart == "curve-cluster":  # turned off, these would hide all that is below them
+        given["filesystem"]["enabled"] = given["filesystem"]["storageClass"]["enabled"] = True
     texts = [manifests(chart, given=given)]
     for path, default in leaves(values(chart)):
         if path[0] == "drivers":
@@ -358,7 +389,7 @@ def test_every_value_has_an_effect(chart: str) -> None:
         short = isinstance(value, bool) or max(map(len, words(value))) < 3
         if short or path[-1] in ("registry", "imageRegistry"):  # one registry hides the other
             other = copy.deepcopy(given)
-            at(other, path[:-1])[path[-1]] = default
+            at(other, path[:-1])[path[-1]] = not value if isinstance(value, bool) else default
             texts.append(manifests(chart, given=other))
             assert not short or texts[-1] != texts[0], f"{'.'.join(path)} changes nothing"
     together = "".join(texts)

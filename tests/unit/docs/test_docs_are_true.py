@@ -330,8 +330,8 @@ def closed(schema: Any) -> Any:
     return result
 
 
-def cluster_schema() -> dict[str, Any]:
-    found = yaml.safe_load(CRD.read_text())["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
+def cluster_schema(crd: Path = CRD) -> dict[str, Any]:
+    found = yaml.safe_load(crd.read_text())["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
     result: dict[str, Any] = closed(found)
     result["properties"]["metadata"] = {"type": "object"}
     return result
@@ -343,6 +343,8 @@ def test_clusters_validate() -> None:
     count = 0
     for block in yaml_blocks():
         for document in yaml.safe_load_all(block.text):
+            if document.get("kind") == "CurveFilesystem":
+                jsonschema.validate(document, cluster_schema(CRD.with_name("operator.curve.io_curvefilesystems.yaml")))
             if document.get("kind") != "CurveCluster":
                 continue
             jsonschema.validate(document, cluster_schema())
@@ -399,7 +401,7 @@ def test_values_validate() -> None:
 def test_every_yaml_block_is_one_of_the_checked_kinds() -> None:
     for block in yaml_blocks():
         for document in yaml.safe_load_all(block.text):
-            known = document.get("kind") in ("CurveCluster", "PersistentVolumeClaim")
+            known = document.get("kind") in ("CurveCluster", "CurveFilesystem", "PersistentVolumeClaim")
             assert known or block.text.startswith("# values of "), block.where
 
 

@@ -64,7 +64,7 @@ def test_reasons_are_all_explained() -> None:
 
 
 def test_conditions_named_exist() -> None:
-    code = "".join(path.read_text() for path in (ROOT / "operator" / "curve_operator").glob("*.py"))
+    code = "".join(path.read_text() for path in (ROOT / "operator" / "curve_operator").rglob("*.py"))
     text = (ROOT / "docs" / "operations.md").read_text()
     named = text.partition("the conditions ")[2].partition("Changes of them")[0]
     found = re.findall(r"`(\w+)`", named)

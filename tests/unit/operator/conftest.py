@@ -27,13 +27,22 @@ from curve_operator.actions import (
     StoreAuthority,
     StoreKeyring,
 )
+from curve_operator.cluster.plan import make_plan
+from curve_operator.cluster.report import make_status
+from curve_operator.cluster.security import authority_data, encode
 from curve_operator.interpret import interpret
 from curve_operator.models.status import ClusterStatus
-from curve_operator.observed import NO_MDS, ChunkserverView, MdsView, Observed, PoolView, ready_since
+from curve_operator.observed import (
+    NO_MDS,
+    ChunkserverView,
+    FilesystemView,
+    MdsView,
+    Observed,
+    PoolView,
+    StoreView,
+    ready_since,
+)
 from curve_operator.placement import Node
-from curve_operator.plan import make_plan
-from curve_operator.report import make_status
-from curve_operator.security import authority_data, encode
 from curve_operator.settings import Settings
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -67,6 +76,8 @@ class World:
         self.mds: MdsView = NO_MDS
         self.volumes: tuple[str, ...] = ()
         self.claims: tuple[str, ...] = ()
+        self.filesystems: tuple[FilesystemView, ...] = ()
+        self.stores: tuple[StoreView, ...] = ()
         self.answers: dict[str, str] = {}
         self.pools_made: list[CreatePool] = []
         self._addresses = 0
@@ -85,6 +96,8 @@ class World:
             self.volumes,
             self.answers,
             claims=self.claims,
+            filesystems=self.filesystems,
+            stores=self.stores,
         )
 
     def plan(self) -> Plan:
@@ -215,17 +228,20 @@ class World:
             if kind == "StatefulSet":
                 self.run(name)
 
-    def chunkservers(self) -> list[str]:
+    def metaservers(self) -> list[str]:
+        return self.chunkservers("metaserver")
+
+    def chunkservers(self, role: str = "chunkserver") -> list[str]:
         return sorted(
             name
             for (kind, name), item in self.objects.items()
-            if kind == "StatefulSet" and item["metadata"]["labels"][names.LABEL_COMPONENT] == "chunkserver"
+            if kind == "StatefulSet" and item["metadata"]["labels"][names.LABEL_COMPONENT] == role
         )
 
     def register(self, *, only: int | None = None, pool: bool = False, **more: Any) -> None:
         """The MDS answers and knows the running chunkservers (the first `only` of them)."""
         found = []
-        for number, name in enumerate(self.chunkservers()[:only], 1):
+        for number, name in enumerate([*self.chunkservers()[:only], *self.metaservers()], 1):
             pod = next(pod for pod in self.pods if pod["owner"] == name)
             address = pod["status"]["podIP"]
             annotations = self.objects["StatefulSet", name]["metadata"]["annotations"]

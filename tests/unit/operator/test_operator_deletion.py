@@ -16,7 +16,7 @@ from curve_operator.actions import (
     Scale,
 )
 from curve_operator.observed import NO_MDS
-from curve_operator.report import transitions
+from curve_operator.telling import transitions
 
 
 class TestDeletion:

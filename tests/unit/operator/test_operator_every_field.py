@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from curve_operator import deletion
+from curve_operator.cluster import deletion
+from curve_operator.cluster.plan import make_plan
+from curve_operator.cluster.report import make_status
 from curve_operator.models.schema import structural
 from curve_operator.models.spec import ClusterSpec
-from curve_operator.plan import make_plan
-from curve_operator.report import make_status
 
 pytestmark = pytest.mark.timeout(600)  # hundreds of plans: seconds on a free machine
 SCHEMA = structural(ClusterSpec, defaults=False)

@@ -112,23 +112,23 @@ def test_the_server_is_kept_with_the_statefulset(make_world: Any) -> None:
     """And read from the configuration where an older release kept none."""
     world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
     world.step()
-    servers = {item.server for item in world.observed().existing_chunkservers()}
+    servers = {item.server for item in world.observed().existing("chunkserver")}
     assert servers == {"n0-zone1", "n0-zone2", "n0-zone3"}
     for name in world.chunkservers():
         del world.objects["StatefulSet", name]["metadata"]["annotations"][names.ANNOTATION_SERVER]
-    assert {item.server for item in world.observed().existing_chunkservers()} == servers
+    assert {item.server for item in world.observed().existing("chunkserver")} == servers
 
 
 def test_places_survive_the_deletion_of_every_workload(make_world: Any) -> None:
     world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
     world.settle()
-    before = world.observed().existing_chunkservers()
+    before = world.observed().existing("chunkserver")
     world.nodes.extend([Node("n1", {}), Node("n2", {})])
     for name in world.chunkservers():
         del world.objects["StatefulSet", name]
         del world.objects["ConfigMap", name]
     world.step()
-    assert [item for item in world.observed().existing_chunkservers() if item.node == "n0"] == before
+    assert [item for item in world.observed().existing("chunkserver") if item.node == "n0"] == before
 
 
 def test_members_of_etcd_return_to_their_data(make_world: Any) -> None:
@@ -217,7 +217,7 @@ def test_the_chart_no_longer_names_a_directory_and_data_stay_where_they_are(make
     for name in world.chunkservers()[:2]:
         del world.objects["StatefulSet", name]
     world.step()
-    paths = {item.node: item.path for item in world.observed().existing_chunkservers()}
+    paths = {item.node: item.path for item in world.observed().existing("chunkserver")}
     old = "/var/lib/curve/disk0"
     assert paths == {"n0": old, "n1": old, "n2": old, "n3": "/var/lib/curve/curve_demo/disk0"}
 

@@ -9,7 +9,8 @@ import pytest
 import yaml
 
 from curve_operator import crd
-from curve_operator.interpret import DEFAULT_ETCD_IMAGE, interpret
+from curve_operator.interpret import interpret
+from curve_operator.roles.etcd import DEFAULT_IMAGE as DEFAULT_ETCD_IMAGE
 from curve_operator.settings import Settings
 from curve_storage.errors import InvalidArgument
 

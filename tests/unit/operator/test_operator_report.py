@@ -8,7 +8,7 @@ from typing import Any
 from curve_operator import names
 from curve_operator.models.status import ClusterStatus
 from curve_operator.observed import NO_MDS
-from curve_operator.report import changed, transitions, unreadable
+from curve_operator.telling import changed, transitions, unreadable
 
 
 def test_a_serving_cluster(world: Any) -> None:
@@ -130,8 +130,8 @@ def test_the_first_look_does_not_warn_of_what_is_being_made(world: Any) -> None:
 
 
 def test_failed_actions_are_shown(world: Any) -> None:
-    from curve_operator.plan import make_plan
-    from curve_operator.report import make_status
+    from curve_operator.cluster.plan import make_plan
+    from curve_operator.cluster.report import make_status
 
     plan, where = make_plan(world.settings, world.observed(), world.now)
     status = make_status(world.settings, world.observed(), plan, where, world.now, ["apply Service x: forbidden"])
@@ -141,7 +141,7 @@ def test_failed_actions_are_shown(world: Any) -> None:
 
 def test_a_resource_that_does_not_fit_keeps_the_rest_of_its_status(world: Any) -> None:
     world.settle()
-    status = unreadable(world.resource, "spec.etcd.count: is 2", world.now)
+    status = unreadable(ClusterStatus, world.resource, "spec.etcd.count: is 2", world.now)
     assert status.phase == "Failed" and status.cluster_id == "c-1" and "etcd.count" in status.message
     assert {item.type for item in status.conditions} >= {"Accepted", "EtcdReady"}
 

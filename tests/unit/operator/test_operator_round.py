@@ -9,13 +9,14 @@ from typing import Any
 import pytest
 
 from curve_operator import names
-from curve_operator.reconcile import Reconciler
+from curve_operator.cluster.reconcile import Reconciler
+from curve_operator.kube import Kube
 from curve_storage.errors import Aborted, NotFound, PermissionDenied, Unavailable
 
 DIRECTORY = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
 
 
-class ApiInMemory:
+class ApiInMemory(Kube):
     """Objects as they are applied, by kind, namespace and name. refuse: what a list of that kind is answered with."""
 
     def __init__(self) -> None:
@@ -86,7 +87,7 @@ def api() -> ApiInMemory:
 
 
 def reconciler(api: ApiInMemory) -> Reconciler:
-    return Reconciler(api, "curve:test", "test", lambda: True)  # type: ignore[arg-type]
+    return Reconciler(api, "curve:test", "test", lambda: True)
 
 
 def workloads(api: ApiInMemory, namespace: str) -> list[str]:

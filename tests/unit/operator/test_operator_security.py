@@ -12,7 +12,7 @@ from cryptography import x509
 
 from curve_operator import keyring, tls
 from curve_operator.actions import Plan
-from curve_operator.security import data, parse_authority, plan_security, split_pem
+from curve_operator.cluster.security import data, parse_authority, plan_security, split_pem
 from curve_storage.clock import SystemClock
 from curve_storage.wire.tls import SERVER_NAME
 from curve_storage.wire.token import Keyring as WireKeyring
@@ -184,7 +184,7 @@ class TestKeyring:
     @pytest.mark.parametrize("document", [b"{}", b"[]", b"x", b'{"active": "k9", "keys": {"k1": "eA=="}}'])
     def test_a_broken_one_is_left_alone_and_told(self, world: Any, document: bytes) -> None:
         world.step()
-        from curve_operator.security import encode
+        from curve_operator.cluster.security import encode
 
         world.objects["Secret", "demo-keyring"]["data"] = encode({"keyring.json": document})
         plan = world.step()

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from curve_operator.reconcile import Outcome
-from curve_operator.work import STALE, Workers
+from curve_operator.work import STALE, Outcome, Workers
 from curve_storage.clock import ManualClock, SystemClock
 from curve_storage.errors import Unavailable
 

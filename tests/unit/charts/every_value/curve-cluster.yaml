@@ -17,6 +17,19 @@ storageClasses:
   allowedTopologies:
   - matchLabelExpressions: [{key: topology.kubernetes.io/zone, values: [zone-a]}]
   parameters: {fsType: xfs, accessibility: zone}
+filesystem:
+  enabled: false
+  name: team-files
+  spec: {quota: {size: 33Gi}}
+  storageClass:
+    enabled: false
+    name: other-files
+    default: true
+    reclaimPolicy: Retain
+    volumeBindingMode: WaitForFirstConsumer
+    allowVolumeExpansion: false
+    mountOptions: [noexec]
+    parameters: {dedicated: "true"}
 driverName: other.csi.example.com
 networkPolicy: {enabled: true}
 monitoring:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
-from curve_operator import names, neighbours, readiness
+from curve_operator import names, readiness, resources
+from curve_operator.cluster import neighbours
+from curve_operator.cluster.dependents import with_dependents
 from curve_operator.kube import Kube
 from curve_operator.mds_view import MdsConnection, look
 from curve_operator.observed import NO_MDS, MdsView, Observed, component_of, ready_replicas, ready_since
@@ -23,7 +24,6 @@ KINDS = (
     ("policy/v1", "PodDisruptionBudget"),
     ("batch/v1", "Job"),
 )
-DRIVER = "block.csi.curve.io"
 
 
 async def observe(kube: Kube, mds: MdsConnection, settings: Settings, resource: Mapping[str, Any]) -> Observed:
@@ -53,9 +53,7 @@ async def observe(kube: Kube, mds: MdsConnection, settings: Settings, resource: 
         answers=answers,
         claims=claims,
     )
-    if not deleting:
-        return observed
-    return replace(observed, persistent_volumes=await _persistent_volumes(kube, observed.cluster_id))
+    return await with_dependents(kube, settings, observed)
 
 
 async def conflicts(
@@ -68,9 +66,15 @@ async def conflicts(
     if all(claim.held for claim in wanted):
         return {}
     places = namespaces or ("",)
-    api = f"{names.GROUP}/{names.VERSION}"
-    resources = [item for place in places for item in await kube.list(api, names.KIND, place)]
-    others = [item for item in resources if item["metadata"]["uid"] != settings.uid]
+    found = [
+        item for place in places for each in resources.CLUSTERS for item in await kube.list_known(each.kind, place)
+    ]
+    # one of the other kind with this very name is refused
+    others = [
+        item
+        for item in found
+        if (item["metadata"]["namespace"], item["metadata"]["name"]) != (settings.namespace, settings.name)
+    ]
     if not others:
         return {}
     selector = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
@@ -90,22 +94,7 @@ async def _mds(
         client = await connection.client(settings, secret)
     except CurveError as error:
         return MdsView(error=str(error))
-    return await look(client, want_names=want_names)
-
-
-async def _persistent_volumes(kube: Kube, cluster_id: str) -> tuple[str, ...]:
-    """Names of the PersistentVolumes whose handle names this cluster."""
-    if not cluster_id:
-        return ()
-    found = []
-    for item in await kube.list("v1", "PersistentVolume"):
-        csi = (item.get("spec") or {}).get("csi") or {}
-        attributes = csi.get("volumeAttributes") or {}
-        if csi.get("driver") == DRIVER and (
-            cluster_id in str(csi.get("volumeHandle", "")) or cluster_id in attributes.values()
-        ):
-            found.append(item["metadata"]["name"])
-    return tuple(sorted(found))
+    return await look(client, want_names=want_names, volumes=settings.storage.wanted)
 
 
 def node_of(item: Mapping[str, Any]) -> Node:

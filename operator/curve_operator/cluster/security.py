@@ -10,10 +10,9 @@ from typing import Any
 from curve_operator import keyring, names, tls
 from curve_operator.actions import IssueCertificate, Plan, StoreAuthority, StoreKeyring
 from curve_operator.observed import Observed
+from curve_operator.roles import ROLES
+from curve_operator.roles.base import Certificate
 from curve_operator.settings import Settings
-from curve_storage.wire.tls import SERVER_NAME
-
-CLUSTER_DOMAIN = "cluster.local"
 
 
 def plan_security(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> None:
@@ -30,7 +29,9 @@ def plan_security(settings: Settings, observed: Observed, now: datetime, plan: P
     step, reason = tls.advance(authority, settings.name, now)
     if reason:
         plan.add(StoreAuthority(step, reason))
-    for role, common_name, sans in roles(settings):
+    wanted = [each for one in ROLES for each in one.certificates(settings)]
+    for role, sans in (*wanted, Certificate("client", [])):
+        common_name = f"{settings.name}-{role}"
         name = settings.client_secret if role == "client" else settings.tls_secret(role)
         held = observed.get("Secret", name)
         cert, key = data(held, "tls.crt"), data(held, "tls.key")
@@ -49,28 +50,6 @@ def plan_security(settings: Settings, observed: Observed, now: datetime, plan: P
                     keep=(cert, key),
                 )
             )
-
-
-def roles(settings: Settings) -> list[tuple[str, str, list[str]]]:
-    """(role, common name, SANs): every name a peer may use, and the one our own clients check. A client has none."""
-    namespace = settings.namespace
-    found: list[tuple[str, str, list[str]]] = []
-    if not settings.etcd.external:
-        # members by name: etcd looks up a peer's names and finds its address among them
-        hosts = [settings.etcd_host(index) for index in range(settings.etcd.count)]
-        found.append(("etcd", f"{settings.name}-etcd", [*_both(hosts), "localhost", "127.0.0.1"]))
-    service = f"{settings.mds_service}.{namespace}.svc"
-    hosts = [*(settings.mds_host(index) for index in range(settings.mds.count)), service, f"*.{service}"]
-    found.append(("mds", f"{settings.name}-mds", [SERVER_NAME, *_both(hosts), "localhost", "127.0.0.1"]))
-    service = f"{settings.name}-chunkserver.{namespace}.svc"
-    sans = [SERVER_NAME, *_both([f"*.{service}"]), "localhost", "127.0.0.1"]
-    found.append(("chunkserver", f"{settings.name}-chunkserver", sans))
-    found.append(("client", f"{settings.name}-client", []))
-    return found
-
-
-def _both(hosts: list[str]) -> list[str]:
-    return [name for host in hosts for name in (host, f"{host}.{CLUSTER_DOMAIN}")]
 
 
 def _plan_keyring(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> None:

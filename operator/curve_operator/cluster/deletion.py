@@ -1,34 +1,20 @@
-"""Deleting a cluster: what still depends on it, and how its data on the nodes goes when that was confirmed. Pure."""
+"""Deleting a cluster: what goes in which order, and how its data on the nodes goes when that was confirmed. Pure."""
 
 from __future__ import annotations
 
+from datetime import datetime, timedelta
 from typing import Any
 
 from curve_operator import manifests, names
 from curve_operator.actions import Apply, ConfirmDeletion, Delete, Disown, Finding, Plan, Scale, SetFinalizers
 from curve_operator.disk import ETCD_SERVICE
-from curve_operator.observed import Observed, component_of, host_path
+from curve_operator.observed import Observed, component_of, host_path, moment
+from curve_operator.roles import ROLES
 from curve_operator.settings import Settings
 
-SHOWN = 5
 WIPE_DEADLINE = 300
-
-
-def blockers(settings: Settings, observed: Observed) -> list[str]:
-    """Sentences on what would be lost; empty: the cluster may go."""
-    if settings.confirm_deletion:
-        return []
-    found = []
-    claims = observed.persistent_volumes
-    if claims:
-        found.append(f"{len(claims)} PersistentVolume(s) use it: {_some(claims)}")
-    mds = observed.mds
-    if mds.known:
-        if mds.volumes and not claims:
-            found.append(f"{mds.volumes} volume(s) exist: {_some(mds.volume_names)}")
-    elif observed.status.get("poolCreated"):
-        found.append(f"the MDS does not answer, so nobody knows which volumes exist ({mds.error})")
-    return found
+STORE_PATIENCE = timedelta(minutes=3)
+"""A deletion that is confirmed waits so long for stores to be unmounted: without the cluster that would hang."""
 
 
 def plan_blocked(settings: Settings, found: list[str], plan: Plan) -> None:
@@ -39,11 +25,37 @@ def plan_blocked(settings: Settings, found: list[str], plan: Plan) -> None:
             "VolumesExist",
             "; ".join(found)
             + ". Delete them first, or lose them: "
-            + f"kubectl annotate curvecluster {settings.name} -n {settings.namespace} "
+            + f"kubectl annotate {settings.kind.lower()} {settings.name} -n {settings.namespace} "
             + f"{names.ANNOTATION_CONFIRM}={settings.name}",
         )
     )
     plan.waiting.insert(0, found[0])
+
+
+def plan_filesystems(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> bool:
+    """File systems that hold nothing go first, while the cluster still serves their stores. True: they are waited for.
+
+    Those that hold something stay when the deletion is confirmed, like every other volume's claim."""
+    going = [item for item in observed.filesystems if not item.in_use]
+    leaving = [store.volume for store in observed.stores if store.leaving and not store.stranded]
+    waited = now - moment(observed.resource["metadata"]["deletionTimestamp"])
+    if (going or leaving) and not (settings.confirm_deletion and waited > STORE_PATIENCE):
+        for item in going:
+            if not item.deleting:
+                plan.add(Delete(names.API, names.FILESYSTEM_KIND, item.name, "it is empty, and its cluster is deleted"))
+        if going:
+            plan.wait(f"file systems to be deleted: {names.some([item.name for item in going])}")
+        else:
+            plan.wait(f"the driver to delete the stores of file systems: PersistentVolume {names.some(leaving)}")
+        return True
+    left = [store.volume for store in observed.stores if store.leaving]
+    if left:
+        text = (
+            f"PersistentVolume {names.some(left)} of a file system's store was not removed by its driver: "
+            "delete its pod with --force, take the finalizers off the volume, and restart the node that had it mounted"
+        )
+        plan.findings.append(Finding("DataRemoved", False, "StoreLeft", text))
+    return False
 
 
 def plan_disowning(observed: Observed, plan: Plan) -> None:
@@ -69,13 +81,13 @@ def plan_teardown(settings: Settings, observed: Observed, plan: Plan) -> None:
                 plan.add(Scale(name, 0, "the cluster is deleted"))
         running = running_pods(observed)
         if running:
-            plan.wait(f"pods to end: {_some(running)}")
+            plan.wait(f"pods to end: {names.some(running)}")
             return
         for name in observed.claims:
             plan.add(Delete("v1", "PersistentVolumeClaim", name, "data of the cluster, as cleanupConfirm says"))
         waiting = _wipe(settings, observed, plan)
         if observed.claims:
-            plan.wait(f"claims of etcd to be deleted: {_some(observed.claims)}")
+            plan.wait(f"claims of etcd to be deleted: {names.some(observed.claims)}")
             return
         if waiting:
             plan.wait(f"data of the cluster to be removed on {', '.join(waiting)}")
@@ -139,12 +151,12 @@ def _ready(observed: Observed) -> set[str]:
 def _places(observed: Observed) -> dict[str, list[tuple[str, str]]]:
     """node → (option of `disk wipe`, path) of what the daemons have there."""
     found: dict[str, list[tuple[str, str]]] = {}
-    for component, option in (("chunkserver", "--directory"), ("etcd", "--etcd")):
-        for item in observed.workloads(component):
+    for role in reversed(ROLES):
+        for item in observed.workloads(role.NAME):
             place = host_path(item)
             if place is not None:
                 node, path = place
-                found.setdefault(node, []).append(("--device" if path.startswith("/dev/") else option, path))
+                found.setdefault(node, []).append(("--device" if path.startswith("/dev/") else role.WIPE, path))
     return found
 
 
@@ -219,8 +231,3 @@ def _job(
         },
     }
     return manifests.complete(settings, manifest)
-
-
-def _some(items: tuple[str, ...]) -> str:
-    more = f" and {len(items) - SHOWN} more" if len(items) > SHOWN else ""
-    return ", ".join(items[:SHOWN]) + more

@@ -17,22 +17,22 @@ from curve_operator.actions import (
     Disown,
     IssueCertificate,
     Plan,
+    RaiseFeatureLevel,
     Scale,
     SetFinalizers,
     StoreAuthority,
     StoreKeyring,
 )
+from curve_operator.cluster.security import authority_data, encode
 from curve_operator.kube import Kube
 from curve_operator.mds_view import POOL_TIMEOUT, MdsConnection
 from curve_operator.observed import Observed
-from curve_operator.security import authority_data, encode
 from curve_operator.settings import Settings
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_operator.act")
-API = f"{names.GROUP}/{names.VERSION}"
 
 
 async def act(
@@ -40,7 +40,7 @@ async def act(
 ) -> tuple[list[str], bool]:
     """Returns the errors, each with what was tried, and whether anything became different by it."""
     if plan.actions:
-        current = await kube.get(API, names.KIND, settings.name, settings.namespace)
+        current = await kube.get(names.API, settings.kind, settings.name, settings.namespace)
         if current is None or current["metadata"]["uid"] != settings.uid:
             log.info("the resource is gone", cluster=f"{settings.namespace}/{settings.name}")
             return [], True
@@ -78,6 +78,8 @@ def _title(action: Action) -> str:
             return "write the token keyring"
         case CreatePool(name=name):
             return f"create pool {name}"
+        case RaiseFeatureLevel():
+            return "raise the feature level"
         case SetFinalizers():
             return "set finalizers"
 
@@ -98,7 +100,7 @@ async def _do(
         case ConfirmDeletion():
             # with the uid: one that was made anew meanwhile has not been confirmed
             mark = {"metadata": {"uid": settings.uid, "annotations": {names.ANNOTATION_CONFIRM: settings.name}}}
-            await kube.patch(API, names.KIND, settings.name, settings.namespace, mark)
+            await kube.patch(names.API, settings.kind, settings.name, settings.namespace, mark)
         case Scale(name=name, replicas=replicas):
             scale = {"spec": {"replicas": replicas}}
             await kube.patch("apps/v1", "StatefulSet", name, settings.namespace, scale)
@@ -133,15 +135,15 @@ async def _do(
                     zones=action.zones,
                     copysets=action.copysets,
                     scatter_width=action.scatter_width,
+                    kind=pb.POOL_KIND_META if action.meta else pb.POOL_KIND_BLOCK,
                 ),
                 timeout=POOL_TIMEOUT,
             )
+        case RaiseFeatureLevel():
+            client = await mds.client(settings, observed.get("Secret", settings.client_secret))
+            await client.admin.RaiseFeatureLevel(pb.Empty())
         case SetFinalizers(finalizers=finalizers):
-            metadata = observed.resource["metadata"]
-            # with the version: a finalizer that someone added meanwhile must not be lost
-            version = metadata["resourceVersion"]
-            body: dict[str, Any] = {"metadata": {"finalizers": list(finalizers), "resourceVersion": version}}
-            await kube.patch(API, names.KIND, settings.name, settings.namespace, body)
+            await kube.set_finalizers(settings.kind, observed.resource["metadata"], finalizers)
     return True
 
 

@@ -6,11 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from curve_operator import manifests, names
+from curve_operator import names
+from curve_operator.cluster.plan import place
 from curve_operator.interpret import interpret
 from curve_operator.observed import Observed, host_path
 from curve_operator.placement import Node
-from curve_operator.plan import place
+from curve_operator.roles import ROLES, etcd
 from curve_operator.settings import Settings
 from curve_storage.errors import InvalidArgument
 
@@ -33,15 +34,13 @@ def claims(settings: Settings | None, observed: Observed) -> list[Claim]:
         found for (kind, _), item in observed.objects.items() if kind == "StatefulSet" and (found := host_path(item))
     }
     # somebody may have deleted a StatefulSet: the data are still there
-    held |= {(item.node, item.path) for item in observed.remembered_chunkservers()}
+    held |= {(item.node, item.path) for role in ("chunkserver", "metaserver") for item in observed.remembered(role)}
     asked: list[tuple[str, str]] = []
     if settings is not None:
         where = place(settings, observed)
-        asked = [(slot.node, slot.disk.path) for slot in where.slots]
-        members = [(node, manifests.etcd_directory(settings, index)) for index, node in enumerate(where.etcd_nodes)]
+        asked = [each for role in reversed(ROLES) for each in role.host_paths(settings, where)]
         if observed.ever_ran:
-            held.update(members)
-        asked += members
+            held.update(etcd.host_paths(settings, where))
     return [Claim(*each, held=each in held) for each in dict.fromkeys((*sorted(held), *asked))]
 
 
@@ -76,7 +75,7 @@ def _sentence(path: str, theirs: str, cluster: str, nodes: Sequence[str]) -> str
     more = f" and {len(nodes) - NODES_SHOWN} more" if len(nodes) > NODES_SHOWN else ""
     relation = "belongs to" if path == theirs else f"overlaps {theirs} of"
     return (
-        f"{path} on {', '.join(nodes[:NODES_SHOWN])}{more} {relation} CurveCluster {cluster}: "
+        f"{path} on {', '.join(nodes[:NODES_SHOWN])}{more} {relation} {cluster}: "
         "name another path in spec, or delete that cluster first"
     )
 
@@ -101,7 +100,7 @@ def _age(resource: Manifest) -> tuple[str, str]:
 
 
 def _name(resource: Manifest) -> str:
-    return f"{resource['metadata']['namespace']}/{resource['metadata']['name']}"
+    return f"{resource.get('kind', names.KIND)} {resource['metadata']['namespace']}/{resource['metadata']['name']}"
 
 
 def _overlap(one: str, other: str) -> bool:

@@ -1,0 +1,961 @@
+# Generated from the models of curve_operator: change those, then run `make crds`.
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: curvefs.operator.curve.io
+  annotations:
+    helm.sh/resource-policy: keep
+spec:
+  group: operator.curve.io
+  scope: Namespaced
+  names:
+    kind: Curvefs
+    listKind: CurvefsList
+    plural: curvefs
+    singular: curvefs
+    categories:
+    - storage
+  versions:
+  - name: v1
+    served: true
+    storage: true
+    subresources:
+      status: {}
+    additionalPrinterColumns:
+    - name: Phase
+      type: string
+      jsonPath: .status.phase
+    - name: Health
+      type: string
+      jsonPath: .status.health
+    - name: Ready
+      type: string
+      jsonPath: .status.ready
+    - name: Version
+      type: string
+      jsonPath: .status.version
+    - name: Message
+      type: string
+      jsonPath: .status.message
+      priority: 1
+    - name: Age
+      type: date
+      jsonPath: .metadata.creationTimestamp
+    schema:
+      openAPIV3Schema:
+        type: object
+        required:
+        - spec
+        description: 'A Curve cluster for file systems alone, as the earlier operator spelled it: etcd, MDS and
+          metaservers'
+        properties:
+          apiVersion:
+            type: string
+          kind:
+            type: string
+          metadata:
+            type: object
+          spec:
+            properties:
+              image:
+                maxLength: 512
+                minLength: 1
+                pattern: ^\S+$
+                type: string
+                description: Curve image; the operator's own unless given
+              imagePullPolicy:
+                enum:
+                - IfNotPresent
+                - Always
+                - Never
+                type: string
+              imagePullSecrets:
+                items:
+                  maxLength: 253
+                  type: string
+                maxItems: 16
+                type: array
+              nodes:
+                items:
+                  maxLength: 253
+                  pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                  type: string
+                maxItems: 1000
+                type: array
+                description: Nodes of etcd and MDS, and of storage when storage names none
+              dataDir:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: Directory on the nodes for etcd and MDS; /var/lib/curve unless given
+              etcd:
+                properties:
+                  resources:
+                    type: object
+                    description: Requests and limits of the container
+                    x-kubernetes-preserve-unknown-fields: true
+                  placement:
+                    properties:
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                        maxProperties: 100
+                      tolerations:
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        maxItems: 32
+                        type: array
+                      nodeAffinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        maxLength: 253
+                        type: string
+                    type: object
+                  config:
+                    maxProperties: 100
+                    type: object
+                    description: Keys of the daemon's configuration file (dots go into sections) and their values
+                      as YAML
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                  count:
+                    default: 3
+                    description: 'Members. One keeps no copy: only for tests'
+                    enum:
+                    - 1
+                    - 3
+                    - 5
+                    type: integer
+                    x-kubernetes-validations:
+                    - message: 'etcd.count cannot change: members are not added yet'
+                      rule: self == oldSelf
+                  image:
+                    maxLength: 512
+                    minLength: 1
+                    pattern: ^\S+$
+                    type: string
+                    description: The etcd project's own image unless given
+                  endpoints:
+                    items:
+                      maxLength: 512
+                      minLength: 1
+                      type: string
+                    maxItems: 16
+                    type: array
+                    description: host:port or http(s)://host:port of an existing etcd; the operator then runs none
+                  tlsSecretName:
+                    maxLength: 253
+                    type: string
+                    description: 'With endpoints: Secret with ca.crt, tls.crt and tls.key for the existing etcd'
+                  volumeClaim:
+                    properties:
+                      storageClassName:
+                        maxLength: 253
+                        type: string
+                      size:
+                        default: 4Gi
+                        maxLength: 32
+                        pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
+                        type: string
+                    type: object
+                    description: Keep members on claims of a StorageClass; otherwise in directories of the nodes
+                  clientPort:
+                    default: 2379
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  peerPort:
+                    default: 2380
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  port:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Older spelling of peerPort
+                  listenPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Older spelling of clientPort
+                type: object
+                x-kubernetes-validations:
+                - message: 'etcd.endpoints names an etcd that exists: remove etcd.volumeClaim, or remove the endpoints'
+                  rule: '!has(self.endpoints) || size(self.endpoints) == 0 || !has(self.volumeClaim)'
+                - message: 'a cluster cannot move between its own etcd and an existing one: the metadata would be
+                    left behind. Set etcd.endpoints back'
+                  rule: (has(self.endpoints) && size(self.endpoints) > 0) == (has(oldSelf.endpoints) && size(oldSelf.endpoints)
+                    > 0)
+                - message: 'etcd.peerPort cannot change: members keep their peers'' addresses with their data. Set
+                    it back'
+                  rule: '(has(self.port) ? self.port : self.peerPort) == (has(oldSelf.port) ? oldSelf.port : oldSelf.peerPort)'
+                - message: 'etcd.clientPort cannot change: every MDS would lose etcd at once. Set it back'
+                  rule: '(has(self.listenPort) ? self.listenPort : self.clientPort) == (has(oldSelf.listenPort)
+                    ? oldSelf.listenPort : oldSelf.clientPort)'
+                - message: 'etcd.volumeClaim cannot change: the members'' data would be left behind. Set it back;
+                    a cluster without volumes can be deleted and made again'
+                  rule: has(self.volumeClaim) == has(oldSelf.volumeClaim) && (!has(self.volumeClaim) || self.volumeClaim
+                    == oldSelf.volumeClaim)
+                - message: 'etcd.config: flags that name members, their addresses or their data cannot change. Set
+                    them back'
+                  rule: (!(has(self.config)) || self.config.all(k, !k.matches('^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$')
+                    || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
+                    (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$')
+                    || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
+                default:
+                  count: 3
+                  clientPort: 2379
+                  peerPort: 2380
+              mds:
+                properties:
+                  resources:
+                    type: object
+                    description: Requests and limits of the container
+                    x-kubernetes-preserve-unknown-fields: true
+                  placement:
+                    properties:
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                        maxProperties: 100
+                      tolerations:
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        maxItems: 32
+                        type: array
+                      nodeAffinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        maxLength: 253
+                        type: string
+                    type: object
+                  config:
+                    maxProperties: 100
+                    type: object
+                    description: Keys of the daemon's configuration file (dots go into sections) and their values
+                      as YAML
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                  count:
+                    default: 3
+                    description: One is active, the others take over
+                    maximum: 7
+                    minimum: 1
+                    type: integer
+                  port:
+                    default: 6700
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  httpPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Metrics and health; 6701 unless given
+                  dummyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Older spelling of httpPort
+                  instances:
+                    maximum: 7
+                    minimum: 1
+                    type: integer
+                    description: Older spelling of count
+                type: object
+                x-kubernetes-validations:
+                - message: 'mds.port cannot change: chunkservers and attached volumes know the MDS by it. Set it
+                    back'
+                  rule: has(self.port) == has(oldSelf.port) && (!has(self.port) || self.port == oldSelf.port)
+                - message: 'mds.config: the MDS''s name, addresses, cluster and place in etcd cannot change. Set
+                    them back'
+                  rule: (!(has(self.config)) || self.config.all(k, !k.matches('^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$')
+                    || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
+                    (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$')
+                    || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
+                default:
+                  count: 3
+                  port: 6700
+              tls:
+                properties:
+                  enabled:
+                    default: true
+                    description: Mutual TLS between all daemons and clients; certificates are made and renewed by
+                      the operator
+                    type: boolean
+                    x-kubernetes-validations:
+                    - message: tls.enabled cannot change on a running cluster
+                      rule: self == oldSelf
+                type: object
+                default:
+                  enabled: true
+              placement:
+                properties:
+                  nodeSelector:
+                    type: object
+                    additionalProperties:
+                      type: string
+                    maxProperties: 100
+                  tolerations:
+                    items:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                    maxItems: 32
+                    type: array
+                  nodeAffinity:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  priorityClassName:
+                    maxLength: 253
+                    type: string
+                type: object
+                description: Of every daemon that gives none of its own
+              logLevel:
+                default: info
+                enum:
+                - debug
+                - info
+                - warning
+                - error
+                type: string
+              cleanupConfirm:
+                enum:
+                - Confirm
+                - confirm
+                - ''
+                type: string
+                description: 'Confirm: deletion goes ahead while volumes exist, and the daemons'' data on the nodes
+                  is removed'
+              curveVersion:
+                properties:
+                  image:
+                    maxLength: 512
+                    minLength: 1
+                    pattern: ^\S+$
+                    type: string
+                    description: Image of all daemons; `spec.image` is the present spelling
+                  imagePullPolicy:
+                    enum:
+                    - IfNotPresent
+                    - Always
+                    - Never
+                    - ''
+                    type: string
+                type: object
+              hostDataDir:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: Older spelling of dataDir
+              dataDirHostPath:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: Older spelling of dataDir
+              logDir:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: 'Not used: daemons log to standard error'
+              logDirHostPath:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: 'Not used: daemons log to standard error'
+              snapShotClone:
+                properties:
+                  enable:
+                    default: false
+                    type: boolean
+                  port:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  dummyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  proxyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  s3Config:
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  s3:
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  config:
+                    type: object
+                    additionalProperties:
+                      type: string
+                    maxProperties: 100
+                type: object
+              snapshotclone:
+                properties:
+                  enable:
+                    default: false
+                    type: boolean
+                  port:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  dummyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  proxyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  s3Config:
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  s3:
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Not used: keys do not belong in a resource'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  config:
+                    type: object
+                    additionalProperties:
+                      type: string
+                    maxProperties: 100
+                type: object
+              monitor:
+                properties:
+                  enable:
+                    default: false
+                    type: boolean
+                  monitorHost:
+                    maxLength: 253
+                    type: string
+                  prometheus:
+                    properties:
+                      containerImage:
+                        maxLength: 512
+                        minLength: 1
+                        pattern: ^\S+$
+                        type: string
+                      dataDir:
+                        maxLength: 512
+                        type: string
+                      listenPort:
+                        maximum: 65535
+                        minimum: 1
+                        type: integer
+                      retentionTime:
+                        maxLength: 32
+                        type: string
+                      retentionSize:
+                        maxLength: 32
+                        type: string
+                    type: object
+                  grafana:
+                    properties:
+                      containerImage:
+                        maxLength: 512
+                        minLength: 1
+                        pattern: ^\S+$
+                        type: string
+                      dataDir:
+                        maxLength: 512
+                        type: string
+                      listenPort:
+                        maximum: 65535
+                        minimum: 1
+                        type: integer
+                      userName:
+                        maxLength: 128
+                        type: string
+                      passWord:
+                        maxLength: 128
+                        type: string
+                    type: object
+                  nodeExporter:
+                    properties:
+                      containerImage:
+                        maxLength: 512
+                        minLength: 1
+                        pattern: ^\S+$
+                        type: string
+                      listenPort:
+                        maximum: 65535
+                        minimum: 1
+                        type: integer
+                    type: object
+                type: object
+              metaserver:
+                properties:
+                  resources:
+                    type: object
+                    description: Requests and limits of the container
+                    x-kubernetes-preserve-unknown-fields: true
+                  placement:
+                    properties:
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                        maxProperties: 100
+                      tolerations:
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        maxItems: 32
+                        type: array
+                      nodeAffinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        maxLength: 253
+                        type: string
+                    type: object
+                  config:
+                    maxProperties: 100
+                    type: object
+                    description: Keys of the daemon's configuration file (dots go into sections) and their values
+                      as YAML
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                  count:
+                    maximum: 100
+                    minimum: 1
+                    type: integer
+                    description: At least so many; unless given one for each replica of the pool, or for each of
+                      nodes
+                  nodes:
+                    items:
+                      maxLength: 253
+                      pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                      type: string
+                    maxItems: 100
+                    type: array
+                    description: Unless given they stand beside chunkservers, in distinct zones
+                  directory:
+                    maxLength: 512
+                    pattern: ^/[^\s:]*$
+                    type: string
+                    description: "On the nodes, for the folders meta0, meta1 \u2026 of new metaservers; unless given,\
+                      \ one in dataDir with the cluster's namespace and name in it"
+                  port:
+                    default: 6800
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  httpPort:
+                    default: 6801
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  pool:
+                    properties:
+                      replicas:
+                        maximum: 7
+                        minimum: 1
+                        type: integer
+                        description: As in storage.pool unless given
+                      zones:
+                        maximum: 7
+                        minimum: 1
+                        type: integer
+                        description: Distinct zones of a copyset
+                      copysets:
+                        maximum: 1000
+                        minimum: 1
+                        type: integer
+                        description: In all; chosen by the MDS unless given
+                    type: object
+                    default: &id001 {}
+                  externalPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: 'Not used: all clients connect to port'
+                  copySets:
+                    maximum: 1000
+                    minimum: 1
+                    type: integer
+                    description: 'Not used: see pool.copysets'
+                  instances:
+                    maximum: 64
+                    minimum: 1
+                    type: integer
+                    description: 'Not used: see count'
+                type: object
+                x-kubernetes-validations:
+                - message: 'metaserver.config: a metaserver''s name, addresses, place and folder cannot change.
+                    Set them back'
+                  rule: (!(has(self.config)) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                    || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
+                    (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                    || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
+                default:
+                  port: 6800
+                  httpPort: 6801
+                  pool: *id001
+              copysets:
+                maximum: 1000
+                minimum: 1
+                type: integer
+                description: 'Not used: see metaserver.pool.copysets'
+            type: object
+            x-kubernetes-validations:
+            - message: 'dataDir and hostDataDir are two spellings of one field: give one'
+              rule: '!(has(self.dataDir) && has(self.hostDataDir)) || self.dataDir == self.hostDataDir'
+            - message: 'the data directory cannot change: the daemons'' data would be left behind. Set dataDir back'
+              rule: '(has(self.dataDir) ? self.dataDir : has(self.hostDataDir) ? self.hostDataDir : has(self.dataDirHostPath)
+                ? self.dataDirHostPath : ''/var/lib/curve'') == (has(oldSelf.dataDir) ? oldSelf.dataDir : has(oldSelf.hostDataDir)
+                ? oldSelf.hostDataDir : has(oldSelf.dataDirHostPath) ? oldSelf.dataDirHostPath : ''/var/lib/curve'')'
+          status:
+            properties:
+              observedGeneration:
+                type: integer
+              phase:
+                enum:
+                - Pending
+                - Creating
+                - Ready
+                - Updating
+                - Deleting
+                - Failed
+                type: string
+              health:
+                enum:
+                - Healthy
+                - Degraded
+                - Unavailable
+                - Unknown
+                type: string
+              message:
+                type: string
+              reasons:
+                description: Why health is not Healthy, each with what to do
+                items:
+                  type: string
+                type: array
+              waitingFor:
+                description: What the operator is waiting for
+                items:
+                  type: string
+                type: array
+              notes:
+                description: What older or unusual fields of this resource mean today
+                items:
+                  type: string
+                type: array
+              ready:
+                description: Daemons ready of those wanted
+                type: string
+              daemons:
+                properties:
+                  etcd:
+                    properties:
+                      ready:
+                        type: integer
+                      desired:
+                        type: integer
+                    type: object
+                  mds:
+                    properties:
+                      ready:
+                        type: integer
+                      desired:
+                        type: integer
+                    type: object
+                  chunkserver:
+                    properties:
+                      ready:
+                        type: integer
+                      desired:
+                        type: integer
+                    type: object
+                  metaserver:
+                    properties:
+                      ready:
+                        type: integer
+                      desired:
+                        type: integer
+                    type: object
+                type: object
+              disks:
+                items:
+                  properties:
+                    name:
+                      description: Of the daemon
+                      type: string
+                    node:
+                      type: string
+                    path:
+                      type: string
+                    zone:
+                      type: string
+                    server:
+                      description: What the MDS takes for one machine; as it was first, like the zone
+                      type: string
+                    state:
+                      enum: &id002
+                      - Waiting
+                      - Preparing
+                      - Formatting
+                      - Ready
+                      - Failed
+                      - Removed
+                      type: string
+                    progress:
+                      description: Percent of the chunk pool prepared
+                      type: integer
+                    message:
+                      type: string
+                  required: &id003
+                  - name
+                  - node
+                  - path
+                  type: object
+                type: array
+              metaservers:
+                items:
+                  properties:
+                    name:
+                      description: Of the daemon
+                      type: string
+                    node:
+                      type: string
+                    path:
+                      type: string
+                    zone:
+                      type: string
+                    server:
+                      description: What the MDS takes for one machine; as it was first, like the zone
+                      type: string
+                    state:
+                      enum: *id002
+                      type: string
+                    progress:
+                      description: Percent of the chunk pool prepared
+                      type: integer
+                    message:
+                      type: string
+                  required: *id003
+                  type: object
+                type: array
+              etcdMembers:
+                description: Those with data on a node
+                items:
+                  properties:
+                    name:
+                      description: Of the daemon
+                      type: string
+                    node:
+                      description: That has its data
+                      type: string
+                  required:
+                  - name
+                  - node
+                  type: object
+                type: array
+              copysets:
+                properties:
+                  total:
+                    type: integer
+                  healthy:
+                    type: integer
+                  available:
+                    type: integer
+                type: object
+              capacity:
+                properties:
+                  totalBytes:
+                    format: int64
+                    type: integer
+                  usedBytes:
+                    format: int64
+                    type: integer
+                  volumeBytes:
+                    format: int64
+                    type: integer
+                  total:
+                    type: string
+                  used:
+                    type: string
+                type: object
+              pools:
+                items:
+                  properties:
+                    name:
+                      type: string
+                    replicas:
+                      type: integer
+                    copysets:
+                      type: integer
+                    copysetsHealthy:
+                      type: integer
+                    capacity:
+                      type: string
+                    used:
+                      type: string
+                  required:
+                  - name
+                  type: object
+                type: array
+              volumes:
+                type: integer
+              storeVolumes:
+                description: Those of them that are the store of a CurveFilesystem
+                type: integer
+              filesystems:
+                type: integer
+              filesystemsInUse:
+                description: Those of them that keep the cluster from being deleted
+                type: integer
+              clusterId:
+                description: Known once the MDS has answered
+                type: string
+              poolCreated:
+                description: From then on volumes may exist
+                type: boolean
+              metaPoolCreated:
+                description: From then on file systems may exist
+                type: boolean
+              mdsLeader:
+                type: string
+              version:
+                type: string
+              versions:
+                description: More than one during an upgrade
+                items:
+                  type: string
+                type: array
+              endpoints:
+                properties:
+                  mds:
+                    items:
+                      type: string
+                    type: array
+                  etcd:
+                    items:
+                      type: string
+                    type: array
+                  clientConfigMap:
+                    type: string
+                  clientSecret:
+                    type: string
+                type: object
+              conditions:
+                items:
+                  properties:
+                    type:
+                      maxLength: 63
+                      type: string
+                    status:
+                      enum:
+                      - 'True'
+                      - 'False'
+                      - Unknown
+                      type: string
+                    reason:
+                      maxLength: 128
+                      type: string
+                    message:
+                      maxLength: 4096
+                      type: string
+                    lastTransitionTime:
+                      format: date-time
+                      type: string
+                    observedGeneration:
+                      type: integer
+                  required:
+                  - type
+                  - status
+                  - reason
+                  - lastTransitionTime
+                  type: object
+                type: array
+                x-kubernetes-list-map-keys:
+                - type
+                x-kubernetes-list-type: map
+            type: object
+        x-kubernetes-validations:
+        - rule: size(self.metadata.name) <= 30
+          message: 'a cluster''s name has at most 30 characters: the names of its pods are made from it'
+        - rule: '!(has(self.status) && has(self.status.poolCreated) && self.status.poolCreated) || !has(self.spec.etcd.endpoints)
+            || !has(oldSelf.spec.etcd.endpoints) || size(oldSelf.spec.etcd.endpoints) == 0 || oldSelf.spec.etcd.endpoints.exists(one,
+            one in self.spec.etcd.endpoints)'
+          message: etcd.endpoints must keep one of the present addresses, or it may be another etcd, without the
+            metadata. Add the new addresses first, and remove the old ones after that
+        - rule: '!(has(self.status) && has(self.status.metaPoolCreated) && self.status.metaPoolCreated && has(oldSelf.spec.metaserver))
+            || has(self.spec.metaserver)'
+          message: 'metaserver cannot be taken away since their pool was made: file systems may live there. Keep
+            at least `metaserver: {}` in spec'
+        - rule: '!(has(self.status) && has(self.status.metaPoolCreated) && self.status.metaPoolCreated && has(oldSelf.spec.metaserver))
+            || !has(self.spec.metaserver) || (has(self.spec.metaserver.pool.replicas) == has(oldSelf.spec.metaserver.pool.replicas)
+            && (!has(self.spec.metaserver.pool.replicas) || self.spec.metaserver.pool.replicas == oldSelf.spec.metaserver.pool.replicas)
+            && has(self.spec.metaserver.pool.zones) == has(oldSelf.spec.metaserver.pool.zones) && (!has(self.spec.metaserver.pool.zones)
+            || self.spec.metaserver.pool.zones == oldSelf.spec.metaserver.pool.zones) && has(self.spec.metaserver.pool.copysets)
+            == has(oldSelf.spec.metaserver.pool.copysets) && (!has(self.spec.metaserver.pool.copysets) || self.spec.metaserver.pool.copysets
+            == oldSelf.spec.metaserver.pool.copysets))'
+          message: metaserver.pool is fixed since the pool was made. Set it back

@@ -1,0 +1,1 @@
+"""One round for a `CurveCluster` or a `Curvefs`: observe → plan → act → report."""

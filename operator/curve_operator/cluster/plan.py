@@ -1,0 +1,74 @@
+"""What to do now, from what is wanted and what is there. Pure: every step is derived anew, none is remembered."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+
+from curve_operator import manifests, names
+from curve_operator.actions import Finding, Plan, SetFinalizers
+from curve_operator.cluster import deletion
+from curve_operator.cluster.blockers import blockers
+from curve_operator.cluster.security import plan_security
+from curve_operator.meta_placement import with_metaservers
+from curve_operator.observed import Observed
+from curve_operator.placement import Layout, layout
+from curve_operator.roles import ROLES
+from curve_operator.roles.base import Progress, Situation
+from curve_operator.rollout import keep
+from curve_operator.settings import Settings
+
+
+def make_plan(settings: Settings, observed: Observed, now: datetime) -> tuple[Plan, Layout]:
+    plan = Plan()
+    where = place(settings, observed)
+    if not observed.deleting and names.FINALIZER not in observed.finalizers:
+        # before everything else: without it the resource may go at any moment, and nothing would remove what is made
+        finalizers = (*observed.finalizers, names.FINALIZER)
+        plan.add(SetFinalizers(finalizers, "deletion must ask first whether volumes exist"))
+    deletion.plan_disowning(observed, plan)
+    if observed.deleting:
+        found = blockers(settings, observed)
+        if found:
+            deletion.plan_blocked(settings, found, plan)
+        elif not deletion.plan_filesystems(settings, observed, now, plan):
+            deletion.plan_teardown(settings, observed, plan)
+            return plan, where
+        elif settings.confirm_deletion:
+            return plan, where  # its end may have begun: nothing is made again
+    if settings.problems:
+        plan.findings.append(Finding("Accepted", False, "BadSpec", "; ".join(settings.problems)))
+        plan.wait("a correction of spec")
+        return plan, where
+    plan.findings.append(Finding("Accepted", True, "Valid"))
+    if settings.paused:
+        plan.wait(f"annotation {names.ANNOTATION_PAUSE} to be removed: nothing is changed meanwhile")
+        return plan, where
+    plan_security(settings, observed, now, plan)
+    for node in where.missing_nodes:
+        there = ", ".join(sorted(item.name for item in observed.nodes)[:5])
+        plan.wait(f"node {node}: no such node (there are {there}); correct the name in spec or add the node")
+    if observed.taken:
+        text = "; ".join(dict.fromkeys(observed.taken.values()))
+        plan.wait(text)
+        plan.findings.append(Finding("DisksRefused", True, "TakenByAnother", f"no chunkserver is made there: {text}"))
+    here = Situation(settings, observed, where, now)
+    keep(plan, [*(item for role in ROLES for item in role.objects(here)), manifests.access(settings)], observed.get)
+    progress: dict[str, Progress] = {}
+    for role in ROLES:
+        progress[role.NAME] = role.advance(here, plan, progress)
+    return plan, where
+
+
+def place(settings: Settings, observed: Observed) -> Layout:
+    """Where the daemons are and shall be."""
+    nodes, taken = observed.nodes, observed.taken
+    etcd = _etcd_now(settings, observed.etcd_nodes())
+    where = layout(settings, nodes, observed.existing("chunkserver"), etcd, observed.remembered("chunkserver"), taken)
+    metaservers = observed.existing("metaserver"), observed.remembered("metaserver")
+    return with_metaservers(where, settings, nodes, *metaservers, taken)
+
+
+def _etcd_now(settings: Settings, nodes: Mapping[str, str]) -> dict[int, str]:
+    members = {index: settings.etcd_member(index) for index in range(settings.etcd.count)}
+    return {index: nodes[name] for index, name in members.items() if name in nodes}

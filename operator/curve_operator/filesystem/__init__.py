@@ -1,0 +1,1 @@
+"""One round for a `CurveFilesystem`: observe → plan → act → report."""

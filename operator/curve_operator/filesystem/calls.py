@@ -1,0 +1,55 @@
+"""What a file system's plan may ask of the cluster, beside what it asks of Kubernetes. Each carries its reason."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from curve_operator.actions import Plan
+
+
+@dataclass(frozen=True)
+class Create:
+    name: str
+    store: str
+    options: Mapping[str, str] = field(repr=False)
+    reason: str
+
+
+@dataclass(frozen=True)
+class SetOptions:
+    """followers: file systems that take them too, if they have the same ones now."""
+
+    name: str
+    options: Mapping[str, str] = field(repr=False)
+    followers: tuple[str, ...]
+    reason: str
+
+
+@dataclass(frozen=True)
+class SetLimits:
+    name: str
+    most_bytes: int
+    most_files: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class Remove:
+    """force: its mounts are released first."""
+
+    name: str
+    leave_objects: bool
+    force: bool
+    reason: str
+
+
+Call = Create | SetOptions | SetLimits | Remove
+
+
+@dataclass
+class FilesystemPlan(Plan):
+    """calls: after the actions, in order, up to the first that fails."""
+
+    calls: list[Call] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)

@@ -1,0 +1,94 @@
+"""Deleting a file system: what would be lost, and what goes in which order when nothing would. Pure."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+from curve_operator import names
+from curve_operator.actions import Delete, Finding, SetFinalizers
+from curve_operator.filesystem.calls import FilesystemPlan, Remove
+from curve_operator.filesystem.seen import Seen
+from curve_operator.filesystem.settings import Wanted
+from curve_operator.observed import moment
+from curve_storage.units import format_size
+
+PATIENCE = timedelta(minutes=2)
+"""A deletion that is confirmed waits so long for an MDS that does not answer."""
+CLAIM = "PersistentVolumeClaim"
+
+
+def in_use(wanted: Wanted, seen: Seen) -> list[str]:
+    """Sentences on what is known to depend on it."""
+    found = []
+    answers, record = seen.answers, seen.own(wanted.store)
+    if volumes := seen.persistent_volumes:
+        found.append(f"{len(volumes)} PersistentVolume(s) use it: {names.some(volumes)}")
+    if record is not None and record.mounts:
+        found.append(f"it is mounted at {names.some(record.mounts)}")
+    if record is not None and answers.usage is not None and answers.usage.files > 1:
+        found.append(f"it holds {answers.usage.files - 1} files and directories, {format_size(answers.usage.bytes)}")
+    if answers.sharing and (record is not None or wanted.spec.s3 is None):
+        others = [each.name for each in answers.sharing]
+        found.append(f"{len(others)} other file system(s) have their data in its store: {names.some(others)}")
+    return found
+
+
+def blockers(wanted: Wanted, seen: Seen) -> list[str]:
+    """Empty: it may go. Without its cluster nothing of it is removed but the pod, so nothing can be lost."""
+    if wanted.confirmed or seen.cluster_resource is None or seen.elsewhere:
+        return []
+    found = in_use(wanted, seen)
+    if unknown := seen.answers.error or seen.answers.usage_error:
+        found.append(f"nobody knows what it holds ({unknown})")
+    return found
+
+
+def plan_blocked(wanted: Wanted, found: list[str], plan: FilesystemPlan) -> None:
+    text = (
+        f"{'; '.join(found)}. Delete them first, or lose them: kubectl annotate curvefilesystem {wanted.name} "
+        f"-n {wanted.namespace} {names.ANNOTATION_CONFIRM}={wanted.name}"
+    )
+    plan.findings.append(Finding("DeletionBlocked", True, "InUse", text))
+    plan.waiting.insert(0, found[0])
+
+
+def plan_teardown(wanted: Wanted, seen: Seen, now: datetime, plan: FilesystemPlan) -> None:
+    """The file system, then its store, then the finalizer."""
+    answers, own_store = seen.answers, wanted.spec.s3 is None
+    reached = seen.cluster_resource is not None and not answers.error and not seen.elsewhere
+    if reached:
+        record = seen.own(wanted.store)
+        # what shares a bucket does not need this resource; what shares its claim would be left without data
+        going = [*(answers.sharing if own_store else ()), *([record] if record else [])]
+        for each in going:
+            # a claim goes as a whole, also when its pod does not run; a creation may not have reached its store
+            leave = own_store or each.state == "creating"
+            plan.calls.append(Remove(each.name, leave, wanted.confirmed, "its resource is deleted"))
+        if going:
+            plan.wait(f"file system {names.some([each.name for each in going])} to be deleted")
+            return
+    waited = now - moment(seen.resource["metadata"]["deletionTimestamp"])
+    if answers.error and seen.cluster_resource is not None and waited < PATIENCE:
+        plan.wait(answers.error)
+        return
+    kept = not reached and not wanted.confirmed
+    if not reached:
+        text = f"its cluster was not reached, so the metadata stay: curve fs delete {wanted.name} --yes --leave-objects"
+        if kept and own_store:
+            text = (
+                f"its cluster is gone. {CLAIM} {names.store_claim(wanted.name)} is kept: a cluster that is made again "
+                "from its disks finds the data there; else delete it"
+            )
+        plan.findings.append(Finding("DataRemoved", False, "NoCluster", text))
+    left = [
+        (kind, name, item["apiVersion"])
+        for (kind, name), item in sorted(seen.objects.items(), reverse=True)
+        if kind != CLAIM or not (kept or item["metadata"].get("deletionTimestamp"))
+    ]
+    for kind, name, api in left:
+        plan.add(Delete(api, kind, name, "the file system is deleted"))
+    if left:
+        plan.wait("its store to be gone")
+        return
+    rest = tuple(name for name in seen.finalizers if name != names.FILESYSTEM_FINALIZER)
+    plan.add(SetFinalizers(rest, "nothing is left of the file system"))

@@ -1,0 +1,95 @@
+"""What to do now for a file system, from what is wanted and what is there. Pure: no step is remembered."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from curve_operator import names
+from curve_operator.actions import Finding, SetFinalizers
+from curve_operator.filesystem import deletion
+from curve_operator.filesystem.calls import Create, FilesystemPlan, SetLimits, SetOptions
+from curve_operator.filesystem.object_server import plan_store
+from curve_operator.filesystem.seen import Record, Seen
+from curve_operator.filesystem.settings import Wanted
+
+
+def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
+    plan = FilesystemPlan()
+    started = names.FILESYSTEM_FINALIZER in seen.finalizers
+    if seen.deleting:
+        if not started:
+            return plan
+        found = deletion.blockers(wanted, seen)
+        if not found:
+            deletion.plan_teardown(wanted, seen, now, plan)
+            return plan
+        deletion.plan_blocked(wanted, found, plan)
+    refusal = _refusal(wanted, seen)
+    plan.findings.append(refusal or Finding("Accepted", True, "Valid"))
+    if refusal is not None:
+        return plan
+    if wanted.paused:
+        plan.wait(f"annotation {names.ANNOTATION_PAUSE} to be removed: nothing is changed meanwhile")
+        return plan
+    silent = seen.answers.error
+    if not started and seen.cluster_resource and seen.cluster_resource["metadata"].get("deletionTimestamp"):
+        silent = f"cluster {wanted.spec.cluster_name} is being deleted"
+    _tell(plan, Finding("ClusterReady", not silent, "NotReady" if silent else "Answers", silent))
+    if seen.cluster is None or (silent and not started):
+        return plan
+    if not started:
+        finalizers = (*seen.finalizers, names.FILESYSTEM_FINALIZER)
+        plan.add(SetFinalizers(finalizers, "deletion must ask first whether it holds anything"))
+    wrong = plan_store(wanted, seen.cluster, seen, plan) if wanted.spec.s3 is None else None
+    record = seen.own(wanted.store)
+    made = record is not None and record.state == "ready"
+    if wrong is None and seen.answers.store_error:
+        wrong = Finding("StoreReady", False, "NotReached", seen.answers.store_error)
+    if seen.options is None:  # one that was made goes on with those it has
+        _tell(plan, Finding("CredentialsRead", False, "BadSecret", seen.options_error))
+    if wrong is not None or made:
+        _tell(plan, wrong or Finding("StoreReady", True, "Answers", wanted.store))
+    if silent:
+        return plan
+    if record is not None and made:
+        _keep(wanted, seen, record, plan)
+    elif wrong is None and seen.options is not None and not seen.deleting:
+        plan.calls.append(Create(wanted.name, wanted.store, seen.options, "it does not exist yet"))
+        plan.wait("the file system to be made")
+    return plan
+
+
+def _tell(plan: FilesystemPlan, finding: Finding) -> None:
+    plan.findings.append(finding)
+    if not finding.ok:
+        plan.wait(finding.message)
+
+
+def _refusal(wanted: Wanted, seen: Seen) -> Finding | None:
+    """One that is lost is not made again: an empty file system of the same name would hide that."""
+    record = seen.answers.record
+    if wanted.problems:
+        return Finding("Accepted", False, "BadSpec", "; ".join(wanted.problems))
+    if seen.answers.error:
+        return None
+    anew = "delete this resource, and make it again for an empty one"
+    if seen.elsewhere:
+        text = f"it was made in cluster {seen.status['clusterId']}, and this is {seen.answers.cluster_id}: {anew}"
+        return Finding("Accepted", False, "Lost", text)
+    if record is not None and record.store != wanted.store:
+        text = f"the cluster has a file system of this name with the store {record.store}: use another name"
+        return Finding("Accepted", False, "NameTaken", text)
+    if (record is None and seen.status.get("id")) or (record is not None and record.state == "deleting"):
+        return Finding("Accepted", False, "Lost", f"the file system was deleted at the MDS: {anew}")
+    return None
+
+
+def _keep(wanted: Wanted, seen: Seen, record: Record, plan: FilesystemPlan) -> None:
+    answers = seen.answers
+    usage = answers.usage
+    _tell(plan, Finding("MetadataReady", usage is not None, "Answers" if usage else "NotReached", answers.usage_error))
+    if usage is not None and (usage.most_bytes, usage.most_files) != wanted.limits:
+        plan.calls.append(SetLimits(record.name, *wanted.limits, "its quota is not as wanted"))
+    if seen.options is not None and seen.options != answers.options:
+        followers = tuple(each.name for each in answers.sharing if each.state == "ready")
+        plan.calls.append(SetOptions(record.name, seen.options, followers, "address or credentials of S3 have changed"))

@@ -1,0 +1,87 @@
+"""What is there of one file system: its cluster, its store's objects, the MDS's record. Plain data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from curve_operator.settings import Settings
+from curve_storage.files.model import Usage
+
+Manifest = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Record:
+    """A file system as the MDS has it. state: creating, ready or deleting; mounts: node:path of each."""
+
+    name: str
+    id: int
+    store: str
+    state: str = "ready"
+    mounts: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Answers:
+    """Of MDS, metaservers and store; each `…error` says why there are none.
+
+    record: of this name, whatever its store. sharing: those in its store that are no CurveFilesystem themselves.
+    options: of its store, as the MDS has them."""
+
+    error: str = ""
+    cluster_id: str = ""
+    record: Record | None = None
+    sharing: tuple[Record, ...] = ()
+    options: Mapping[str, str] = field(default_factory=dict, repr=False)
+    usage: Usage | None = None
+    usage_error: str = ""
+    store_error: str = ""
+
+
+@dataclass(frozen=True)
+class Seen:
+    """cluster_resource None: there is none of that name; cluster None: or it cannot be read.
+
+    objects: of the store by (kind, name), its claim too. options: that the store shall have; None: `options_error`.
+    persistent_volumes: that lie in this file system (deletion only)."""
+
+    resource: Manifest
+    cluster_resource: Manifest | None
+    cluster: Settings | None
+    answers: Answers
+    objects: Mapping[tuple[str, str], Manifest] = field(default_factory=dict)
+    pods: Sequence[Manifest] = ()
+    options: Mapping[str, str] | None = field(default_factory=dict, repr=False)
+    options_error: str = ""
+    persistent_volumes: tuple[str, ...] = ()
+
+    @property
+    def deleting(self) -> bool:
+        return bool(self.resource["metadata"].get("deletionTimestamp"))
+
+    @property
+    def finalizers(self) -> list[str]:
+        return list(self.resource["metadata"].get("finalizers") or [])
+
+    @property
+    def status(self) -> dict[str, Any]:
+        return dict(self.resource.get("status") or {})
+
+    @property
+    def cluster_status(self) -> dict[str, Any]:
+        return dict((self.cluster_resource or {}).get("status") or {})
+
+    @property
+    def elsewhere(self) -> bool:
+        """It was made in another cluster than the one that has this name now."""
+        return not self.answers.error and self.status.get("clusterId", "") not in ("", self.answers.cluster_id)
+
+    def get(self, kind: str, name: str) -> Manifest | None:
+        return self.objects.get((kind, name))
+
+    def own(self, store: str) -> Record | None:
+        """The record, unless it is somebody else's: one with another store, or of another cluster."""
+        record = self.answers.record
+        return record if record is not None and record.store == store and not self.elsewhere else None

@@ -1,0 +1,100 @@
+"""What every role of daemons answers, and the parts of those answers that are the same for all. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import NamedTuple, Protocol
+
+from curve_operator.actions import Finding, Plan
+from curve_operator.manifests import Manifest
+from curve_operator.models.status import DaemonCount
+from curve_operator.observed import Observed, component_of, ready_replicas, trouble
+from curve_operator.placement import Layout
+from curve_operator.settings import Settings
+from curve_storage.wire.tls import SERVER_NAME
+
+CLUSTER_DOMAIN = "cluster.local"
+REASONS_SHOWN = 3
+
+
+@dataclass(frozen=True)
+class Situation:
+    settings: Settings
+    observed: Observed
+    where: Layout
+    now: datetime
+
+    def workload(self, name: str) -> Mapping[str, object] | None:
+        return self.observed.get("StatefulSet", name)
+
+    def ready(self, workloads: Sequence[str]) -> int:
+        """Pods of these."""
+        return sum(ready_replicas(self.workload(name)) for name in workloads)
+
+
+class Progress(NamedTuple):
+    """serves: enough of a role's daemons run; done: all run as wanted."""
+
+    serves: bool
+    done: bool
+
+
+class Certificate(NamedTuple):
+    """sans: every name a peer may use, and the one our own clients check. A client has none."""
+
+    role: str
+    sans: list[str]
+
+
+class Role(Protocol):
+    """NAME: its component label. WIPE: the option of `curve-operator disk wipe` for its directories."""
+
+    NAME: str
+    WIPE: str
+
+    def certificates(self, settings: Settings) -> list[Certificate]: ...
+
+    def objects(self, here: Situation) -> list[Manifest]:
+        """Services, configuration and disruption budgets: may change at any time."""
+
+    def advance(self, here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+        """Plans its workloads and what follows from them. earlier: of the roles before it, by name."""
+
+    def count(self, here: Situation) -> DaemonCount: ...
+
+    def host_paths(self, settings: Settings, where: Layout) -> list[tuple[str, str]]:
+        """(node, directory or device) that it asks for."""
+
+
+def names_of(hosts: Sequence[str], *, ours: bool = True) -> list[str]:
+    """SANs of a server. ours: a daemon of Curve, whose clients all check one name."""
+    both = [name for host in hosts for name in (host, f"{host}.{CLUSTER_DOMAIN}")]
+    return [*([SERVER_NAME] if ours else []), *both, "localhost", "127.0.0.1"]
+
+
+def report(
+    plan: Plan,
+    observed: Observed,
+    type_: str,
+    component: str,
+    what: str,
+    ready: int,
+    wanted: int,
+    good: bool,
+    todo: str = "",
+) -> None:
+    if ready >= wanted and good:
+        plan.findings.append(Finding(type_, True, "AllReady", f"{ready}/{wanted} {what} ready"))
+        return
+    reasons = []
+    for pod in observed.pods:
+        if component_of(pod) == component:
+            why = trouble(pod) or observed.answers.get(pod["metadata"]["name"], "")
+            if why:
+                reasons.append(f"{pod['metadata']['name']}: {why}")
+    text = f"{ready}/{wanted} {what} ready" + (f" ({'; '.join(reasons[:REASONS_SHOWN])})" if reasons else "")
+    text += f": {todo}" if todo else ""
+    plan.wait(text)
+    plan.findings.append(Finding(type_, good, "SomeReady" if good else "NotReady", text))

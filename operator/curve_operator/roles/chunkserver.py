@@ -1,0 +1,202 @@
+"""Chunkservers: one for each disk or directory of `spec.storage`, and the pool of volumes on them. Pure."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+
+from curve_operator.actions import CreatePool, Finding, Plan
+from curve_operator.manifests import Manifest
+from curve_operator.models.spec import Device, Directory, Storage
+from curve_operator.models.status import DaemonCount
+from curve_operator.placement import Layout
+from curve_operator.reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, Reader
+from curve_operator.roles.base import Certificate, Progress, Situation
+from curve_operator.roles.replicas import PoolWish, Replicas
+from curve_operator.settings import DiskRequest, NodeRequest, Settings, StorageSettings, options_of
+
+NAME = "chunkserver"
+WIPE = "--directory"
+REQUESTS = {"requests": {"cpu": "200m", "memory": "512Mi"}}
+EARLIER_DIRECTORY = "/var/lib/curve/disk0"
+"""What the chart named for every cluster before a directory could be left out."""
+
+
+def _replicas(settings: Settings) -> Replicas:
+    storage = settings.storage
+    return Replicas(
+        settings,
+        NAME,
+        "ChunkserverReady",
+        storage.port,
+        storage.http_port,
+        storage.pool.name,
+        storage.pods,
+        REQUESTS,
+        storage.wipe_devices,
+    )
+
+
+def certificates(settings: Settings) -> list[Certificate]:
+    return [_replicas(settings).certificate()] if settings.storage.wanted else []
+
+
+def objects(here: Situation) -> list[Manifest]:
+    if not here.settings.storage.wanted:
+        return []
+    return _replicas(here.settings).objects(here.where.slots, here.observed.cluster_id)
+
+
+def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    storage, where = here.settings.storage, here.where
+    if not storage.wanted:
+        return Progress(True, True)
+    if not where.slots:
+        plan.wait("a node that can hold data: none matches spec.storage, or all are tainted or cordoned")
+    daemons = _replicas(here.settings)
+    first = "" if all(each.done for each in earlier.values()) else "etcd and MDS come first"
+    progress = daemons.roll(here, plan, where.slots, where.removed, first)
+    if where.removed:
+        gone = ", ".join(f"{item.path} on {item.node}" for item in where.removed)
+        text = f"no longer in spec, kept running because chunks live there: {gone}. Put them back, or drain them"
+        plan.findings.append(Finding("DisksRemoved", True, "KeptRunning", text))
+    pool = storage.pool
+    wanted = PoolWish(
+        CreatePool(pool.name, pool.replicas, pool.zones or pool.replicas, pool.copysets or 0, pool.scatter_width or 0),
+        "PoolReady",
+        "add disks or nodes in spec.storage, or make a smaller pool in spec.storage.pool",
+        storage.copysets_per_chunkserver,
+    )
+    daemons.plan_pool(here, plan, where.slots, wanted, mds_serves=earlier["mds"].serves)
+    return progress
+
+
+def count(here: Situation) -> DaemonCount:
+    return DaemonCount(ready=here.ready([slot.name for slot in here.where.slots]), desired=len(here.where.slots))
+
+
+def host_paths(settings: Settings, where: Layout) -> list[tuple[str, str]]:
+    return [(slot.node, slot.disk.path) for slot in where.slots]
+
+
+def none(reader: Reader) -> StorageSettings:
+    """Of a cluster without volumes."""
+    empty = Storage()
+    pods = options_of(empty, reader.common, {})
+    return StorageSettings(False, {}, (), (), empty.port, empty.http_port, 0, False, empty.pool, pods, wanted=False)
+
+
+def read(reader: Reader) -> StorageSettings:
+    storage = reader.spec.storage
+    older = reader.spec.chunkserver
+    copysets = reader.one_of(
+        "storage.copySets",
+        storage.copy_sets,
+        ("storage.copysets", storage.copysets),
+        ("copysets", reader.spec.copysets),
+    )
+    port = storage.port
+    if older and older.port and older.port != port:
+        port = older.port
+        reader.notes.append("chunkserver.port is an older spelling of storage.port")
+    if port == storage.http_port:
+        reader.problems.append(f"storage.port and storage.httpPort are both {port}: give two ports")
+    disks = _disks(reader, "storage", storage.devices, storage.directories)
+    if older and not disks and not storage.selected_nodes:
+        given = reader.given_data_dir()
+        base = f"{DEFAULT_DATA_DIR}/{reader.folder}" if given is None else given
+        disks = tuple(
+            DiskRequest(
+                f"{base}/chunkserver{index}",
+                device=False,
+                earlier=f"{DEFAULT_DATA_DIR}/chunkserver{index}" if given is None else "",
+            )
+            for index in range(older.instances or 1)
+        )
+        reader.notes.append(f"chunkserver.instances: {len(disks)} directories under {base} on each node")
+    requests = _requests(reader, storage, disks)
+    if not storage.use_all_nodes and not requests:
+        reader.problems.append(
+            "no storage nodes: list them in storage.nodes or storage.selectedNodes, or set storage.useAllNodes"
+        )
+    if not disks and not any(request.disks for request in requests):
+        reader.problems.append(
+            "no disks: list block devices in storage.devices or directories in storage.directories "
+            "(on each node), or per node in storage.selectedNodes"
+        )
+    pool = storage.pool
+    if (pool.zones or pool.replicas) > pool.replicas:
+        reader.problems.append(
+            f"storage.pool.zones {pool.zones} exceeds replicas {pool.replicas}: give at most replicas"
+        )
+    return StorageSettings(
+        all_nodes=storage.use_all_nodes,
+        node_selector=dict(storage.node_selector or {}),
+        requests=requests,
+        disks=disks,
+        port=port,
+        http_port=storage.http_port,
+        copysets_per_chunkserver=copysets or 0,
+        wipe_devices=storage.wipe_devices,
+        pool=pool,
+        pods=options_of(
+            storage,
+            reader.common,
+            reader.config("storage", older.config if older else None, storage.config),
+        ),
+    )
+
+
+def _requests(reader: Reader, storage: Storage, disks: tuple[DiskRequest, ...]) -> tuple[NodeRequest, ...]:
+    selected = {item.node: item for item in storage.selected_nodes or ()}
+    if len(selected) < len(storage.selected_nodes or ()):
+        reader.problems.append("storage.selectedNodes names a node twice: give each node one entry")
+    if storage.use_selected_nodes or (selected and not storage.nodes and not storage.use_all_nodes):
+        chosen = list(selected)
+    elif storage.use_all_nodes:
+        chosen = list(selected)  # entries refine single nodes; the others come from the cluster
+    else:
+        chosen = list(dict.fromkeys(storage.nodes or reader.spec.nodes or ()))
+    requests = []
+    for node in chosen:
+        entry = selected.get(node)
+        own = _disks(reader, f"storage.selectedNodes[{node}]", entry.devices, entry.directories) if entry else ()
+        requests.append(NodeRequest(node, (entry and entry.zone) or "", own or disks))
+    return tuple(requests)
+
+
+def _disks(
+    reader: Reader, where: str, devices: list[Device] | None, directories: list[Directory] | None
+) -> tuple[DiskRequest, ...]:
+    found: dict[str, DiskRequest] = {}
+    for device in devices or ():
+        path = device.name if device.name.startswith("/") else f"/dev/{device.name}"
+        if not path.startswith("/dev/"):
+            reader.problems.append(f"{where}.devices: {path} is not under /dev: use directories for a directory")
+            continue
+        if path in found:
+            reader.problems.append(f"{where}.devices: {path} is listed twice: list it once")
+        found[path] = DiskRequest(path, device=True, percent=device.percentage)
+    named = {(directory.path or "").rstrip("/") for directory in directories or ()}
+    for directory in directories or ():
+        given = directory.path
+        path = (given or f"{reader.own_directory}/disk0").rstrip("/")
+        if path in SYSTEM_DIRECTORIES:
+            reader.problems.append(
+                f"{where}.directories: {directory.path} belongs to the system: use a folder of its own"
+            )
+            continue
+        if path in found:
+            reader.problems.append(f"{where}.directories: {path} is listed twice: list it once")
+        found[path] = DiskRequest(
+            path,
+            device=False,
+            percent=directory.percentage or 0,
+            size=directory.size or "",
+            earlier="" if given or EARLIER_DIRECTORY in named else EARLIER_DIRECTORY,
+        )
+    paths = sorted(item.path for item in found.values() if not item.device)
+    for shorter, longer in itertools.pairwise(paths):
+        if longer.startswith(shorter + "/"):
+            reader.problems.append(f"{where}.directories: {longer} lies inside {shorter}: give separate directories")
+    return tuple(found.values())

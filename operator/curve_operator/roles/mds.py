@@ -1,0 +1,135 @@
+"""The MDS: one StatefulSet, without data of its own. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from curve_operator import manifests, names
+from curve_operator.actions import Finding, Plan
+from curve_operator.daemon_config import ETCD_TLS, KEYRING, TLS, dump, merge
+from curve_operator.manifests import Manifest
+from curve_operator.models.status import DaemonCount
+from curve_operator.observed import component_of
+from curve_operator.placement import Layout
+from curve_operator.reader import Reader
+from curve_operator.roles.base import Certificate, Progress, Situation, names_of, report
+from curve_operator.rollout import roll
+from curve_operator.settings import MdsSettings, Settings, options_of
+
+NAME = "mds"
+WIPE = ""
+HTTP_PORT = 6701
+REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
+
+
+def read(reader: Reader) -> MdsSettings:
+    mds = reader.spec.mds
+    http = reader.one_of("mds.httpPort", mds.http_port, ("mds.dummyPort", mds.dummy_port)) or HTTP_PORT
+    if http == mds.port:
+        reader.problems.append(f"mds.port and mds.httpPort are both {http}: give two ports")
+    return MdsSettings(
+        count=mds.instances or mds.count,
+        port=mds.port,
+        http_port=http,
+        pods=options_of(mds, reader.common, reader.config("mds", mds.config)),
+    )
+
+
+def certificates(settings: Settings) -> list[Certificate]:
+    service = f"{settings.mds_service}.{settings.namespace}.svc"
+    hosts = [*(settings.mds_host(index) for index in range(settings.mds.count)), service, f"*.{service}"]
+    return [Certificate(NAME, names_of(hosts))]
+
+
+def objects(here: Situation) -> list[Manifest]:
+    settings = here.settings
+    return [
+        manifests.service(settings, NAME, {"rpc": settings.mds.port, "http": settings.mds.http_port}),
+        manifests.disruption_budget(settings, NAME),
+        manifests.config_map(settings, settings.mds_service, NAME, {"mds.yaml": configuration(settings)}),
+    ]
+
+
+def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    settings, observed = here.settings, here.observed
+    known = {node.name for node in observed.nodes}
+    ready = count(here).ready
+    done = roll(
+        plan,
+        "MDS",
+        [workload(settings, tuple(name for name in settings.nodes if name in known))],
+        here.workload,
+        gate="" if earlier["etcd"].done else "etcd comes first",
+        may_create="" if earlier["etcd"].serves else "etcd to have a quorum before the MDS starts",
+        unseen=lambda name: observed.unseen([pod for pod in observed.pods if component_of(pod) == NAME], here.now),
+    )
+    if not ready and settings.etcd.external and observed.answers:
+        endpoints = ", ".join(settings.etcd.external)
+        todo = f"if etcd at {endpoints} is not reachable, start it or correct spec.etcd.endpoints"
+    else:
+        todo = ""
+    report(plan, observed, "MdsReady", NAME, "MDS", ready, settings.mds.count, ready > 0, todo)
+    if observed.another_cluster:
+        plan.findings.append(Finding("MdsReady", False, "AnotherCluster", observed.another_cluster))
+    return Progress(ready > 0, done)
+
+
+def count(here: Situation) -> DaemonCount:
+    return DaemonCount(ready=here.ready([here.settings.mds_service]), desired=here.settings.mds.count)
+
+
+def host_paths(settings: Settings, where: Layout) -> list[tuple[str, str]]:
+    return []
+
+
+def workload(settings: Settings, nodes: tuple[str, ...]) -> Manifest:
+    """nodes: where the resource wants the MDS; empty: anywhere."""
+    options = settings.mds
+    labels = names.labels(settings.name, "mds")
+    config = configuration(settings)
+    return manifests.render(
+        settings,
+        "mds.yaml.j2",
+        name=settings.mds_service,
+        labels=labels,
+        pod_labels=labels,
+        pod_annotations={f"{names.GROUP}/config-hash": names.short_hash(config, 16)},
+        selector=labels,
+        annotations={},
+        service=settings.mds_service,
+        domain=f"{settings.mds_service}.{settings.namespace}.svc",
+        replicas=options.count,
+        image=settings.image,
+        pods=options.pods,
+        affinity=manifests.affinity(settings, "mds", options.pods, *nodes),
+        resources=options.pods.resources or REQUESTS,
+        port=options.port,
+        http_port=options.http_port,
+        sources=manifests.sources(settings, f"{settings.name}-mds", "mds.yaml", "mds"),
+        external_tls=settings.etcd.external_secret,
+    )
+
+
+def configuration(settings: Settings) -> str:
+    etcd: dict[str, Any] = {"endpoints": settings.etcd_endpoints}
+    if settings.etcd.external:
+        etcd["prefix"] = f"/curve/{settings.namespace}/{settings.name}/"
+        if settings.etcd.external_secret:
+            etcd["tls"] = ETCD_TLS
+    elif settings.tls:
+        etcd["tls"] = TLS
+    config: dict[str, Any] = {
+        "name": settings.mds_service,
+        "listen": f"0.0.0.0:{settings.mds.port}",
+        "advertise": settings.mds_addresses[0],
+        "http": f"0.0.0.0:{settings.mds.http_port}",
+        "etcd": etcd,
+        "keyring": KEYRING,
+        "log_level": settings.log_level,
+    }
+    if settings.tls:
+        config["tls"] = TLS
+    if settings.storage.copysets_per_chunkserver:
+        config["copysets_per_chunkserver"] = settings.storage.copysets_per_chunkserver
+    return dump(merge(config, settings.mds.pods.config))

@@ -1,0 +1,226 @@
+"""File systems from resource to end on a real control plane, with real daemons that read what the operator wrote."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import subprocess
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from control_plane import ControlPlane, program
+from etcd_cluster import EtcdCluster
+from ports import free_ports
+from running_pods import RunningPods
+
+from curve_operator import names
+from curve_operator.cluster.reconcile import Reconciler
+from curve_operator.filesystem.observe import connect as connect_cluster
+from curve_operator.filesystem.reconcile import FilesystemReconciler
+from curve_operator.interpret import interpret
+from curve_operator.kube import Kube, connect
+from curve_operator.mds_view import MdsConnection
+from curve_operator.settings import Settings
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.files import administration, trees
+from curve_storage.client.files.grant import FileGrant
+from curve_storage.errors import Unavailable
+from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.units import GiB
+
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
+FILESYSTEM, CURVEFS = names.FILESYSTEM_KIND, names.CURVEFS_KIND
+
+
+class Site:
+    """A namespace with the cluster `files`, which has no volumes; rounds are asked for by the test."""
+
+    def __init__(self, kube: Kube, namespace: str, pods: RunningPods) -> None:
+        self.kube, self.namespace, self.pods = kube, namespace, pods
+        self._clusters = Reconciler(kube, "curve:test", "test", lambda: True, kind=CURVEFS)
+        self._filesystems = FilesystemReconciler(kube, "curve:test", "test", lambda: True)
+        self._mds = MdsConnection()
+
+    async def close(self) -> None:
+        self.pods.close()
+        for each in (self._clusters, self._filesystems, self._mds):
+            await each.close()
+
+    async def apply(self, kind: str, name: str, api: str = names.API, **fields: Any) -> None:
+        metadata = {"name": name, "namespace": self.namespace}
+        await self.kube.apply({"apiVersion": api, "kind": kind, "metadata": metadata, **fields}, "test")
+
+    async def delete(self, kind: str, name: str) -> None:
+        await self.kube.delete(names.API, kind, name, self.namespace)
+
+    async def until(self, kind: str, name: str, done: Callable[[Any], Any]) -> Any:
+        """Rounds until it is so of the resource's status, which is None when the resource is gone."""
+        status = None
+        try:
+            async with asyncio.timeout(180):
+                while True:
+                    await self.pods.sync()
+                    await self._clusters.round(self.namespace, "files")
+                    for item in await self.kube.list_known(FILESYSTEM, self.namespace):
+                        await self._filesystems.round(self.namespace, item["metadata"]["name"])
+                    found = await self.kube.get(names.API, kind, name, self.namespace)
+                    status = found and found["status"]
+                    if done(status):
+                        return status
+                    await asyncio.sleep(0.3)
+        except TimeoutError:
+            pytest.fail(f"{kind} {name} stays so: {json.dumps(status, indent=1)}")
+
+    async def cluster(self) -> Cluster:
+        found = await self.kube.get(names.API, CURVEFS, "files", self.namespace)
+        assert found is not None
+        return await connect_cluster(self.kube, self._mds, interpret(found, default_image=""))
+
+    async def left(self, api: str, kind: str) -> list[str]:
+        found = await self.kube.list(api, kind, self.namespace, f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}")
+        return [item["metadata"]["name"] for item in found if not item["metadata"].get("deletionTimestamp")]
+
+
+@pytest.fixture
+async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    namespace = f"site-{names.short_hash(str(tmp_path))}"
+    kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
+    monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
+    (tmp_path / "etcd").mkdir()
+    with EtcdCluster(tmp_path / "etcd") as etcd:
+        async with connect() as kube:
+            pods = RunningPods(kube, namespace, tmp_path)
+            # in place of the cluster's DNS; gRPC has a resolver of its own
+            resolve, suffix = socket.getaddrinfo, f".{namespace}.svc"
+
+            def resolved(host: Any, *more: Any, **named: Any) -> Any:
+                service = isinstance(host, str) and host.endswith(suffix)
+                return resolve(pods.address(f"{host.removesuffix(suffix)}-0") if service else host, *more, **named)
+
+            monkeypatch.setattr(socket, "getaddrinfo", resolved)
+            monkeypatch.setattr(Settings, "mds_host", lambda self, index: pods.address(f"files-mds-{index}"))
+            made = Site(kube, namespace, pods)
+            try:
+                spec = {"nodes": ["n0"], "etcd": {"endpoints": list(etcd.endpoints)}, "mds": {"count": 1}}
+                metaserver = {"pool": {"copysets": 1}, "config": {"reserve": "0"}}
+                await made.apply(CURVEFS, "files", spec={**spec, "metaserver": metaserver})
+                yield made
+            finally:
+                await made.close()
+
+
+def condition(status: Any, name: str) -> dict[str, str]:
+    return next((item for item in status["conditions"] if item["type"] == name), {})
+
+
+def ready(status: Any) -> bool:
+    return bool(status["phase"] == "Ready")
+
+
+def gone(status: Any) -> bool:
+    return status is None
+
+
+async def test_a_file_system_with_its_own_store_from_nothing_to_nothing(site: Site) -> None:
+    await site.apply(FILESYSTEM, "shared", spec={"clusterName": "files", "quota": {"size": "2Gi"}})
+    await site.apply(FILESYSTEM, "empty", spec={"clusterName": "files"})
+    status = await site.until(CURVEFS, "files", lambda status: status["health"] == "Healthy")
+    assert status["ready"] == "4/4" and condition(status, "Ready")["status"] == "True"
+    assert sorted(item["zone"] for item in status["metaservers"]) == ["zone1", "zone2", "zone3"]
+    await site.until(FILESYSTEM, "empty", ready)
+    await site.until(FILESYSTEM, "shared", lambda status: ready(status) and not status["inUse"])
+    cluster = await site.cluster()
+    await site.until(FILESYSTEM, "shared", ready)
+    assert (await administration.usage(cluster, "shared")).most_bytes == 2 * GiB
+    assert list((site.pods.folder / "curve-objects-shared").rglob("filesystem")), "its mark is not on the claim"
+
+    await trees.create(cluster, "shared", "claim", most_bytes=GiB)
+    mount = pb.Mount(id=7, node="n1", path="/mnt")
+    await cluster.mds.filesystems.OpenMount(pb.MountRequest(name="shared", mount=mount))
+    await administration.create(
+        cluster, "dedicated", store=f"curve://shared-objects.{site.namespace}.svc:6900", options={}
+    )
+    await site.delete(FILESYSTEM, "shared")
+    status = await site.until(FILESYSTEM, "shared", lambda status: condition(status, "DeletionBlocked"))
+    said = condition(status, "DeletionBlocked")["message"]
+    assert "mounted at n1:/mnt" in said and "holds 1 files" in said and "in its store: dedicated" in said, said
+    assert condition(status, "Ready")["status"] == "True"
+    await site.delete(CURVEFS, "files")
+    status = await site.until(CURVEFS, "files", lambda status: condition(status, "DeletionBlocked"))
+    assert "file system shared is in use" in status["message"] and status["filesystemsInUse"] == 2
+    assert await site.left("v1", "PersistentVolumeClaim") == ["curve-objects-empty", "curve-objects-shared"]
+
+    confirmed = {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "shared"}}}
+    await site.kube.patch(names.API, FILESYSTEM, "shared", site.namespace, confirmed)
+    await site.until(CURVEFS, "files", gone)
+    assert await site.kube.list_known(FILESYSTEM, site.namespace) == []
+    for api, kind in (
+        ("v1", "PersistentVolumeClaim"),
+        ("v1", "Service"),
+        ("v1", "ConfigMap"),
+        ("apps/v1", "StatefulSet"),
+    ):
+        assert await site.left(api, kind) == []
+
+
+@contextmanager
+def s3_server(folder: Path, port: int, secret: str) -> Iterator[None]:
+    command = [program("versitygw"), "--port", f"127.0.0.1:{port}", "--quiet", "--access", "me", "--secret", secret]
+    with subprocess.Popen([*command, "posix", folder], stdout=subprocess.DEVNULL) as server:
+        try:
+            yield
+        finally:
+            server.kill()
+
+
+@pytest.mark.turns(2, "operator/curve_operator/filesystem")
+async def test_credentials_of_s3_come_from_a_secret_and_follow_it(site: Site, tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    bucket = tmp_path / "s3" / "bucket"
+    bucket.mkdir(parents=True)
+
+    async def keys(secret: str) -> None:
+        await site.apply(
+            "Secret", "keys", "v1", stringData={"AWS_ACCESS_KEY_ID": "me", "AWS_SECRET_ACCESS_KEY": secret}
+        )
+
+    def says(words: str) -> Callable[[Any], bool]:
+        return lambda status: words in status["message"]
+
+    s3 = {"bucket": "bucket", "endpoint": f"http://127.0.0.1:{port}", "secretRef": {"name": "keys"}}
+    await site.apply(FILESYSTEM, "far", spec={"clusterName": "files", "s3": s3})
+    with s3_server(bucket.parent, port, "first-secret"):
+        await site.until(FILESYSTEM, "far", says(f"Secret {site.namespace}/keys: it does not exist"))
+        await keys("wrong-secret")
+        status = await site.until(FILESYSTEM, "far", says("Check endpoint, bucket and credentials"))
+        assert "wrong-secret" not in json.dumps(status)
+        await keys("first-secret")
+        await site.until(FILESYSTEM, "far", ready)
+        cluster = await site.cluster()
+        request = pb.NameRequest(name="far")
+        access = await cluster.mds.filesystems.Administer(request)
+        await administration.create(cluster, "dedicated", store="s3://bucket", options=access.store_options)
+        grant = FileGrant(access, lambda: cluster.mds.filesystems.Administer(request))
+        opened = grant.store(cluster)  # as a mount has it
+        await opened.put("object", b"data")
+        await keys("wrong-secret")
+        await site.until(FILESYSTEM, "far", says("change the store of file system"))
+        await administration.check(cluster, "far")  # those that work are kept
+    with s3_server(bucket.parent, port, "second-secret"):
+        await site.until(FILESYSTEM, "far", lambda status: status["phase"] == "Unavailable")
+        await keys("second-secret")
+        await site.until(FILESYSTEM, "far", ready)
+        await administration.check(cluster, "dedicated")
+        with pytest.raises(Unavailable):
+            await opened.get("object", 0, 4)
+        await grant.renew_or_reopen(0)
+        assert await opened.get("object", 0, 4) == b"data"
+        await administration.delete(cluster, "dedicated")
+        await site.delete(FILESYSTEM, "far")
+        await site.until(FILESYSTEM, "far", gone)
+    assert not [path for path in bucket.rglob("*") if path.is_file()]
+    assert await site.left("v1", "PersistentVolumeClaim") == []

@@ -1,0 +1,214 @@
+"""Plans of a CurveFilesystem: above all, that no way leads to data that are gone unasked. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from plan_view import applied
+
+from curve_operator import names
+from curve_operator.actions import Apply, Delete, SetFinalizers
+from curve_operator.filesystem.calls import Create, FilesystemPlan, Remove, SetLimits
+from curve_operator.filesystem.observe import lies_in
+from curve_operator.filesystem.plan import make_plan
+from curve_operator.filesystem.report import make_status
+from curve_operator.filesystem.seen import Answers, Record, Seen
+from curve_operator.filesystem.settings import read
+from curve_operator.interpret import interpret
+from curve_storage.files.model import Usage
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+CLAIM = ("PersistentVolumeClaim", "curve-objects-shared")
+POD = ("StatefulSet", "shared-objects")
+RECORD = Record("shared", 5, "curve://shared-objects.curve.svc:6900")
+EMPTY = Answers(cluster_id="c-1", record=RECORD, usage=Usage(files=1))
+
+
+class Place:
+    """One file system in a cluster that serves."""
+
+    def __init__(self) -> None:
+        self.now = START
+        self.resource: dict[str, Any] = {"metadata": {"name": "shared", "namespace": "curve"}, "spec": {}}
+        self.cluster: Any = {
+            "metadata": {"name": "curve", "namespace": "curve", "uid": "u", "generation": 1},
+            "spec": {"metaserver": {}},
+            "status": {"phase": "Ready", "observedGeneration": 1},
+        }
+        self.answers = Answers(cluster_id="c-1")
+        self.objects: dict[tuple[str, str], Any] = {}
+        self.volumes: tuple[str, ...] = ()
+
+    def step(self) -> FilesystemPlan:
+        cluster = self.cluster and interpret(self.cluster, default_image="curve:1")
+        seen = Seen(self.resource, self.cluster, cluster, self.answers, self.objects, persistent_volumes=self.volumes)
+        wanted = read(self.resource)
+        plan = make_plan(wanted, seen, self.now)
+        self.status = make_status(wanted, seen, plan, self.now)
+        self.resource["status"] = self.status.model_dump(by_alias=True)
+        for action in plan.actions:
+            match action:
+                case Apply(manifest=manifest):
+                    key = manifest["kind"], manifest["metadata"]["name"]
+                    self.objects[key] = {**self.objects.get(key, {}), **manifest}
+                case Delete(kind=kind, name=name):
+                    del self.objects[kind, name]
+                case SetFinalizers(finalizers=finalizers):
+                    self.resource["metadata"]["finalizers"] = list(finalizers)
+        return plan
+
+    def run(self) -> None:
+        self.objects[CLAIM]["status"] = {"phase": "Bound"}
+        self.objects[POD]["status"] = {"readyReplicas": 1, "updatedReplicas": 1}
+
+    def delete(self, *, confirmed: bool = False) -> None:
+        self.resource["metadata"]["deletionTimestamp"] = self.now.isoformat()
+        if confirmed:
+            self.resource["metadata"]["annotations"] = {names.ANNOTATION_CONFIRM: "shared"}
+
+    def released(self) -> bool:
+        self.step()
+        self.step()
+        return not self.resource["metadata"]["finalizers"]
+
+
+@pytest.fixture
+def made() -> Place:
+    place = Place()
+    place.step()
+    place.run()
+    place.answers = EMPTY
+    place.step()
+    assert place.status.phase == "Ready"
+    return place
+
+
+def test_first_the_cluster_then_the_store_then_the_file_system() -> None:
+    place = Place()
+    place.answers = Answers(error="no pool yet")
+    assert not place.step().actions and (place.status.phase, place.status.message) == ("Pending", "no pool yet")
+    place.answers = Answers(cluster_id="c-1")
+    plan = place.step()
+    assert isinstance(plan.actions[0], SetFinalizers) and not plan.calls
+    assert "is not bound. It needs StorageClass curve-block" in place.status.message
+    assert not [item for item in place.objects.values() if item["metadata"].get("ownerReferences")]
+    assert not names.labels("curve").items() <= place.objects[POD]["metadata"]["labels"].items()
+    place.run()
+    (call,) = place.step().calls
+    assert isinstance(call, Create) and call.store == RECORD.store
+
+
+def test_nothing_is_begun_in_a_cluster_that_is_being_deleted() -> None:
+    place = Place()
+    place.cluster["metadata"]["deletionTimestamp"] = START.isoformat()
+    assert not place.step().actions
+
+
+def test_quota_and_usage(made: Place) -> None:
+    assert not made.step().actions and not made.step().calls
+    made.resource["spec"] = {"quota": {"size": "1Gi", "files": 10}}
+    made.answers = replace(EMPTY, usage=Usage(2048, 4))
+    assert made.step().calls == [SetLimits("shared", 1 << 30, 11, "its quota is not as wanted")]
+    assert (made.status.used, made.status.files) == ("2 KiB", 3)
+    made.answers = Answers(error="silence")
+    made.step()
+    assert (made.status.phase, made.status.files) == ("Unavailable", 3) and "holds 3 files" in made.status.in_use
+
+
+def test_the_claim_grows_and_never_shrinks(made: Place) -> None:
+    made.resource["spec"] = {"objectServer": {"size": "1Ti"}}
+    assert applied(made.step(), CLAIM[0]) == [CLAIM[1]]
+    made.resource["spec"] = {"objectServer": {"size": "20Gi"}}
+    assert not made.step().actions and "cannot shrink" in made.status.notes[0]
+
+
+def test_its_pod_is_upgraded_after_the_cluster(made: Place) -> None:
+    made.cluster["spec"]["image"] = "curve:2"
+    made.cluster["status"]["phase"] = "Updating"
+    assert not made.step().actions
+    made.cluster["status"]["phase"] = "Ready"
+    assert applied(made.step()) == [POD[1]]
+
+
+def test_a_claim_that_was_deleted_keeps_its_pod_and_gets_no_empty_successor(made: Place) -> None:
+    made.objects[CLAIM]["metadata"]["deletionTimestamp"] = START.isoformat()
+    made.cluster["spec"]["image"] = "curve:2"
+    assert not made.step().actions and "to Retain now" in made.status.message
+    del made.objects[CLAIM]
+    assert not made.step().actions and made.status.phase == "Unavailable"
+
+
+@pytest.mark.parametrize(
+    ("answers", "words"),
+    [
+        (Answers(cluster_id="c-1"), "was deleted at the MDS"),
+        (Answers(cluster_id="c-2"), "was made in cluster c-1"),
+        (replace(EMPTY, record=replace(RECORD, store="s3://other")), "use another name"),
+    ],
+)
+def test_one_that_is_lost_is_not_made_again(made: Place, answers: Answers, words: str) -> None:
+    made.answers = answers
+    assert not made.step().calls and made.status.phase == "Failed" and words in made.status.message
+    made.delete()
+    assert not made.step().calls, "somebody else's is deleted"
+
+
+class TestDeletion:
+    def test_an_empty_one_goes_before_its_store(self, made: Place) -> None:
+        made.delete()
+        plan = made.step()
+        assert plan.calls == [Remove("shared", True, False, "its resource is deleted")] and not plan.actions
+        made.answers = Answers(cluster_id="c-1")
+        assert made.released() and not made.objects
+
+    @pytest.mark.parametrize(
+        ("answers", "volumes", "words"),
+        [
+            (EMPTY, ("pv-1",), "1 PersistentVolume(s) use it: pv-1"),
+            (replace(EMPTY, record=replace(RECORD, mounts=("n1:/m",))), (), "mounted at n1:/m"),
+            (replace(EMPTY, usage=Usage(0, 2)), (), "holds 1 files"),
+            (replace(EMPTY, sharing=(replace(RECORD, name="own"),)), (), "in its store: own"),
+            (Answers(cluster_id="c-1", sharing=(replace(RECORD, name="own"),)), (), "in its store: own"),
+            (replace(EMPTY, usage=None, usage_error="no leader"), (), "nobody knows what it holds (no leader)"),
+            (Answers(error="silence"), (), "nobody knows what it holds (silence)"),
+        ],
+    )
+    def test_what_blocks_it(self, made: Place, answers: Answers, volumes: tuple[str, ...], words: str) -> None:
+        made.answers, made.volumes = answers, volumes
+        made.delete()
+        made.now = START + timedelta(days=1)
+        plan = made.step()
+        assert not plan.calls and not plan.actions
+        said = next(item.message for item in made.status.conditions if item.type == "DeletionBlocked")
+        assert words in said and f"{names.ANNOTATION_CONFIRM}=shared" in said
+
+    def test_without_its_cluster_the_claim_stays(self, made: Place) -> None:
+        made.cluster, made.answers = None, Answers(error="there is no cluster")
+        made.delete()
+        assert made.released() and list(made.objects) == [CLAIM]
+
+    def test_a_confirmed_one_gives_a_silent_cluster_time(self, made: Place) -> None:
+        made.answers = Answers(error="silence")
+        made.delete(confirmed=True)
+        assert not made.released() and CLAIM in made.objects
+        made.now += timedelta(minutes=3)
+        assert made.released() and not made.objects
+
+
+@pytest.mark.parametrize(
+    ("handle", "attributes", "expected"),
+    [
+        ("1.c-1/shared/claim", {}, True),
+        ("1.c-1/csi.claim", {"filesystem": "shared"}, True),
+        ("/shared/by-hand", {}, True),
+        ("1.c-2/shared/claim", {"filesystem": "shared"}, False),
+        ("1.c-1/other/shared", {}, False),
+        ("1.c-1.default.5", {}, False),
+    ],
+)
+def test_which_volumes_lie_in_it(handle: str, attributes: Any, expected: bool) -> None:
+    csi = {"driver": "fs.csi.curve.io", "volumeHandle": handle, "volumeAttributes": attributes}
+    assert lies_in({"spec": {"csi": csi}}, "c-1", "shared") is expected
