@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Sequence
 from pathlib import Path
 
-KINDS = ("consensus", "log", "copyset", "cluster")
+KINDS = ("consensus", "log", "copyset", "cluster", "files")
 COUNT = 120
 """Of each kind. About three minutes with two workers on a machine with two cores."""
 IN_TURN = 40

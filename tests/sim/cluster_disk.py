@@ -420,6 +420,14 @@ class SimPath(PurePosixPath):
         assert isinstance(found, File)
         return found.read(0, found.size)
 
+    def touch(self) -> None:
+        with self.open("r+b"):
+            pass
+
+    def write_bytes(self, data: bytes) -> None:
+        with self.open("wb") as file:
+            file.write(data)
+
     def read_text(self, encoding: str = "utf-8", errors: str = "strict") -> str:
         return self.read_bytes().decode(encoding, errors)
 

@@ -90,6 +90,21 @@ class SimExecutor:
         pass
 
 
+class OneThread(SimExecutor):
+    """One whose work is done in the order in which it was asked for."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self._queue: deque[Callable[[], None]] = deque()
+
+    def enqueue(self, work: Callable[[], None]) -> Callable[[], None]:
+        """Returns what does the oldest."""
+        self._queue.append(work)
+        return lambda: self._queue.popleft()() if self._queue else None
+
+    def shutdown(self, *args: Any, **kwargs: Any) -> None:
+        self._queue.clear()
+
+
 class Process:
     """A program on a machine of its own: survives its lives. rate, offset: of its monotonic clock against the world's.
 
@@ -380,7 +395,7 @@ class ProcessLoop:
             self.call_soon(settle)
 
         if self.alive:
-            self.process.on_disk(work)
+            self.process.on_disk(executor.enqueue(work) if isinstance(executor, OneThread) else work)
         return future
 
     def later(self, delay: float, action: Callable[[], Any]) -> None:
@@ -389,6 +404,12 @@ class ProcessLoop:
             self.call_soon(action)
         else:
             self._scheduler.later(delay, lambda: self.call_soon(action))
+
+    def add_reader(self, fd: int, callback: Any) -> None:
+        self.process.world.devices[fd].watch(self, callback)
+
+    def remove_reader(self, fd: int) -> None:
+        self.process.world.devices[fd].watch(self, None)
 
     async def create_server(self, factory: Any, host: Any = None, port: Any = None, **_: Any) -> Any:
         return self.process.world.network.listen(self, factory, host, port)

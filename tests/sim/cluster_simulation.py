@@ -6,10 +6,10 @@ import gc
 import itertools
 import zlib
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from cluster_checker import Broken, History
 from cluster_disk import SimPath
@@ -31,8 +31,9 @@ _READY_WITHIN = 60.0
 _CALM_WITHIN = 120.0
 _LOAD_WITHIN = 400.0
 _lives = itertools.count()
+LifeT = TypeVar("LifeT", bound="Life")
 
-__all__ = ["EVENTS", "Life", "Violation", "run"]
+__all__ = ["EVENTS", "Life", "Violation", "lived", "run"]
 
 
 class Life:
@@ -57,6 +58,9 @@ class Life:
     def digest(self) -> int:
         """Of everything that happened: equal for equal seeds."""
         return zlib.crc32("\n".join(self.world.trace).encode())
+
+    def clients(self) -> list[Process]:
+        return [self.director.process, *(node.process for node in self.director.nodes)]
 
     def live(self) -> None:
         world, scheduler = self.world, self.world.scheduler
@@ -102,8 +106,7 @@ class Life:
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
-    def _settle(self) -> None:
-        """Without faults everything must come to rest, whole and equal."""
+    def _end_faults(self) -> None:
         world, faults = self.world, self.faults
         world.note("-", "no more faults")
         world.storm, self.director.mending = False, True
@@ -121,6 +124,11 @@ class Life:
             else:
                 # A machine that died in the middle of its work loses power like any other.
                 faults.restart(process)
+
+    def _settle(self) -> None:
+        """Without faults everything must come to rest, whole and equal."""
+        world = self.world
+        self._end_faults()
         world.scheduler.later(_CALM_WITHIN / 2, self._make_room_for_a_majority)
         if self.draw.load_while_mending:
             self._until(self._healthy, _CALM_WITHIN, "the copysets do not become healthy under load")
@@ -190,13 +198,16 @@ class Life:
             for member in record.members:
                 if member not in machines:
                     return f"chunkserver {member} does not run"
-                state = _replica(machines[member], key[0] << 32 | key[1])
+                state = self._replica(machines[member], key[0] << 32 | key[1])
                 if isinstance(state, str):
                     return f"copyset {key} on {machines[member].process.name}: {state}"
                 states[member] = state
             if len(set(states.values())) != 1:
                 return f"copyset {key} differs: {states}"
         return True
+
+    def _replica(self, machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
+        return _replica(machine, group)
 
 
 def _waits_for_room(copyset: Any, machines: list[StorageMachine]) -> bool:
@@ -267,13 +278,18 @@ def _rare_collections() -> Iterator[None]:
 
 def run(seed: int, events: int = EVENTS, focus: str = "") -> Life:
     """focus: a kind of fault that comes most. Raises Violation naming the seed, with the last 100 events before it."""
+    return lived(lambda: Life(seed, events, focus), simulated)
+
+
+def lived(make: Callable[[], LifeT], patches: Callable[[Any], Any]) -> LifeT:
+    """patches: the context in which the product runs on its world. Raises as `run`."""
     with _rare_collections():
-        return _run(seed, events, focus)
+        return _live(make(), patches)
 
 
-def _run(seed: int, events: int, focus: str) -> Life:
-    life = Life(seed, events, focus)
-    with simulated(life.world):
+def _live(life: LifeT, patches: Callable[[Any], Any]) -> LifeT:
+    seed = life.seed
+    with patches(life.world):
         try:
             life.live()
         except Violation as violation:
@@ -284,5 +300,5 @@ def _run(seed: int, events: int, focus: str) -> Life:
             what = f"seed {seed}, at {world.scheduler.time:.3f} s: {type(error).__name__}: {error}"
             raise Violation(what, world.trace[-100:]) from error
         finally:
-            life.world.dispose([life.director.process, *(node.process for node in life.director.nodes)])
+            life.world.dispose(life.clients())
     return life

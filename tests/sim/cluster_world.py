@@ -247,9 +247,9 @@ class MdsMachine:
 class StorageMachine:
     """A chunkserver and its disk."""
 
-    def __init__(self, world: World, number: int) -> None:
+    def __init__(self, world: World, number: int, prefix: str = "cs") -> None:
         self.world = world
-        self.process = process = Process(world, f"cs{number}", self._boot)
+        self.process = process = Process(world, f"{prefix}{number}", self._boot)
         self.disk = Disk(process)
         self.server: Any = None
         """ChunkServer of its release."""

@@ -25,6 +25,7 @@ COPYSET = "crash sweep of a chunkserver"
 CLUSTERS = "simulated clusters"
 LASTING = "steady writes beside a lasting fault"
 FULL = "loss of power on a full file system"
+FILES = "simulated file systems"
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -87,7 +88,8 @@ def apply_in_spite_of(patch: pytest.MonkeyPatch, *verdicts: Verdict) -> None:
 def all_mutations() -> list[Mutation]:
     import mutations_of_clusters
     import mutations_of_consensus
+    import mutations_of_files
     import mutations_of_storage
 
-    assert mutations_of_clusters and mutations_of_consensus and mutations_of_storage
+    assert mutations_of_clusters and mutations_of_consensus and mutations_of_files and mutations_of_storage
     return MUTATIONS

@@ -20,6 +20,12 @@ def _cluster(seed: int) -> None:
     cluster_simulation.run(seed, 300)
 
 
+def _files(seed: int) -> None:
+    import files_simulation
+
+    files_simulation.run(seed)
+
+
 def _log(seed: int) -> None:
     import test_log_crash_sweep
 
@@ -35,6 +41,7 @@ def _copyset(seed: int) -> None:
 KINDS: dict[str, Callable[[int], None]] = {
     "consensus": _consensus,
     "cluster": _cluster,
+    "files": _files,
     "log": _log,
     "copyset": _copyset,
 }

@@ -7,15 +7,17 @@ from typing import Any
 import cluster_simulation
 import consensus_cluster
 import copyset_crash_sweep
+import files_simulation
 import pytest
 import test_full_file_system
 import test_lasting_faults
 import test_log_crash_sweep
-from mutations import CLUSTERS, COPYSET, FULL, GROUPS, LASTING, LOG, Mutation, all_mutations
+from mutations import CLUSTERS, COPYSET, FILES, FULL, GROUPS, LASTING, LOG, Mutation, all_mutations
 
 LIVES = 600
 CLUSTER_LIVES = 16
 CLUSTER_EVENTS = 300
+FILE_LIVES = 16
 LOG_SEEDS = (2, 5, 6)
 COPYSET_SEEDS = (1, 2, 3, 4)
 STEPS = 40
@@ -35,6 +37,9 @@ def check(kind: str, focus: str = "") -> None:
     elif kind == CLUSTERS:
         for seed in range(1, 1 + CLUSTER_LIVES):
             cluster_simulation.run(seed, CLUSTER_EVENTS, focus)
+    elif kind == FILES:
+        for seed in range(1, 1 + FILE_LIVES):
+            files_simulation.run(seed, focus=focus)
     elif kind == LASTING:
         test_lasting_faults.test_io_goes_on_soon(focus)  # runs without a mistake, too, as a test of its own
     elif kind == FULL:
@@ -71,7 +76,7 @@ def test_a_planted_mistake_is_found(planted: Mutation, monkeypatch: pytest.Monke
 
 @pytest.mark.turns(4)
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, CLUSTERS])
+@pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, CLUSTERS, FILES])
 def test_without_a_mistake_nothing_is_found(kind: str) -> None:
     check(kind)
 

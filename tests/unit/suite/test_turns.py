@@ -231,4 +231,4 @@ def test_every_seed_is_drawn_with_all(monkeypatch: pytest.MonkeyPatch) -> None:
     suite.run_new_seeds(outcome)
     assert outcome.left == 0
     suite.run_new_seeds(outcome, suite.new_seeds.IN_TURN)
-    assert outcome.left == 4 * (suite.new_seeds.COUNT - suite.new_seeds.IN_TURN) > 0
+    assert outcome.left == 5 * (suite.new_seeds.COUNT - suite.new_seeds.IN_TURN) > 0

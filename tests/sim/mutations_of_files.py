@@ -1,0 +1,140 @@
+"""Mistakes that simulated file systems must find."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from mutations import FILES, mutation
+
+from curve_storage.client.files import staging
+from curve_storage.client.files.chores import Chores
+from curve_storage.client.files.filesystem import Filesystem
+from curve_storage.client.files.locking import Locking
+from curve_storage.client.files.objects import RecordObjects
+from curve_storage.errors import Unavailable
+from curve_storage.metaserver import keys, locks, sessions
+from curve_storage.metaserver.engine import Frozen
+from curve_storage.metaserver.machine import Machine
+from curve_storage.metaserver.partition import Partition
+from curve_storage.metaserver.service import MetaService
+
+
+async def _nothing(*_: Any) -> None:
+    pass
+
+
+@mutation("What the kernel repeats to a new data process is done again", FILES, "takeover")
+def successors_are_not_given_old_answers(patch: pytest.MonkeyPatch) -> None:
+    original = sessions.Session.hear
+    patch.setattr(sessions.Session, "hear", lambda self, head, clock: original(self, head._replace(unique=0), clock))
+
+
+@mutation("A late copy of a mount's command is applied", FILES)
+def late_commands_are_applied(patch: pytest.MonkeyPatch) -> None:
+    original = sessions.Session.refusal
+    patch.setattr(sessions.Session, "refusal", lambda self, head: original(self, head._replace(number=1 << 62)))
+
+
+@mutation("A new data process does not look for the writes that the one before has staged", FILES, "takeover")
+def staged_writes_end_with_their_process(patch: pytest.MonkeyPatch) -> None:
+    original = staging.left_in
+
+    def left_in(*given: Any) -> Any:
+        for stages in original(*given).values():
+            for stage in stages:
+                stage.remove()
+        return {}
+
+    patch.setattr(staging, "left_in", left_in)
+
+
+@mutation("An open keeps the kernel's pages, whatever others have written", FILES)
+def pages_are_always_kept(patch: pytest.MonkeyPatch) -> None:
+    original = Filesystem.open
+
+    async def open_(self: Any, *given: Any) -> Any:
+        handle, _, *more = await original(self, *given)
+        return handle, True, *more
+
+    patch.setattr(Filesystem, "open", open_)
+
+
+@mutation("A lock goes before what was written under it is stored", FILES)
+def locks_do_not_carry_data(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Locking, "_store", _nothing)
+
+
+@mutation("An object counts as stored although the store has not answered", FILES, "store away")
+def objects_are_stored_on_trust(patch: pytest.MonkeyPatch) -> None:
+    original = RecordObjects._patiently
+
+    async def patiently(self: Any, attempt: Any) -> Any:
+        if "put" not in attempt.__code__.co_names:
+            return await original(self, attempt)
+        try:
+            return await attempt()
+        except Unavailable:
+            return None
+
+    patch.setattr(RecordObjects, "_patiently", patiently)
+
+
+@mutation("A mount does not say which files without a name it has open", FILES)
+def open_files_are_swept(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Chores, "_hold", _nothing)
+
+
+@mutation("A lock is taken from a mount that is not silent", FILES)
+def living_mounts_lose_locks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(sessions, "alive", lambda *_: False)
+
+
+@mutation("A lock of a mount whose node is lost stays for ever", FILES, "node lost")
+def lost_mounts_keep_locks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(locks, "sessions", type("Immortal", (), {"alive": lambda *_: True, "load": sessions.load}))
+
+
+@mutation("A metaserver that starts again takes its database for newer than it is", FILES, "crash")
+def restarts_skip_commands(patch: pytest.MonkeyPatch) -> None:
+    original = Machine._open
+
+    def open_(self: Any) -> None:
+        original(self)
+        self.applied = self._durable = self.applied and self.applied + 1
+
+    patch.setattr(Machine, "_open", open_)
+
+
+@mutation("The dump for a new replica lacks the locks and the sessions", FILES, "lose a disk")
+def dumps_lack_sessions(patch: pytest.MonkeyPatch) -> None:
+    original = Frozen.take
+
+    def take(self: Any, size: int) -> Any:
+        return [pair for pair in original(self, size) if pair[0][8:9] not in (keys.SESSION, keys.LOCKS)]
+
+    patch.setattr(Frozen, "take", take)
+
+
+@mutation("Any metaserver answers questions, from what it has applied", FILES, "partition")
+def followers_answer_questions(patch: pytest.MonkeyPatch) -> None:
+    original = MetaService._query
+
+    def query(self: Any, request: Any) -> None:
+        self._host.lease_valid = lambda group: True
+        try:
+            original(self, request)
+        finally:
+            del self._host.lease_valid
+
+    patch.setattr(MetaService, "_query", query)
+
+
+@mutation("What is removed or cut still counts as used", FILES)
+def usage_never_falls(patch: pytest.MonkeyPatch) -> None:
+    original = Partition.count
+
+    def count(self: Any, inode: Any, size: int, files: int = 0, **how: bool) -> None:
+        original(self, inode, max(0, size), max(0, files), **how)
+
+    patch.setattr(Partition, "count", count)
