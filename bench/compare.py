@@ -1,8 +1,10 @@
 """Two commits alternately in one go: `python -m bench.compare A B --jobs write_4k_qd32`, or `make bench-compare`.
 
 Each commit's product code is checked out to `build/compare-…` and run with this environment's packages and the present
-benchmark: A B, A B, …, so that whatever else the machine does meets both. Printed per job: the median of the rounds'
-ratios B/A with the least and the greatest. `--prepare` is a command to run in each checkout first (a build step).
+benchmark. Both clusters run all the time and are loaded in short turns, A B, B A, …: a shared machine changes its speed
+by a third within a minute, and that has to meet both. Printed per job: the median of the rounds' ratios B/A, where it
+lies with 95 % confidence, the least and the greatest.
+`--prepare` is a command to run in each checkout first (a build step).
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 import argparse
 import fcntl
 import json
+import math
 import os
 import signal
 import statistics
@@ -24,9 +27,10 @@ from typing import Any
 from rich.table import Table
 
 from bench import output
-from bench.block_jobs import KEYS
+from bench.block_jobs import JOBS, KEYS, run
 from bench.history import ROOT
 from bench.rig import Say, progress, require
+from bench.side import SIZE
 
 PREFIX = "compare-"
 SOURCES = ("storage_daemon", "operator", "csi")
@@ -46,6 +50,13 @@ class Comparison:
     @property
     def median(self) -> float:
         return statistics.median(self.ratios)
+
+    @property
+    def interval(self) -> tuple[float, float]:
+        """Of the median, with about 95 % confidence (by the sign test); all ratios when there are few."""
+        ordered, count = sorted(self.ratios), len(self.ratios)
+        outside = max(0, int((count - 1.96 * math.sqrt(count)) / 2) - 1)
+        return ordered[outside], ordered[-1 - outside]
 
 
 def compare(rounds: Sequence[Round], jobs: Sequence[str], targets: Sequence[str]) -> list[Comparison]:
@@ -69,12 +80,12 @@ def compare(rounds: Sequence[Round], jobs: Sequence[str], targets: Sequence[str]
 
 
 def table(found: Sequence[Comparison], names: tuple[str, str]) -> Table:
-    titles = ("JOB", "TARGET", names[0], names[1], "B/A", "LEAST", "GREATEST", "ROUNDS")
+    titles = ("JOB", "TARGET", names[0], names[1], "B/A", "95 %", "LEAST", "GREATEST", "ROUNDS")
     out = output.columns(titles, left=("JOB", "TARGET"))
     for one in found:
         out.add_row(
             one.job, one.target, f"{one.a:,.0f}", f"{one.b:,.0f}", f"{one.median:.3f}",
-            f"{min(one.ratios):.3f}", f"{max(one.ratios):.3f}", str(len(one.ratios)),
+            "{:.2f}-{:.2f}".format(*one.interval), f"{min(one.ratios):.3f}", f"{max(one.ratios):.3f}", str(len(one.ratios)),
         )  # fmt: skip
     return out
 
@@ -147,25 +158,34 @@ def verify(place: Path) -> None:
         raise RuntimeError(f"{place} is not what would be measured, but {found or done.stderr.strip()}")
 
 
-def measure(place: Path, options: argparse.Namespace, report: Path) -> dict[str, Any]:
-    argv = [
-        sys.executable, "-m", "bench.block", "--targets", ",".join(options.targets), "--jobs", ",".join(options.jobs),
-        "--runtime", str(options.runtime), "--output", str(report),
-    ]  # fmt: skip
-    if options.dir is not None:
-        argv += ["--dir", str(options.dir)]
-    process = subprocess.Popen(
-        argv, env=environment(place), cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-    )
+@contextmanager
+def side(place: Path, options: argparse.Namespace) -> Iterator[dict[str, str]]:
+    """The cluster of one checkout: {target: where fio finds it}. Raises RuntimeError."""
+    argv = [sys.executable, "-m", "bench.side", *options.targets, *([f"--dir={options.dir}"] if options.dir else [])]
+    log = place / "side.log"
+    with log.open("w") as told:
+        process = subprocess.Popen(
+            argv, env=environment(place), cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=told
+        )
     try:
-        told = process.communicate(timeout=900)[0]
+        assert process.stdout is not None
+        if not (ready := process.stdout.readline()):
+            raise RuntimeError(f"the cluster of {place.name} has not started:\n{log.read_text()[-2000:]}")
+        yield dict(json.loads(ready))
     finally:
-        if process.poll() is None:
-            process.terminate()  # it takes its cluster down
-            process.wait(120)
-    if process.returncode:
-        raise RuntimeError(f"the run of {place.name} failed:\n{told[-2000:]}")
-    return dict(json.loads(report.read_text()))
+        process.communicate(timeout=900)  # it takes its cluster down
+
+
+def one_round(sides: Sequence[Mapping[str, str]], options: argparse.Namespace, report: Path, *, first: int) -> Round:
+    """first: the side that begins each pair."""
+    results: tuple[dict[str, Any], dict[str, Any]] = ({}, {})
+    for job in (job for job in JOBS if job.key in options.jobs):
+        for target in options.targets:
+            for number in (first, 1 - first):
+                os.sync()  # what the other has left in the page cache would be written during this job
+                result = run(job, target, sides[number][target], size=SIZE, runtime=options.runtime, report=report)
+                results[number].setdefault(job.key, {})[target] = round(result.value, 1)
+    return results
 
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
@@ -176,8 +196,8 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
         "--jobs", type=output.some_of(KEYS), default="write_4k_qd1,write_4k_qd32,read_4k_qd1,read_4k_qd32"
     )
     parser.add_argument("--targets", type=output.some_of(("nbd", "fuse")), default="nbd", help="some of nbd,fuse")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--runtime", type=float, default=5.0, help="seconds per job")
+    parser.add_argument("--rounds", type=int, default=30)
+    parser.add_argument("--runtime", type=float, default=1.0, help="seconds per job and round")
     parser.add_argument("--dir", type=Path, default=None, help="on the disk to measure")
     parser.add_argument("--prepare", default="", help="shell command to run in each checkout first")
     parser.add_argument("--output", type=Path, default=Path("build/compare.json"))
@@ -199,21 +219,12 @@ def main() -> None:
             if options.prepare:
                 subprocess.run(options.prepare, shell=True, cwd=place, env=environment(place), check=True)
             verify(place)
-        for number in range(options.rounds):
-            results = []
-            for name, place in zip("AB", places, strict=True):
-                result = measure(place, options, place / "bench.json")
-                say(
-                    f"round {number + 1} {name}: "
-                    + ", ".join(
-                        f"{job} {target} {result[job][target]:,.0f}"
-                        for job in options.jobs
-                        for target in options.targets
-                        if target in result.get(job, {})
-                    )
-                )
-                results.append(result)
-            rounds.append((results[0], results[1]))
+        say("starting and filling both clusters")
+        with side(places[0], options) as a, side(places[1], options) as b:
+            for number in range(options.rounds):
+                rounds.append(one_round((a, b), options, places[0] / "fio.json", first=number % 2))
+                now = compare(rounds[-1:], options.jobs, options.targets)
+                say(f"round {number + 1}: " + ", ".join(f"{one.job} {one.a:,.0f} → {one.b:,.0f}" for one in now))
     output.write(options.output, {"commits": commits, "rounds": rounds})
     found = compare(rounds, options.jobs, options.targets)
     out = output.console(160)
