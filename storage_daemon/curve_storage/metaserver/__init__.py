@@ -8,5 +8,5 @@ names, attributes, acl, contents, locks, trees, sweep      the rules, without I/
 leases, journaled        nodes that one mount has alone, and its changes of them; `recalls`: when another wants one
 exports, loading, check, replay      for `curve fs dump`, `import`, `fsck`, `waldump`
 partition, keys          one command's view of the keys
-engine                   RocksDB
+engine                   RocksDB; `backlog`, `full_disk`: while it has no space
 """

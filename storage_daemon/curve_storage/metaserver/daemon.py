@@ -8,6 +8,7 @@ from collections.abc import Callable
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
 from curve_storage.feature_level import Feature
+from curve_storage.metaserver import full_disk
 from curve_storage.metaserver.config import MetaServerConfig
 from curve_storage.metaserver.engine import shared_cache
 from curve_storage.metaserver.machine import Surroundings
@@ -57,6 +58,7 @@ class MetaServer:
         daemon.serve()
         await daemon.replay(self.copysets)
         service.loading = False
+        daemon.start(full_disk.watch(host, self.copysets.by_group, disk.failed))
         daemon.beat(self.copysets, store)
         daemon.started(self.copysets)
 

@@ -17,9 +17,10 @@ import msgspec
 from rocksdict import Cache
 
 from curve_storage.consensus.api import CheckpointPace, Membership, SnapshotSink, SnapshotSource
-from curve_storage.errors import Corruption, CurveError, NewerVersion
+from curve_storage.errors import Corruption, CurveError, NewerVersion, StoreReadOnly
 from curve_storage.files.requests import HEAD, Export, Head, Query, Reply, decode_command
 from curve_storage.metaserver import commands, keys, queries, transfer
+from curve_storage.metaserver.backlog import Backlog
 from curve_storage.metaserver.engine import Engine
 from curve_storage.metaserver.exports import Exports
 from curve_storage.metaserver.partition import Keys
@@ -94,6 +95,7 @@ class Machine:
             raise
         self.applied = self._durable = int.from_bytes(applied)
         self.exports = Exports(engine)
+        self._backlog: Backlog | None = None
 
     def durable_index(self) -> int:
         return self._durable
@@ -101,17 +103,29 @@ class Machine:
     def apply(self, index: int, term: int, header: bytes, payload: memoryview) -> bytes | CurveError | None:
         if self.damage is not None:
             raise self.damage
-        outcome = execute(self.engine, header, payload, self._where) if header else commands.Outcome(b"", {})
+        stored = self._backlog or self.engine
+        outcome = execute(stored, header, payload, self._where) if header else commands.Outcome(b"", {})
         outcome.changes[keys.APPLIED] = index.to_bytes(8)
-        self.engine.write(outcome.changes, outcome.ranges)
+        try:
+            stored.write(outcome.changes, outcome.ranges)
+        except StoreReadOnly:
+            self._backlog = Backlog(self.engine)
+            self._backlog.write(outcome.changes, outcome.ranges)
         self.applied = index
         return outcome.result
+
+    def catch_up(self) -> None:
+        """The engine has all that was applied. Raises StoreReadOnly while its disk is full, DiskFailed."""
+        if self._backlog is not None:
+            self._backlog.store()
+            self._backlog = None
 
     def answer(self, head: Head, query: Query) -> Reply:
         try:
             if isinstance(query, Export):
+                self.catch_up()
                 return self.exports.answer(head, query)
-            return queries.answer(self.engine, head, query)
+            return queries.answer(self._backlog or self.engine, head, query)
         except Corruption as error:
             self.damage = error
             raise
@@ -133,6 +147,7 @@ class Machine:
             index = self.applied
             if index > self._durable and not self._ended:
                 try:
+                    self.catch_up()
                     await asyncio.get_running_loop().run_in_executor(self._around.io, self.engine.flush)
                     self._durable = index
                 except Corruption as error:
@@ -140,6 +155,7 @@ class Machine:
         return self._durable
 
     async def snapshot(self) -> SnapshotSource:
+        self.catch_up()
         source = transfer.Source(self.engine.freeze(), self.applied, self._damaged)
         await source.count()
         return source
@@ -159,6 +175,7 @@ class Machine:
             try:
                 await loop.run_in_executor(io, transfer.make_ready, incoming, self.path)
                 self.engine.close()
+                self._backlog = None
                 old = await exchange.with_space(
                     self.path, lambda: loop.run_in_executor(io, exchange.complete, self.path)
                 )
@@ -171,7 +188,7 @@ class Machine:
 
     def close(self) -> None:
         """Not while `busy` is held by another."""
-        self._ended = True
+        self._ended, self._backlog = True, None
         self.engine.close()
 
 

@@ -1,0 +1,155 @@
+"""What a metaserver's replica costs with many files: `python -m bench.files_memory --files 10000000`.
+
+One replica with the default cache gets its commands as from the log, and its checkpoints at its own pace: each file is
+made, and has one record. The daemon's modules are loaded; its log, which is bounded, and its connections are not there.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import importlib
+import itertools
+import random
+import resource
+import stat
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from curve_storage.files import dump
+from curve_storage.files import requests as r
+from curve_storage.files.model import ROOT, Inode, Objects, Record
+from curve_storage.metaserver import keys, machine
+from curve_storage.metaserver.config import MetaServerConfig
+from curve_storage.metaserver.engine import shared_cache
+from curve_storage.metaserver.machine import Machine, Surroundings
+from curve_storage.metaserver.replicas import Machines
+from curve_storage.units import GiB, KiB, MiB
+
+GOAL = GiB
+"""Resident bytes with ten million files."""
+_IN_A_DIRECTORY = 1000
+_LOOKUPS = 200_000
+_RANDOM_INODES = 100_000
+
+
+def peak() -> int:
+    """The most bytes that this process has had resident."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KiB
+
+
+def name(number: int) -> bytes:
+    return b"file-%016x.dat" % (number * 0x9E3779B97F4A7C15 % (1 << 64))
+
+
+async def fill(replica: Machine, files: int) -> list[int]:
+    """The directories."""
+    rng, numbers, directories, logged = random.Random(1), itertools.count(1), [], 0
+
+    def do(command: r.Command, session: int = 1) -> int:
+        nonlocal logged
+        number, payload = next(numbers), r.encode(command)
+        header = machine.header(r.Head(1, 1, 0, session, 1, number, number).pack(), time.time())
+        result = replica.apply(replica.applied + 1, 1, header, memoryview(payload))
+        assert isinstance(result, bytes), result
+        reply = r.decode_reply(result)
+        assert not reply.errno, reply
+        logged += len(header) + len(payload)
+        return reply.inode.node if reply.inode else 0
+
+    do(r.Format(time.time_ns(), 600), 0)
+    for number in range(files):
+        now = time.time_ns()
+        if number % _IN_A_DIRECTORY == 0:
+            directories.append(do(r.Make(ROOT, b"%d" % number, stat.S_IFDIR | 0o755, 0, 0, 0, now)))
+        node = do(r.Make(directories[-1], name(number), stat.S_IFREG | 0o644, 0, 0, 0, now))
+        do(r.Write(node, [Record(0, 100_000, Objects(1 << 62, number, rng.randbytes(8)))], now))
+        if logged >= replica.pace().after_bytes:
+            logged = 0
+            await replica.checkpoint()
+        if number and number % 1_000_000 == 0:
+            print(f"  {number:,} files: {peak() / MiB:.0f} MiB", flush=True)
+    await replica.checkpoint()
+    return directories
+
+
+def look_up(replica: Machine, directories: list[int], files: int) -> None:
+    """At random: that fills the cache."""
+    rng = random.Random(2)
+    for _ in range(min(_LOOKUPS, files)):
+        number = rng.randrange(files)
+        assert replica.answer(r.Head(1, 1, 0), r.Lookup(directories[number // _IN_A_DIRECTORY], name(number))).inode
+
+
+async def copy(replica: Machine) -> tuple[int, float]:
+    """Bytes of its dump, and the longest that other requests have to wait while that is made, seconds of CPU."""
+    longest = 0.0
+
+    async def beside() -> None:
+        nonlocal longest
+        while True:
+            began = time.thread_time()
+            await asyncio.sleep(0)
+            longest = max(longest, time.thread_time() - began)
+
+    watching, size = asyncio.create_task(beside()), 0
+    await asyncio.sleep(0)
+    source = await replica.snapshot()
+    async for piece in source.pieces():
+        size += len(piece.data)
+        await asyncio.sleep(0)
+    source.close()
+    watching.cancel()
+    return size, longest
+
+
+def encode_inodes() -> tuple[int, float]:
+    """Bytes and seconds for a dump of random inodes: the founding document's measurement."""
+    bits = random.Random(3).getrandbits
+    inodes = [
+        Inode(bits(32), bits(16), bits(16), bits(16), 1, bits(61), bits(61), bits(61), bits(32))
+        for _ in range(_RANDOM_INODES)
+    ]
+    began, prefix = time.thread_time(), keys.prefix(1, 0)
+    data = dump.Writer().pairs((prefix + keys.key(keys.INODE, each.node), r.encode(each)) for each in inodes)
+    return len(data), time.thread_time() - began
+
+
+async def measure(folder: Path, files: int) -> bool:
+    importlib.import_module("curve_storage.metaserver.main")
+    print(f"without files: {peak() / MiB:.0f} MiB resident")
+    with ThreadPoolExecutor(1) as io:
+        machines = Machines(Surroundings(shared_cache(MetaServerConfig.model_fields["cache"].default), io))
+        machines.create(folder / "replica", 1)
+        try:
+            replica, began = machines.load(folder / "replica", 1), time.monotonic()
+            directories = await fill(replica, files)
+            print(f"{files:,} files made in {time.monotonic() - began:.0f} s: {peak() / MiB:.0f} MiB resident at most")
+            look_up(replica, directories, files)
+            size, wait = await copy(replica)
+            print(f"on the disk {replica.engine.size() / files:.0f} bytes a file, in a dump {size / files:.0f}")
+            print(f"while the dump is made, requests wait for up to {wait * 1000:.1f} ms of CPU")
+        finally:
+            machines.close()
+    most = peak()
+    print(f"after lookups and the dump: {most / MiB:.0f} MiB resident at most; the goal is {GOAL // MiB}")
+    size, seconds = encode_inodes()
+    print(f"{_RANDOM_INODES:,} random inodes: {size / KiB:.0f} KiB, {seconds * 1000:.0f} ms (founding: 4996 KB, 81 ms)")
+    return most < GOAL
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.files_memory", description=__doc__)
+    parser.add_argument("--files", type=int, default=200_000)
+    parser.add_argument("--directory", type=Path, help="on a disk, not in memory; default: that for temporary files")
+    arguments = parser.parse_args()
+    if arguments.files < 1:
+        parser.error("--files: at least 1")
+    with tempfile.TemporaryDirectory(prefix="curve-memory-", dir=arguments.directory) as folder:
+        raise SystemExit(0 if asyncio.run(measure(Path(folder), arguments.files)) else 1)
+
+
+if __name__ == "__main__":
+    main()
