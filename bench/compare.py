@@ -85,7 +85,8 @@ def table(found: Sequence[Comparison], names: tuple[str, str]) -> Table:
     for one in found:
         out.add_row(
             one.job, one.target, f"{one.a:,.0f}", f"{one.b:,.0f}", f"{one.median:.3f}",
-            "{:.2f}-{:.2f}".format(*one.interval), f"{min(one.ratios):.3f}", f"{max(one.ratios):.3f}", str(len(one.ratios)),
+            "{:.2f}-{:.2f}".format(*one.interval), f"{min(one.ratios):.3f}", f"{max(one.ratios):.3f}",
+            str(len(one.ratios)),
         )  # fmt: skip
     return out
 

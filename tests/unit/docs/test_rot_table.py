@@ -33,6 +33,7 @@ WRITERS: dict[str, set[str]] = {
     "curve_storage/volumehost/machine.py": {"`machine.json`"},
     "curve_storage/volumehost/mount_state.py": {"`state.json` of a file system's mount"},
     "curve_storage/client/files/staging.py": {"staged write to a file"},
+    "curve_storage/client/files/journal.py": {"journal of a mount"},
     "curve_storage/client/files/cached_file.py": {"cached content of a file"},
     "curve_storage/objectstore/directory.py": {"object of a file"},
     "curve_storage/metaserver/engine.py": {"database of a metaserver's replica"},

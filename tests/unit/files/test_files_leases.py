@@ -155,6 +155,18 @@ async def test_a_successor_sends_the_journal_once_and_repeats_its_answers(mount:
     assert not list((world.folder / "mount1" / "journals").iterdir())
 
 
+async def test_a_damaged_journal_is_sent_up_to_the_damage(mount: Mount, world: Any) -> None:
+    one = await mount(1)
+    work = await one.busy_in(b"a")
+    one.link.up.clear()
+    for name in (b"first", b"second", b"third"):
+        await one.make(work, name)
+    one.behind.stop()
+    (journal,) = (world.folder / "mount1" / "journals").iterdir()
+    journal.write_bytes(journal.read_bytes().replace(b"second", b"secoNd"))
+    assert await (await mount(1, 2)).names(work) == [b"first"]
+
+
 async def test_a_late_journal_is_taken_when_others_have_only_read(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2)
     work = await one.busy_in(b"a")

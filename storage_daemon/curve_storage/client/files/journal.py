@@ -16,8 +16,11 @@ import msgspec
 from crc32c import crc32c
 
 from curve_storage.files.requests import Journaled, Reply, encode
+from curve_storage.telemetry import logs
 
 _HEAD: Final = Struct("<II")
+
+_log = logs.get("files")
 
 
 class Line(msgspec.Struct, array_like=True):
@@ -57,6 +60,10 @@ class Journal:
             length, checksum = _HEAD.unpack_from(data, at)
             body = data[at + _HEAD.size : at + _HEAD.size + length]
             if not length or len(body) < length or crc32c(body) != checksum:
+                _log.warning(
+                    "a journal ends in a line that is cut short or damaged; what is left of it is not sent",
+                    path=str(self.path), lines=len(lines), bytes_left=len(data) - at,
+                )  # fmt: skip
                 break
             lines.append(_decode(body))
             at += _HEAD.size + length
