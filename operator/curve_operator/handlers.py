@@ -20,8 +20,26 @@ Wake = Callable[[str, str, str], None]
 OWNED = (("apps", "v1", "statefulsets"), ("", "v1", "secrets"), ("", "v1", "configmaps"))
 
 
+class News:
+    """Which events of file systems are worth a round. Not their usage: while somebody writes, every round would change
+    it, and so wake the next one."""
+
+    def __init__(self) -> None:
+        self._last: dict[str, list[object]] = {}
+
+    def __call__(self, resource: Mapping[str, Any], *, deleted: bool) -> bool:
+        metadata = resource["metadata"]
+        now = [metadata.get(key) for key in ("generation", "annotations", "finalizers", "deletionTimestamp")]
+        now.append(bool((resource.get("status") or {}).get("inUse")))
+        before = self._last.pop(metadata["uid"], None)
+        if not deleted:
+            self._last[metadata["uid"]] = now
+        return deleted or now != before
+
+
 def registry(wake: Wake) -> kopf.OperatorRegistry:
     found = kopf.OperatorRegistry()
+    news = News()
 
     def wake_all(label: str | None, namespace: str | None, name: str | None) -> None:
         """Objects do not say of which kind their cluster is; the round of one that does not exist ends at once."""
@@ -32,13 +50,17 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
     for resource in resources.ALL:
 
         @kopf.on.event(names.GROUP, names.VERSION, resource.plural, registry=found, id=resource.plural, param=resource)
-        async def own(
-            namespace: str | None, name: str | None, spec: Mapping[str, Any], param: Any = None, **_: Any
-        ) -> None:
+        async def own(event: kopf.RawEvent, param: Any = None, **_: Any) -> None:
+            body: Mapping[str, Any] = event["object"]
+            namespace, name = body["metadata"]["namespace"], body["metadata"]["name"]
             WATCH_EVENTS.labels("filesystem" if param is resources.FILESYSTEM else "cluster").inc()
-            if namespace and name:
+            if param is not resources.FILESYSTEM:
                 wake(param.kind, namespace, name)
-            wake_all(names.APPLICATION, namespace, spec.get("clusterName"))  # its deletion may wait for this one
+            elif news(body, deleted=event["type"] == "DELETED"):
+                wake(param.kind, namespace, name)
+                wake_all(
+                    names.APPLICATION, namespace, body["spec"].get("clusterName")
+                )  # its deletion may wait for this
 
     ours = {names.LABEL_MANAGED_BY: names.FIELD_MANAGER}
     for group, version, plural in OWNED:

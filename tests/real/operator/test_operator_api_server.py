@@ -494,6 +494,7 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
     assert refusal() == ""
 
 
+@pytest.mark.turns(2, "operator/curve_operator")
 async def test_the_program_looks_after_every_kind_with_the_rights_of_its_chart(
     kubernetes: ControlPlane, kube: Kube, tmp_path: Path
 ) -> None:

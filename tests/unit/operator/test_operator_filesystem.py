@@ -17,6 +17,7 @@ from curve_operator.filesystem.plan import make_plan
 from curve_operator.filesystem.report import make_status
 from curve_operator.filesystem.seen import Answers, Record, Seen
 from curve_operator.filesystem.settings import read
+from curve_operator.handlers import News
 from curve_operator.interpret import interpret
 from curve_storage.files.model import Usage
 
@@ -116,6 +117,16 @@ def test_quota_and_usage(made: Place) -> None:
     made.answers = Answers(error="silence")
     made.step()
     assert (made.status.phase, made.status.files) == ("Unavailable", 3) and "holds 3 files" in made.status.in_use
+
+
+def test_growing_usage_wakes_nobody() -> None:
+    news, metadata = News(), {"uid": "u", "generation": 1}
+    assert news({"metadata": metadata}, deleted=False)
+    assert news({"metadata": metadata, "status": {"inUse": "it holds 1 files"}}, deleted=False)
+    more = {"status": {"inUse": "it holds 2 files", "usedBytes": 9}}
+    assert not news({"metadata": metadata, **more}, deleted=False)
+    confirmed = {"metadata": {**metadata, "annotations": {names.ANNOTATION_CONFIRM: "shared"}}, **more}
+    assert news(confirmed, deleted=False) and news(confirmed, deleted=True)
 
 
 def test_the_claim_grows_and_never_shrinks(made: Place) -> None:
