@@ -10,7 +10,17 @@ from curve_storage.files import requests as r
 from curve_storage.files.requests import Head, Reply, encode
 from curve_storage.metaserver import contents, journaled, keys, leases, loading, locks, names, sessions, sweep, trees
 from curve_storage.metaserver.engine import Range
-from curve_storage.metaserver.partition import NOBODY, Keys, Occupied, Partition, State, ended_by, missing, refuse
+from curve_storage.metaserver.partition import (
+    NOBODY,
+    Keys,
+    Lease,
+    Occupied,
+    Partition,
+    State,
+    ended_by,
+    missing,
+    refuse,
+)
 
 _ASK_AGAIN = (errno.EINPROGRESS, errno.ERANGE)
 """The request goes on with another command, under the same name."""
@@ -82,6 +92,8 @@ def _administer(partition: Partition, command: r.Command) -> Reply:
 
 def _change(stored: Keys, partition: Partition, session: sessions.Session, number: int, command: r.Command) -> Reply:
     """number: of the session. Raises OSError, Occupied."""
+    if not isinstance(command, r.Disown):  # a command that overtakes its mount's late journal would have that refused
+        partition.unreturned = dict.fromkeys(session.journals, Lease(number, 0))
     if journaled.of_content(command):
         locks.refuse_loser(partition, command.node, number)  # type: ignore[union-attr]
     match command:

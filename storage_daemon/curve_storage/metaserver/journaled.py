@@ -65,9 +65,10 @@ def change(partition: Partition, command: r.Journaled) -> Reply:
         case r.SetXattr():
             return attributes.set_xattr(partition, command)
         case r.Yield():
-            inode = partition.inode(command.node)
-            inode.lease = 0
-            partition.changed(inode)
+            inode = partition.peek(command.node)
+            if inode is not None and inode.lease == partition.lease:  # in a late journal it may be free already
+                inode.lease = 0
+                partition.changed(inode)
             return Reply()
         case _:
             assert_never(command)

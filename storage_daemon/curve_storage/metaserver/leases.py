@@ -5,7 +5,7 @@ state any more. Whoever meets a node of a living lease is told so and waits; the
 the rest of its journal, and gives the lease back. A lease whose holder is silent ends by the partition's clock.
 
 A journal that comes after that is still taken if no command has met any of its nodes meanwhile: those that have were
-stored without the number. Otherwise none of it is.
+stored without the number. Otherwise none of it is. Commands of the holder itself wait for its journal.
 
 A lease has a share of each quota, which others do not get, so that nothing in a journal can be refused for space.
 """
@@ -88,17 +88,18 @@ def _renew(partition: Partition, number: int, with_numbers: bool) -> Grant:
 
 
 def replay(stored: Keys, partition: Partition, session: Session, wanted: r.Replay) -> Reply:
-    """All of it, or ESTALE and nothing."""
+    """All of it; or ESTALE and nothing, and the lease has ended."""
     reached = session.journals.get(wanted.lease)
     if reached is None:
         return Reply()
-    if wanted.first > reached:
-        refuse(errno.ESTALE)
     changes = wanted.changes[reached - wanted.first :]
     try:
+        if wanted.first > reached:
+            refuse(errno.ESTALE)
         size, files = _apply(stored, partition, wanted.lease, changes)
     except OSError:
-        refuse(errno.ESTALE)
+        partition.state.leases.pop(wanted.lease, None)  # else `disown` would wait for it
+        return Reply(errno.ESTALE)
     reached = session.journals[wanted.lease] = reached + len(changes)
     if wanted.last:
         del session.journals[wanted.lease]

@@ -157,10 +157,11 @@ def _check_removal(inode: Inode, as_directory: bool) -> None:
 def _refuse_loop(partition: Partition, moved: Inode, into: Inode) -> None:
     if not moved.is_directory or moved.parent == into.node:
         return
-    while into.node != ROOT:
-        if into.node == moved.node:
-            refuse(errno.EINVAL)
+    while into.node != moved.node:
+        if into.parent in (ROOT, into.tree):  # these never move, and may be under another's lease
+            return
         into = partition.inode(into.parent)
+    refuse(errno.EINVAL)
 
 
 def _enter(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int, position: int = 0) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Final, NoReturn, Protocol
 
 import msgspec
@@ -92,9 +94,11 @@ class Partition:
     """Keys are without the prefix. `get` sees this request's changes, `scan` does not.
 
     passes: the session whose leased nodes are given as they are stored; ANYBODY, NOBODY. state: is not read then.
-    keys, inodes: what it has changed. lease: that of new nodes."""
+    keys, inodes: what it has changed. lease: that of new nodes. unreturned: leases that are in the way although they
+    may have ended."""
 
     lease = 0
+    unreturned: Mapping[int, Lease] = MappingProxyType({})
 
     def __init__(
         self, stored: Keys, filesystem: int, number: int, *, passes: int | None = ANYBODY, state: State | None = None
@@ -159,7 +163,7 @@ class Partition:
     def _under_another(self, inode: Inode) -> None:
         if self._passes is ANYBODY:
             return
-        if (lease := self.state.leases.get(inode.lease)) is None:
+        if (lease := self.state.leases.get(inode.lease) or self.unreturned.get(inode.lease)) is None:
             inode.lease = 0
             self.put(keys.key(keys.INODE, inode.node), encode(inode))  # no late journal changes it any more
         elif lease.session != self._passes:

@@ -23,6 +23,7 @@ from curve_storage.files import requests as r
 from curve_storage.files.model import ROOT, Lock, Record
 from curve_storage.files.requests import LEASE_TTL
 from curve_storage.metaserver import queries
+from curve_storage.metaserver.partition import Partition
 from curve_storage.metaserver.recalls import Recalls
 
 FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
@@ -245,6 +246,169 @@ async def test_a_file_with_a_lock_is_under_no_lease(mount: Mount) -> None:
     one.link.up.clear()
     with pytest.raises(BlockingIOError):
         await other.do(file, r.SetLock(file, Lock(2, 1, 0, 9, True)))
+
+
+def _stored_lease(world: Any, node: int) -> int:
+    return Partition(world.engine, 1, 0).inode(node).lease
+
+
+async def test_what_a_lease_cannot_do_does_not_wait_for_a_pause_in_other_changes(mount: Mount) -> None:
+    one = await mount(1)
+    work = await one.busy_in(b"a")
+    apart = await one.make(work, b"apart", DIRECTORY)
+    nameless = asyncio.create_task(one.do(apart, r.Make(apart, None, FILE, 0, 0, 0, 1)))
+    for number in range(300):
+        await one.behind.change(work, r.Make(work, b"%d" % number, FILE, 0, 0, 0, 1))
+        await asyncio.sleep(0)
+    assert nameless.done()
+
+
+async def test_moving_a_directory_in_a_tree_neither_takes_nor_needs_the_root(mount: Mount, world: Any) -> None:
+    world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 0, 0))
+    one, other = await mount(1), await mount(2)
+    tree = (await one.behind.ask(ROOT, r.Lookup(ROOT, b"claim"))).inode.node
+    work = await one.busy_in(b"a", tree)
+    into = await one.make(work, b"into", DIRECTORY)
+    for name in (b"first", b"second"):
+        await one.make(work, name, DIRECTORY)
+    await one.do(work, r.Rename(work, b"first", into, b"first", 1))
+    assert ROOT not in [each.node for _, each in one.link.commands if isinstance(each, r.Acquire)]
+    await one.behind.give_back()
+    await other.busy_in(b"b")
+    await other.make(ROOT, b"in the root")
+    assert _stored_lease(world, ROOT)
+    other.link.up.clear()
+    await asyncio.wait_for(one.do(work, r.Rename(work, b"second", into, b"second", 1)), 5)
+
+
+async def test_a_directory_that_another_has_wanted_is_not_taken_again_as_a_target(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2, take_leases=False)
+    shared = await other.make(ROOT, b"shared", DIRECTORY)
+    work = await one.busy_in(b"a")
+    for name in (b"first", b"second"):
+        await one.make(work, name)
+    await one.do(work, r.Rename(work, b"first", shared, b"first", 1))
+    await other.make(shared, b"other")
+    one.behind._policy._none_until = float("-inf")
+    await one.do(work, r.Rename(work, b"second", shared, b"second", 1))
+    assert not _stored_lease(world, shared)
+
+
+async def test_a_mount_goes_on_when_the_journal_of_a_living_lease_is_refused(mount: Mount, world: Any) -> None:
+    """Another mount has used one of its numbers."""
+    one, other = await mount(1), await mount(2)
+    work, elsewhere = await one.busy_in(b"a"), await other.busy_in(b"b")
+    await one.make(work, b"sent")
+    await one.behind.sync(work)
+    one.link.up.clear()
+    node = await one.make(work, b"refused")
+    other.behind._homes[0].numbers._blocks.insert(0, range(node, node + 1))
+    await other.behind.sync(await other.make(elsewhere, b"thief"))
+    one.link.up.set()
+    with pytest.raises(OSError) as raised:
+        await asyncio.wait_for(one.behind.sync(work), 5)
+    assert raised.value.errno == errno.EIO
+    assert await one.names(work) == [b"sent"]
+
+
+async def test_a_late_journal_is_not_refused_for_a_command_of_its_own_mount(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2, take_leases=False)
+    outside = await other.make(ROOT, b"outside", DIRECTORY)
+    await other.make(outside, b"moved")
+    work = await one.busy_in(b"a")
+    one.behind._policy.of_no_use(outside, one.behind.clock.monotonic() + 60)
+    one.link.up.clear()
+    moving = asyncio.create_task(one.do(outside, r.Rename(outside, b"moved", work, b"moved", 1)))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    node = await one.make(work, b"late")
+    world.wait(int(LEASE_TTL) + 1)
+    one.link.up.set()
+    await moving
+    await one.behind.sync(node)
+    assert await other.names(work) == [b"late", b"moved"]
+
+
+async def test_a_late_journal_is_not_refused_for_a_file_that_it_only_lets_go(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    file = await one.make(work, b"file")
+    await one.behind.sync(work)
+    one.link.up.clear()
+    node = await one.make(work, b"late")
+    appending = asyncio.create_task(one.do(file, r.Append(file, [Record(0, 1, data=b"!")], 1)))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    world.wait(int(LEASE_TTL) + 1)
+    await other.write(file, b"other")
+    one.link.up.set()
+    assert (await appending).inode.size == len(b"other!")
+    await one.behind.sync(node)
+    assert await other.names(work) == [b"file", b"late"]
+
+
+async def test_a_journal_that_the_metaservers_do_not_know_is_not_taken_for_stored(mount: Mount) -> None:
+    one = await mount(1)
+    work = await one.busy_in(b"a")
+    await partitions.Partitions.change(one.behind, ROOT, r.GiveBack())
+    with pytest.raises(OSError) as raised:
+        await one.behind.sync(await one.make(work, b"dropped"))
+    assert raised.value.errno == errno.EIO
+
+
+async def _overtaken(mount: Mount, world: Any) -> tuple[Client, Client, int]:
+    """The first is cut off with a write to the file, which the second has written since."""
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    file = await one.make(work, b"file")
+    await one.behind.sync(work)
+    one.link.up.clear()
+    await one.write(file, b"loser")
+    world.wait(int(LEASE_TTL) + 1)
+    await other.write(file, b"winner")
+    await other.busy_in(b"b")
+    await other.do(work, r.Rename(work, b"file", work, b"renamed", 1))
+    return one, other, file
+
+
+async def test_a_successor_outwaits_the_lease_of_the_only_other_mount(mount: Mount, world: Any) -> None:
+    """Before it serves it sends no signs of life, and only commands move the partition's clock."""
+    one, other, file = await _overtaken(mount, world)
+    assert _stored_lease(world, file)
+    for client in (one, other):
+        client.behind.stop()
+        client.link.up.clear()
+    world.wait(int(LEASE_TTL) - 1)
+    starting = asyncio.create_task(mount(1, 2))
+    assert not (await asyncio.wait([starting], timeout=0.1))[0]
+    world._wall += 2000
+    await asyncio.wait_for(starting, 5)
+
+
+async def test_a_loss_is_told_again_when_the_process_dies_before_its_answer(mount: Mount, world: Any) -> None:
+    one, _, file = await _overtaken(mount, world)
+    one.link.up.set()
+
+    async def fsync(client: Client, *, dies: bool) -> None:
+        with pytest.raises(OSError):
+            await client.behind.sync(file)
+        if dies:
+            client.behind.stop()
+
+    await asyncio.create_task(fsync(one, dies=True))
+    await asyncio.create_task(fsync(await mount(1, 2), dies=False))
+    await (await mount(1, 3)).behind.sync(file)
+
+
+async def test_names_that_were_only_looked_up_count_for_the_memory_of_a_lease(mount: Mount) -> None:
+    one = await mount(1)
+    await one.busy_in(b"a")
+    await one.make(ROOT, b"in the root")
+    (lease,) = one.behind._leases
+    before = lease.weight
+    for number in range(100):
+        await one.behind.ask(ROOT, r.Lookup(ROOT, b"%0200d" % number), expected=(errno.ENOENT,))
+    assert lease.weight - before >= 100 * 200
 
 
 async def _random_change(client: Client, rng: random.Random, top: int) -> Any:

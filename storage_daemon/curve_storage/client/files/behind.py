@@ -145,6 +145,8 @@ class WriteBehind(Partitions):
         holding = lease.held.nodes[directory]
         reply = await super().ask(directory, r.GetEntry(directory, name))
         holding.learn(name, Entry(reply.nodes[0], reply.number) if reply.nodes else None)
+        lease.looked_up += 1
+        self._bound_memory()
 
     # ---- commands
 
@@ -163,21 +165,25 @@ class WriteBehind(Partitions):
 
     async def _behind(self, node: int, command: r.Journaled, unique: int) -> Reply | None:
         """None: it has to go to the metaservers."""
-        of_names, acquired = type(command) in _OF_NAMES, 0
+        of_names, acquired, waited = type(command) in _OF_NAMES, 0, False
         if of_names and self._takes_leases:
             self._policy.changed(self.clock.monotonic())
         while True:
             missing = node
             if (lease := await self._trusted_holder(node)) is not None:
+                if not lease.has_room:
+                    await lease.round()
+                    continue
                 try:
-                    reply = lease.change(node, command, unique) if lease.has_room else None
+                    reply = lease.change(node, command, unique)
                 except Unknown as unknown:
                     missing = unknown.node
                     if unknown.name is not None:
                         await self._look_up(lease, missing, unknown.name)
                         continue
                 else:
-                    if reply is None and lease.behind:  # the next answer may bring what it lacks
+                    if reply is None and lease.behind and not waited:  # the next answer may bring what it lacks
+                        waited = True  # once: beside other changes it is always behind
                         await lease.round()
                         continue
                     self._bound_memory()
@@ -192,7 +198,8 @@ class WriteBehind(Partitions):
 
     async def _acquire(self, node: int, directory: int) -> bool:
         """Whether it is held now. While a predecessor's requests may come again only the metaservers know them."""
-        if not self._takes_leases or not self._policy.asks(directory, self.clock.monotonic()) or not self.settled():
+        asks = all(self._policy.asks(each, self.clock.monotonic()) for each in (node, directory))
+        if not (self._takes_leases and asks and self.settled()):
             return False
         home = self._homes.get(node >> NODE_BITS)
         async with self._acquiring:
@@ -243,9 +250,10 @@ class WriteBehind(Partitions):
             return await super()._wait_for(node, leased)
         async with self._acquiring:
             lease = self._numbered(node, leased.lease)
-        if lease is None:  # it has just ended, or its grant has never arrived
-            await self._homes[node >> NODE_BITS].send(r.Replay(leased.lease, 0, [], last=True))
-        elif leased.node in lease.held.nodes or leased.node in lease.leaving:
+            if lease is None:  # it has just ended, or its grant has never arrived
+                await self._homes[node >> NODE_BITS].send(r.Replay(leased.lease, 0, [], last=True))
+                return None
+        if leased.node in lease.held.nodes or leased.node in lease.leaving:
             await self._let_go(leased.node)
         else:
             if not leased.node:
@@ -264,9 +272,14 @@ class WriteBehind(Partitions):
         self.tell_loss(node)
 
     def tell_loss(self, node: int) -> None:
+        def answered(task: asyncio.Task[object]) -> None:
+            if self.calls.dead is None and not task.cancelled() and node not in self._lost:
+                (self._lost_folder / str(node)).unlink(missing_ok=True)
+
         if node in self._lost:
             self._lost.discard(node)
-            (self._lost_folder / str(node)).unlink(missing_ok=True)
+            if (task := asyncio.current_task()) is not None:
+                task.add_done_callback(answered)  # until then a successor may be asked again
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     def _lose(self, nodes: list[int]) -> None:

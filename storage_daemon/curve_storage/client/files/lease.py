@@ -35,6 +35,8 @@ _MOST_KEYS: Final = 256
 """Records of one file."""
 _NODE_WEIGHT: Final = 700
 """Bytes of memory for a node in the copy, beside what its lines tell."""
+_NAME_WEIGHT: Final = 400
+"""The same for a name that was looked up."""
 _RETRY: Final = 1.0
 
 _log = logs.get("files")
@@ -86,13 +88,15 @@ class Home:
 
 class Lease:
     """leaving: nodes that it has no more, each with the number of lines after which the metaservers have them as they
-    are. ending: it takes no more changes and answers nothing. over: nothing is left to send."""
+    are. ending: it takes no more changes and answers nothing. over: nothing is left to send. looked_up: names that
+    its copy has from the metaservers."""
 
     def __init__(self, number: int, home: Home, journal: Journal) -> None:
         self.number = number
         self.held = Held(keys.prefix(home.filesystem, home.partition))
         self.leaving: dict[int, int] = {}
         self.ending = self.over = False
+        self.looked_up = 0
         self.journal = journal
         self._home = home
         self._now = home.clock.monotonic
@@ -129,7 +133,7 @@ class Lease:
     @property
     def weight(self) -> int:
         """About the bytes of memory that its copy takes."""
-        return self.journal.size + _NODE_WEIGHT * len(self.held.nodes)
+        return self.journal.size + _NODE_WEIGHT * len(self.held.nodes) + _NAME_WEIGHT * self.looked_up
 
     # ---- while it is trusted
 
@@ -246,7 +250,7 @@ class Lease:
         last, count, size, now = self.ending, len(self._unsent), self.journal.size, self._now()
         changes = [line.command for line in self._unsent]
         reply = await self._home.send(r.Replay(self.number, self._reached, changes, last, self._home.numbers.scarce))
-        if reply.errno:
+        if reply.errno or (changes and not last and not reply.more):  # or the metaservers know no such journal
             return await self._refused()
         del self._unsent[:count]
         self._reached, self._sent_size = self._reached + count, size

@@ -24,6 +24,7 @@ from curve_storage.files.requests import (
     Leased,
     Query,
     Recall,
+    Renew,
     Reply,
     SetQuota,
     decode_reply,
@@ -103,9 +104,9 @@ class Partitions:
             while (await Partitions.ask(self, node, Recall(leased.lease, leased.node))).more:
                 await self.calls.pause(key, delay, deadline, reason, Unavailable(reason))
                 delay = min(1.5 * delay, 0.1)
-                if not self.session and self.clock.monotonic() - ticked >= 1.0:
-                    ticked = self.clock.monotonic()  # without a mount nothing else moves the partition's clock
-                    await self.change(node, SetQuota(None, None))
+                if self.clock.monotonic() - ticked >= 1.0:
+                    ticked = self.clock.monotonic()  # while no mount serves nothing else moves the partition's clock
+                    await Partitions.change(self, node, Renew() if self.session else SetQuota(None, None))
         finally:
             self._stall.done(key)
 
