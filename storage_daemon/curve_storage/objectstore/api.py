@@ -19,8 +19,8 @@ class ObjectStore(Protocol):
         """Makes the prefix, where that has to be done."""
         ...
 
-    async def put(self, name: str, data: bytes) -> None:
-        """Durable when it returns. May be repeated with the same data. Raises NoSpace."""
+    async def put(self, name: str, data: bytes | memoryview) -> None:
+        """Durable when it returns. May be repeated with the same data, which it does not keep. Raises NoSpace."""
         ...
 
     async def get(self, name: str, offset: int, length: int) -> bytes:

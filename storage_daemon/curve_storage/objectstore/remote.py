@@ -44,7 +44,7 @@ class RemoteStore:
     async def prepare(self) -> None:
         await self._call(protocol.PREPARE, Ask(self._filesystem))
 
-    async def put(self, name: str, data: bytes) -> None:
+    async def put(self, name: str, data: bytes | memoryview) -> None:
         await self._call(protocol.PUT, Ask(self._filesystem, name, checksum=crc32c(data)), data)
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
@@ -60,7 +60,7 @@ class RemoteStore:
     async def clear(self) -> None:
         await self._call(protocol.CLEAR, Ask(self._filesystem), least=_LONGEST)
 
-    async def _call(self, kind: int, ask: Ask, payload: bytes = b"", *, least: float = 0.0) -> memoryview:
+    async def _call(self, kind: int, ask: Ask, payload: bytes | memoryview = b"", *, least: float = 0.0) -> memoryview:
         """least: seconds that it may take."""
         try:
             try:
@@ -78,7 +78,7 @@ class RemoteStore:
                 todo=error.todo or "See the log of the object server",
             ) from error
 
-    async def _attempt(self, kind: int, ask: Ask, payload: bytes, least: float) -> memoryview:
+    async def _attempt(self, kind: int, ask: Ask, payload: bytes | memoryview, least: float) -> memoryview:
         channel, timeout = self._channels.channel(self._address), self._timeout
         try:
             reply = await channel.call(kind, encode(ask), payload, timeout=max(timeout, least))

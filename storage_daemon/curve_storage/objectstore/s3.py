@@ -48,7 +48,7 @@ class S3Store:
     async def prepare(self) -> None:
         """A prefix need not be made."""
 
-    async def put(self, name: str, data: bytes) -> None:
+    async def put(self, name: str, data: bytes | memoryview) -> None:
         with self._errors():
             await obstore.put_async(self._store, name, data, use_multipart=False)
 

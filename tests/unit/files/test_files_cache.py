@@ -16,6 +16,7 @@ from curve_storage.client.files import cache, cached_file, open_file
 from curve_storage.client.files.cache import Cache, Limits
 from curve_storage.client.files.cached_file import CachedFile, Stamp
 from curve_storage.client.files.mirror import Mirror
+from curve_storage.errors import Unavailable
 from curve_storage.files import requests as r
 from curve_storage.files.model import BLOCK, CHUNK, PIECE, Inode
 from curve_storage.units import KiB, MiB
@@ -228,7 +229,7 @@ async def test_who_reads_on_is_read_ahead_for_and_who_jumps_is_not(world: Any) -
     for offset in range(0, 4 * BLOCK, MiB):
         assert await reader.files.read(world.node, start + offset, MiB, 0) == bytes([offset // BLOCK]) * MiB
         if offset == BLOCK:
-            assert len(fetched) == 7, "all four blocks, of other records and the next chunk too"
+            await until(lambda: len(fetched) == 7)  # all four blocks, of other records and the next chunk too
     assert len(fetched) == 7
 
 
@@ -279,3 +280,23 @@ async def test_uploads_behind_a_refused_one_leave_no_objects_and_are_stored_late
     world.apply(r.Head(1, 1, 0), r.SetQuota(0, None))
     await mount.flush()
     assert await world.mount(2).read() == await mount.read() == DATA[: 3 * PIECE]
+
+
+async def test_the_data_of_an_upload_that_was_given_up_do_not_change_under_it(world: Any) -> None:
+    mount, late = world.mount(1), []
+    store = mount.files.objects.store
+    really = store.put
+
+    async def times_out_once(name: str, data: memoryview) -> None:
+        if not late:
+            late.append((name, data))
+            raise Unavailable("no answer")
+        await really(name, data)
+
+    store.put = times_out_once
+    parts = [random.Random(number).randbytes(BLOCK - 7 * number) for number in range(3)]
+    for number, part in enumerate(parts):
+        await mount.write(part, number * BLOCK, os.O_DSYNC)
+    await really(*late[0])
+    for number, part in enumerate(parts):
+        assert await world.mount(2).files.read(world.node, number * BLOCK, len(part), 0) == part

@@ -19,7 +19,8 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from curve_storage.files.model import BLOCK, PIECE, Inode
+from curve_storage.files.model import PIECE, Inode
+from curve_storage.units import MiB
 
 SUMS: Final = ".sums"
 _STAMP: Final = struct.Struct("<4Q")
@@ -115,8 +116,8 @@ class CachedFile:
         """To the next version, in which these ranges were written."""
         for start, end in ranges:
             low, high = min(up(start), end), max(start, end if end == stamp.size else down(end))
-            for at in range(low, high, BLOCK):
-                self.put(at, read(at, min(BLOCK, high - at)))
+            for at in range(low, high, MiB):
+                self.put(at, read(at, min(MiB, high - at)))
             for first, last in {(start, low), (max(low, high), end)}:
                 if first < last:
                     self._merge(first, read(first, last - first), stamp.size, len(ranges) <= _MOST_MERGED)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import mmap
 import struct
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -18,15 +19,17 @@ from curve_storage.client.stall import StallMonitor
 from curve_storage.errors import Corruption, CurveError, Unavailable
 from curve_storage.files.model import BLOCK, PIECE, Objects, Record
 from curve_storage.objectstore.api import ObjectStore
-from curve_storage.units import KiB
+from curve_storage.units import MiB
 
 T = TypeVar("T")
 _UPLOADS: Final = 6
 _READ_AHEAD: Final = 8
 """Blocks kept for programs that read on."""
 _COUNT_BITS: Final = 36
-LARGE: Final = 256 * KiB
-"""From here on reading data and summing them up is worth a thread."""
+_STEP: Final = MiB
+"""Larger objects are gathered and summed up in a thread, so much at a time."""
+_BUFFERS_KEPT: Final = 1.0
+"""Seconds after the last upload."""
 
 
 async def together(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
@@ -68,6 +71,8 @@ class RecordObjects:
         self._stall = stall
         self._count = generation << _COUNT_BITS
         self._uploads = asyncio.Semaphore(_UPLOADS)
+        self._buffers: list[memoryview] = []
+        self._idle: asyncio.TimerHandle | None = None
         self._blocks: OrderedDict[str, asyncio.Task[bytes]] = OrderedDict()
         self._spent: set[str] = set()
         """Those of them that were read to their end."""
@@ -77,19 +82,44 @@ class RecordObjects:
         self._count += 1
         objects = Objects(self._session, self._count)
 
-        def load(block: int) -> tuple[bytes, bytes]:
-            data = read(offset + block * BLOCK, min(BLOCK, length - block * BLOCK))
-            return data, checksums_of(data)
-
         async def put(block: int) -> bytes:
+            name, start, size = objects.name(node, block), offset + block * BLOCK, min(BLOCK, length - block * BLOCK)
             async with self._uploads:
-                data, sums = await asyncio.to_thread(load, block) if length >= LARGE else load(block)
-                await self._patiently(lambda: self.store.put(objects.name(node, block), data))
-                return sums
+                if size > _STEP:
+                    return await self._put_large(name, start, size, read)
+                data = read(start, size)
+                await self._patiently(lambda: self.store.put(name, data))
+                return checksums_of(data)
 
         names = objects.names(node, length)
         checksums = await all_or_undone(map(put, range(len(names))), lambda _: self.store.delete(names))
         return Record(offset, length, Objects(objects.session, objects.number, b"".join(checksums)))
+
+    async def _put_large(self, name: str, offset: int, size: int, read: Callable[[int, int], bytes]) -> bytes:
+        """Its checksums. Buffers are used again while uploads go on: fresh memory costs more than the copy into it."""
+        buffer = self._buffers.pop() if self._buffers else memoryview(mmap.mmap(-1, BLOCK, mmap.MAP_PRIVATE))
+        data, attempts = buffer[:size], 0
+
+        def load() -> bytes:
+            sums = []
+            for at in range(0, size, _STEP):
+                data[at : at + _STEP] = part = read(offset + at, min(_STEP, size - at))
+                sums.append(checksums_of(part))
+            return b"".join(sums)
+
+        def attempt() -> Awaitable[None]:
+            nonlocal attempts
+            attempts += 1
+            return self.store.put(name, data)
+
+        sums = await asyncio.to_thread(load)
+        await self._patiently(attempt)
+        if attempts == 1:  # one that was given up may still be reading it
+            self._buffers.append(buffer)
+            if self._idle is not None:
+                self._idle.cancel()
+            self._idle = asyncio.get_running_loop().call_later(_BUFFERS_KEPT, self._buffers.clear)
+        return sums
 
     async def delete(self, records: Iterable[tuple[int, Record]]) -> None:
         """Each with its node. Once: raises Unavailable."""
