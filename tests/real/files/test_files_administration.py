@@ -126,8 +126,9 @@ def test_data_in_s3(files: Files, s3: str, tmp_path: Path) -> None:
         said = files.curve("fs", "fsck", "ins3", status=8).stdout
         assert f"{stored[1].name} is missing" in said and said.endswith("2 files, 3 objects, 1 problems\n")
         assert "belong to no file" not in said
-        with pytest.raises(OSError, match="Input/output"), open(mounted.one / "file", "rb") as file:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            file.read()
+        files.curve("fs", "umount", mounted.one)  # its cache has the file
+        files.curve("fs", "mount", "ins3", mounted.one)
+        with pytest.raises(OSError, match="Input/output"):
+            (mounted.one / "file").read_bytes()
     files.curve("fs", "delete", "ins3", "--yes")
     assert not [path for path in (tmp_path / "bucket").glob("below/**/*") if path.is_file()]
