@@ -8,6 +8,7 @@ import itertools
 import random
 import stat
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,7 +23,7 @@ from curve_storage.errors import CurveError
 from curve_storage.files import requests as r
 from curve_storage.files.model import ROOT, Lock, Record
 from curve_storage.files.requests import LEASE_TTL
-from curve_storage.metaserver import queries
+from curve_storage.metaserver import check, queries
 from curve_storage.metaserver.partition import Partition
 from curve_storage.metaserver.recalls import Recalls
 
@@ -294,6 +295,23 @@ async def test_a_directory_that_another_has_wanted_is_not_taken_again_as_a_targe
     assert not _stored_lease(world, shared)
 
 
+async def test_who_has_waited_long_for_a_lease_gets_his_turn_before_the_next(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2, take_leases=False)
+    fresh = await other.make(ROOT, b"fresh", DIRECTORY)
+    work = await one.busy_in(b"a")
+    (lease,), now = one.behind._leases, one.behind.clock.monotonic()
+    one.behind.clock = SimpleNamespace(monotonic=lambda: now)
+    listing = asyncio.create_task(other.names(work))
+    while not lease.ending:
+        await asyncio.sleep(0)
+    now += 2  # so long it takes to give it back
+    await lease.ended()
+    for number in range(BUSY):
+        await one.make(fresh, b"%d" % number)
+    assert not _stored_lease(world, fresh)
+    await listing
+
+
 async def test_a_mount_goes_on_when_the_journal_of_a_living_lease_is_refused(mount: Mount, world: Any) -> None:
     """Another mount has used one of its numbers."""
     one, other = await mount(1), await mount(2)
@@ -462,6 +480,53 @@ async def test_write_behind_gives_what_changes_in_step_give(mount: Mount, seed: 
         assert ours == await _random_change(plain, rngs[1], tops[1]), f"change {number}"
     assert await _described(plain, tops[0]) == await _described(plain, tops[1])
     assert sum(len(each.changes) for _, each in holder.link.commands if isinstance(each, r.Replay)) > 50
+
+
+@pytest.mark.parametrize("expiring", [False, True])
+@pytest.mark.parametrize("seed", range(3))
+async def test_mounts_side_by_side_with_kills_leave_a_sound_tree(
+    mount: Mount, world: Any, seed: int, expiring: bool
+) -> None:
+    """While no lease expires no journal is refused, and the quota holds."""
+    world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 2000, 40))
+    rng, clients = random.Random(seed), {}
+
+    async def work(client: Client, top: int) -> None:
+        for _ in range(15):
+            with suppress(OSError):  # a directory on its way has gone
+                await _random_change(client, rng, top)
+
+    for generation in range(1, 10, 2):
+        for session in (1, 2):
+            clients[session] = await mount(session, generation)
+            clients[session].behind._policy.asks = lambda *_: rng.random() < 0.8
+        top = queries.answer(world.engine, r.Head(1, 1, 0), r.GetTree(b"claim")).trees[0].node
+        tasks = {n: [asyncio.create_task(work(each, top)) for _ in range(3)] for n, each in clients.items()}
+        for _ in range(rng.randrange(300)):
+            await asyncio.sleep(0)
+        victim = rng.choice([1, 2])
+        clients[victim].link.up.clear()
+        for _ in range(50):
+            await asyncio.sleep(0)
+        if expiring:
+            world.wait(int(LEASE_TTL) + 1)
+            await asyncio.sleep(0.02)
+        if rng.random() < 0.5:
+            clients.pop(victim).behind.stop()
+            for task in tasks.pop(victim):
+                task.cancel()
+            await mount(victim, generation + 1, take_leases=False)
+        else:
+            clients[victim].link.up.set()
+        await asyncio.wait_for(asyncio.gather(*itertools.chain(*tasks.values())), 30)
+        for each in clients.values():
+            await each.behind.give_back()
+            each.behind.stop()
+        clients.clear()
+    partition = Partition(world.engine, 1, 0)
+    assert list(check.problems(partition)) == []
+    usage = partition.tree(top).usage
+    assert expiring or (usage.bytes <= 2000 and usage.files <= 40 and not list(world.folder.glob("mount*/lost/*")))
 
 
 def test_a_directory_that_others_want_rests_ever_longer() -> None:

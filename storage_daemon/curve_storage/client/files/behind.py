@@ -229,6 +229,8 @@ class WriteBehind(Partitions):
     def _begin(self, lease: Lease) -> None:
         async def live() -> None:
             await lease.run()
+            if lease.wanted is not None:
+                self._policy.make_way(lease.wanted, self.clock.monotonic())
             self._leases = tuple(each for each in self._leases if each is not lease)
             await lease.forget()
 

@@ -89,7 +89,7 @@ class Home:
 class Lease:
     """leaving: nodes that it has no more, each with the number of lines after which the metaservers have them as they
     are. ending: it takes no more changes and answers nothing. over: nothing is left to send. looked_up: names that
-    its copy has from the metaservers."""
+    its copy has from the metaservers. wanted: the directory for which it was recalled, see `LeasePolicy.wanted`."""
 
     def __init__(self, number: int, home: Home, journal: Journal) -> None:
         self.number = number
@@ -97,6 +97,7 @@ class Lease:
         self.leaving: dict[int, int] = {}
         self.ending = self.over = False
         self.looked_up = 0
+        self.wanted: int | None = None
         self.journal = journal
         self._home = home
         self._now = home.clock.monotonic
@@ -291,7 +292,8 @@ class Lease:
                 continue
             if reply.more:
                 holding = self.held.nodes.get(reply.number)
-                self._home.on_wanted(reply.number if holding is None else holding.directory)
+                self.wanted = reply.number if holding is None else holding.directory
+                self._home.on_wanted(self.wanted)
                 self.end()
 
     async def forget(self) -> None:

@@ -34,10 +34,14 @@ class LeasePolicy:
 
     def wanted(self, directory: int, now: float) -> None:
         """By another. directory 0: not for a node, but for the lease's share of a quota."""
-        self._none_until = max(self._none_until, now + (_MOMENT if directory else _SHORT_REST))
+        self.make_way(directory, now)
         until, before = self._rests.get(directory, (now, 0.0))
         rest = min(2 * before, _LONGEST_REST) if before and now - until < _LONGEST_REST else FIRST_REST
         self._rest(directory, now + rest, rest)
+
+    def make_way(self, directory: int, now: float) -> None:
+        """Again when a lease that was `wanted` is over, however long that has taken."""
+        self._none_until = max(self._none_until, now + (_MOMENT if directory else _SHORT_REST))
 
     def of_no_use(self, directory: int, now: float) -> None:
         """This mount has had to go to the metaservers for it all the same."""
