@@ -194,8 +194,9 @@ def test_who_could_map_it_for_writing_waits_for_the_readers_or_is_refused(cached
             with pytest.raises(OSError) as raised:
                 os.open(cached.here, os.O_RDWR)
             assert raised.value.errno == errno.ETXTBSY and whole(reader) == DATA
+            noted = (cached.folder / "handles").read_bytes()
             waiting = pool.submit(os.open, cached.here, os.O_RDWR)
-            cached.there.read_bytes()
+            until(lambda: (cached.folder / "handles").read_bytes() != noted)
             assert not waiting.done()
         with open(waiting.result(), "r+b") as writer, mmap.mmap(writer.fileno(), 0) as memory:
             memory[:3] = b"new"
