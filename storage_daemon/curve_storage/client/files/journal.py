@@ -55,7 +55,7 @@ class Journal:
 
     def read(self) -> list[Line]:
         """What a process before this one has written. A line that was cut short was never answered."""
-        data, at, lines = memoryview(self.path.read_bytes()), 0, []
+        data, at, lines = memoryview(self.path.read_bytes()), 0, list[Line]()
         while at + _HEAD.size <= len(data):
             length, checksum = _HEAD.unpack_from(data, at)
             body = data[at + _HEAD.size : at + _HEAD.size + length]
