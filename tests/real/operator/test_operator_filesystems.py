@@ -80,6 +80,16 @@ class Site:
         assert found is not None
         return await connect_cluster(self.kube, self._mds, interpret(found, default_image=""))
 
+    async def grow(self) -> None:
+        """The store of `shared`, whose claim is bound as by a driver."""
+        claim = ("v1", "PersistentVolumeClaim", "curve-objects-shared", self.namespace)
+        await self.kube.patch(*claim, {"status": {"phase": "Bound"}}, subresource="status")
+        larger = {"spec": {"objectServer": {"size": "20Gi"}}}
+        await self.kube.patch(names.API, FILESYSTEM, "shared", self.namespace, larger)
+        status = await self.until(FILESYSTEM, "shared", lambda status: status["observedGeneration"] == 2)
+        found = await self.kube.get(*claim)
+        assert found and found["spec"]["resources"]["requests"]["storage"] == "20Gi", status["message"]
+
     async def left(self, api: str, kind: str) -> list[str]:
         found = await self.kube.list(api, kind, self.namespace, f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}")
         return [item["metadata"]["name"] for item in found if not item["metadata"].get("deletionTimestamp")]
@@ -89,6 +99,8 @@ class Site:
 async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     namespace = f"site-{names.short_hash(str(tmp_path))}"
     kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
+    block = {"metadata": {"name": "curve-block"}, "provisioner": "block.csi.curve.io", "allowVolumeExpansion": True}
+    kubernetes.make({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", **block})
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     (tmp_path / "etcd").mkdir()
     with EtcdCluster(tmp_path / "etcd") as etcd:
@@ -137,6 +149,8 @@ async def test_a_file_system_with_its_own_store_from_nothing_to_nothing(site: Si
     await site.until(FILESYSTEM, "shared", ready)
     assert (await administration.usage(cluster, "shared")).most_bytes == 2 * GiB
     assert list((site.pods.folder / "curve-objects-shared").rglob("filesystem")), "its mark is not on the claim"
+
+    await site.grow()
 
     await trees.create(cluster, "shared", "claim", most_bytes=GiB)
     mount = pb.Mount(id=7, node="n1", path="/mnt")
