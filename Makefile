@@ -13,7 +13,7 @@ export PATH := $(BIN):$(PATH)
 # `make test ALL=1`: also the slow tests whose turn it is not; so with unit, sim, real and box.
 SUITE := python tests/suite.py $(if $(ALL),--all)
 
-.PHONY: help setup proto crds docs check unit compiled sim real box test packages tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos playground lock
+.PHONY: help setup proto crds docs check unit compiled sim real box test packages tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos conformance playground lock
 
 help: ## This list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -94,6 +94,10 @@ bench-peers: tools compiled ## The same beside Ceph and GlusterFS on the same di
 bench-compare: tools ## Two commits alternately: make bench-compare A=main~1 B=main JOBS=write_4k_qd32
 	@test -n "$(A)" -a -n "$(B)" || { echo "bench-compare: say which commits: make bench-compare A=main~1 B=main"; exit 2; }
 	python -m bench.compare $(A) $(B) $(if $(JOBS),--jobs $(JOBS)) $(if $(ROUNDS),--rounds $(ROUNDS))
+
+conformance: tools ## pjdfstest and fsx in the shared file system; needs cargo, and builds them once
+	cargo install -q --locked --root $(CURVE_CACHE)/suites pjdfstest@0.2.2 fsx@0.3.2
+	PATH=$(CURVE_CACHE)/suites/bin:$$PATH pytest tests/real/files/conformance.py
 
 bench-stalls: tools ## Longest wait of I/O when a chunkserver, an MDS or a data process dies
 	python -m bench.stalls
