@@ -12,7 +12,7 @@ from pathlib import Path
 
 KINDS = ("consensus", "log", "copyset", "cluster", "files")
 COUNT = 120
-"""Of each kind. About three minutes with two workers on a machine with two cores."""
+"""Of each kind. Some minutes with two workers on a machine with two cores."""
 IN_TURN = 40
 """The first of them: so many where tests take turns."""
 CODE = ("storage_daemon/curve_storage", "tests/sim")

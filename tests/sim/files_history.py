@@ -22,7 +22,7 @@ its lease."""
 
 @dataclass(eq=False)
 class Call:
-    """mount: its session. error: errno. line: of the trace, when it ended."""
+    """mount: its session. error: errno. line: of the trace, when it ended. synced: it includes an fsync."""
 
     mount: int
     kind: str
@@ -32,6 +32,9 @@ class Call:
     error: int = 0
     result: Any = None
     line: int = 0
+    synced: bool = False
+    time: float = 0.0
+    """Seconds of the world when it began."""
 
     @property
     def succeeded(self) -> bool:
@@ -54,6 +57,8 @@ class Silence:
     start: int
     end: float
     seconds: float
+    time: float = NEVER
+    """Seconds of the world at its start."""
 
 
 class FileHistory:
@@ -75,7 +80,7 @@ class FileHistory:
         return self._moment
 
     def begin(self, mount: int, kind: str, *arguments: Any) -> Call:
-        return Call(mount, kind, arguments, self.now(), line=len(self.world.trace))
+        return Call(mount, kind, arguments, self.now(), line=len(self.world.trace), time=self.world.scheduler.time)
 
     def end(self, call: Call, result: Any = None, error: int = 0) -> None:
         call.done, call.result, call.error = self.now(), result, error
@@ -88,6 +93,8 @@ class FileHistory:
 
     def losses(self, call: Call) -> list[Silence]:
         """Those by which its effect may have been lost: no fsync of that mount has come between."""
+        if call.synced:
+            return []
         synced = min(
             (
                 each.done

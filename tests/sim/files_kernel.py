@@ -66,6 +66,8 @@ class Device:
         self._reader: tuple[ProcessLoop, Callable[[], None]] | None = None
         self._calling: ProcessLoop | None = None
         self._ended = False
+        self.traps: list[tuple[frozenset[int], Callable[[], None]]] = []
+        """Each is called once, just before a request with one of its opcodes is answered with success."""
 
     def waiting(self) -> list[str]:
         return [f"{Opcode(head[0]).name} of {head[1]}" for head, _, _ in self._requests.values()]
@@ -123,8 +125,12 @@ class Device:
         return size
 
     def write(self, data: bytes) -> int:
-        self._step()
         _, error, unique = abi.OUT_HEADER.unpack_from(data)
+        if not error and unique in self._read and self._process.alive:
+            for trap in [each for each in self.traps if self._requests[unique & ~abi.RESEND_BIT][0][0] in each[0]]:
+                self.traps.remove(trap)
+                trap[1]()
+        self._step()
         body = data[abi.OUT_HEADER.size :]
         if not unique and error == abi.Notify.RESEND:
             self._process.world.counts["requests repeated"] += len(self._read)

@@ -29,8 +29,8 @@ class Ledger:
         self.filesystem = 0
         self.named: set[str] = set()
         self._results: dict[int, Any] = {}
-        self._heard: dict[int, int] = {}
-        """By mount: the partition's clock at its last command."""
+        self._heard: dict[int, tuple[int, float]] = {}
+        """By mount: the partition's clock and the world's at its last command."""
         self._records: list[tuple[bytes, bytes]] = []
         world.store.on_delete = self._deleted
 
@@ -63,11 +63,12 @@ class Ledger:
 
     def _hear(self, mount: int, clock: int) -> None:
         history, now = self.history, self.history.now()
-        seconds = (clock - self._heard.get(mount, clock)) / 1000
+        before, time = self._heard.get(mount, (clock, 0.0))
+        seconds = (clock - before) / 1000
         if seconds >= _NOTED:
-            history.silences.append(Silence(mount, history.last_heard[mount], now, seconds))
+            history.silences.append(Silence(mount, history.last_heard[mount], now, seconds, time))
             self.world.note("-", f"mount {mount} is heard at moment {now}, after {seconds:.1f} s")
-        self._heard[mount], history.last_heard[mount] = clock, now
+        self._heard[mount], history.last_heard[mount] = (clock, self.world.scheduler.time), now
 
     def _deleted(self, name: str) -> None:
         if name in self.named:

@@ -13,7 +13,7 @@ from errno import EEXIST, EINVAL, EIO, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY, ESTAL
 from typing import Any, NamedTuple
 
 from cluster_checker import Broken
-from files_history import NEVER, Call, FileHistory, Silence
+from files_history import LEASE, NEVER, Call, FileHistory, Silence
 
 from curve_storage.fuse.abi import RENAME_EXCHANGE, RENAME_NOREPLACE
 
@@ -191,7 +191,10 @@ class Names:
             if unknown:
                 until = max(call.begun, history.lost.get(call.mount, 0), history.last_heard.get(call.mount, 0)) + 0.5
             promised = call.kind in ("make", "remove", "rename") and history.promised(call, call.arguments[0])
-            steps.append(_Step(call, until, unknown, history.losses(call), promised))
+            losses = history.losses(call)
+            if call.kind not in _CHANGES:  # by then no lease is of any use
+                losses = [loss for loss in losses if call.time < loss.time + LEASE or call.done > loss.end]
+            steps.append(_Step(call, until, unknown, losses, promised))
         return steps
 
     def _next(self, steps: list[_Step], due: list[int], place: _Place) -> Iterator[_Place]:

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import random
 import zlib
+from collections.abc import Callable
 from typing import Any
 
 import cluster_simulation
@@ -23,18 +24,25 @@ from files_world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files import administration
+from curve_storage.fuse.abi import Opcode
 from curve_storage.metaserver import keys
 from curve_storage.proto import mds_pb2 as pb
 
 EVENTS = 300
-"""Pieces of work of programs, and faults, in a life."""
+"""Pieces of work of programs in a life."""
 _WITHIN = 120.0
-_LOAD_WITHIN = 200.0
+_LOAD_WITHIN = 90.0
 _MOST_OF_ALL = 12
 _OF_CLUSTERS = {
     "crash": 5, "crash in the middle": 6, "power": 1, "pause": 3, "partition": 3, "one-way": 3, "heal": 9, "reset": 4,
     "slow disk": 1, "wall clock": 1, "hang": 1, "lose a disk": 1,
 }  # fmt: skip
+_OF_NODES = ("takeover", "node lost", "node cut off")
+_CHANGES = frozenset(
+    {Opcode.CREATE, Opcode.MKDIR, Opcode.LINK, Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2}
+)
+_OF_CONTENTS = frozenset({Opcode.WRITE, Opcode.FLUSH, Opcode.SETATTR, Opcode.FALLOCATE, Opcode.SETLK})
+_SYNCS = frozenset({Opcode.FSYNC, Opcode.FSYNCDIR})
 
 
 class Administrator(Director):
@@ -61,15 +69,18 @@ class Administrator(Director):
 class FileFaults(Faults):
     world: FilesWorld
 
-    def __init__(self, world: FilesWorld, director: Director, focus: str) -> None:
+    def __init__(self, world: FilesWorld, director: Director, focus: str, busy: bool) -> None:
         super().__init__(world, director, focus)
         self.interval = self.rng.choice((0.3, 0.8, 2.0))
         self.actions |= {
             "takeover": self.takeover, "hand-over": self.hand_over, "node lost": self.lose_node,
             "node cut off": self.cut_off, "store away": self.store_away, "MDS away": self.mds_away,
         }  # fmt: skip
-        weights = {**_OF_CLUSTERS, "takeover": 8, "hand-over": 2, "store away": 2, "MDS away": 1}
+        weights: dict[str, float] = {**_OF_CLUSTERS, "takeover": 8, "hand-over": 2, "store away": 2, "MDS away": 1}
         weights |= {"node lost": self.rng.choice((0, 1)), "node cut off": self.rng.choice((0, 1))}
+        if busy:
+            weights = {name: weight / 6 if name in _OF_CLUSTERS else weight for name, weight in weights.items()}
+            weights |= {"heal": 3, "store away": 0.3, "MDS away": 0.2}
         if focus:
             weights[focus] = _MOST_OF_ALL
         self.names, self.weights = list(weights), list(weights.values())
@@ -122,12 +133,28 @@ class FileFaults(Faults):
         self.world.note("fault", f"{process.name} stands still for {seconds:.2f} s")
         process.paused_until = max(process.paused_until, self.world.scheduler.time + seconds)
 
+    def _at_an_answer(self, among: frozenset[int], fault: Callable[[FileNode], None]) -> None:
+        """Just before some node gives the next of this kind."""
+        node = self.rng.choice(self.world.nodes)
+        if len(node.kernel.device.traps) < 2:
+            node.kernel.device.traps.append((among, lambda: fault(node) if self.world.storm else None))
+
+    def _after_an_answer(self, among: frozenset[int], fault: Callable[[FileNode], None]) -> None:
+        delay, world = self.rng.choice((0.001, 0.03, 0.3)) * self.rng.random(), self.world
+        self._at_an_answer(among, lambda node: world.scheduler.later(delay, lambda: world.storm and fault(node)))
+
     def takeover(self) -> None:
-        """kill -9 of a data process, after some callbacks, answers or file operations."""
-        process = self.rng.choice(self.world.nodes).process
+        """kill -9 of a data process: when it has done a request and not said so, or after some of its steps."""
+        if self.rng.random() < 0.5:
+            self._at_an_answer(self.rng.choice((_CHANGES, _OF_CONTENTS, _SYNCS)), lambda node: self._kill(node, 1))
+        else:
+            self._kill(self.rng.choice(self.world.nodes), self.rng.randint(1, self.rng.choice((10, 100, 300))))
+
+    def _kill(self, node: FileNode, steps: int) -> None:
+        process = node.process
         if not process.alive or process.crash_after:
             return
-        process.crash_after, life = self.rng.randint(1, self.rng.choice((10, 100, 300))), process.lives
+        process.crash_after, life = steps, process.lives
 
         def look() -> None:
             if process.lives == life and process.told != life:
@@ -149,17 +176,22 @@ class FileFaults(Faults):
         node.hand_over(lambda: self._replace(node.process))
 
     def lose_node(self) -> None:
-        node = self.rng.choice(self.world.nodes)
+        self._after_an_answer(self.rng.choice((_CHANGES, _OF_CONTENTS, _SYNCS)), self._lose)
+
+    def _lose(self, node: FileNode) -> None:
         if node.programs.alive:
             self.world.note("fault", f"loss of power of {node.process.name}")
             node.lose()
             self._restart_later(node.process)
 
     def cut_off(self) -> None:
+        self._after_an_answer(self.rng.choice((_CHANGES, _CHANGES, _OF_CONTENTS)), self._cut)
+
+    def _cut(self, node: FileNode) -> None:
         """For longer than leases last, or locks."""
         if self._cut_off:
             return
-        name, seconds = self.rng.choice(self.world.nodes).process.name, self.rng.choice((7.0, 15.0, 40.0))
+        name, seconds = node.process.name, self.rng.choice((7.0, 22.0, 22.0, 40.0))
         self.world.note("fault", f"{name} is cut off for {seconds:g} s")
         self._cut_off = {link for other in self._names() for link in ((name, other), (other, name))}
         self.network.set_cut(self.network.cut | self._cut_off)
@@ -191,7 +223,8 @@ class FilesLife(Life):
         self.seed, self.events = seed, events
         self.world = world = FilesWorld(seed)
         rng = random.Random(f"files {seed}")
-        volumes, nodes = rng.random() < 0.15, rng.choice((2, 3))
+        busy = rng.random() < 0.5 or focus in _OF_NODES  # with leases, which need a cluster that mostly works
+        volumes, nodes = rng.random() < 0.3 and not busy, rng.choice((2, 3))
         world.lease_settings = {
             "BUSY": rng.choice((1, 1, 3)),
             "FIRST_REST": rng.choice((0.1, 0.1, 10.0)),
@@ -202,16 +235,18 @@ class FilesLife(Life):
             "MOST_WEIGHT": rng.choice((20_000, 1 << 20, 1 << 20)),
             "_MOST_UNSENT": 30_000,
         }
+        if busy:
+            world.lease_settings |= {"BUSY": 1, "FIRST_REST": 0.1, "_LONGEST_REST": 0.2, "IDLE_AFTER": 10.0}
         world.unasked_flushes = rng.choice((0.0, 0.01))
         world.level_after, world.paces = 0.5, (0.3, 1.0)
         world.log_segments, world.checkpoint_seconds = rng.choice(((4,), (4,), (12,))), rng.choice((60.0, 3.0))
         world.chunkservers += [MetaMachine(world, number) for number in range(1, rng.choice((4, 4, 5)))]
         world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if volumes]
-        self.load = Workload(world, nodes, patient=seed % 3 == 2)
+        self.load = Workload(world, nodes, patient=seed % 3 == 2 and not focus, busy=busy)
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
         self.history = History(world)
         self.director = Administrator(world, self.history, volumes)
-        self.faults = FileFaults(world, self.director, focus)
+        self.faults = FileFaults(world, self.director, focus, busy)
 
     def clients(self) -> list[Process]:
         return [*super().clients(), *(each for node in self.world.nodes for each in (node.process, node.programs))]
@@ -227,8 +262,8 @@ class FilesLife(Life):
         self.faults.start()
         self._watch_logs()
         self._watch_replicas()
-        deadline, start = world.scheduler.time + _LOAD_WITHIN, world.events
-        while world.scheduler.time < deadline and world.events - start < self.events:
+        deadline = world.scheduler.time + _LOAD_WITHIN
+        while world.scheduler.time < deadline and world.counts["pieces of work"] < self.events:
             world.step()
         self._settle()
         try:

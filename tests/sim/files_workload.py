@@ -31,9 +31,10 @@ _MADE_WITH = (0o644, 0o755, 0o777)
 
 class Workload:
     """strangers: share of the work in other nodes' directories. syncs: share of changes that an fsync follows. patient:
-    the life goes on until files without a name are gone, and some are open for longer than that takes."""
+    the life goes on until files without a name are gone, and some are open for longer than that takes. busy: much
+    work on names, which gets leases."""
 
-    def __init__(self, world: FilesWorld, nodes: int, *, patient: bool) -> None:
+    def __init__(self, world: FilesWorld, nodes: int, *, patient: bool, busy: bool) -> None:
         self.world = world
         self.patient = patient
         self.rng = rng = random.Random(world.rng.getrandbits(64))
@@ -42,6 +43,8 @@ class Workload:
         self.syncs = rng.choice((0.02, 0.2))
         self.pace = rng.choice((0.1, 0.4, 1.0))
         self.share_of_names = rng.choice((0.2, 0.6, 0.9))
+        if busy:
+            self.pace, self.share_of_names, self.strangers = 0.3, 0.85, rng.choice((0.03, 0.15))
         self.names = Names(world.history)
         self.files = {(home, name): SharedFile(world.history) for home in self.homes for name in (b"f", b"g")}
         self.logs = {home: Log() for home in self.homes}
@@ -66,7 +69,7 @@ class Workload:
         while not self.ready:
             await asyncio.sleep(0.05)
         await program.find_homes()
-        await asyncio.gather(*(program.run() for _ in range(3)))
+        await asyncio.gather(program.watch(), *(program.run() for _ in range(3)))
         await program.rest()
         self.idle.add(node.mount)
         while not world.counts["verify"]:
@@ -91,6 +94,7 @@ class Program:
         self.kernel, self.mount, self.home = node.kernel, node.mount, home
         self._tops: list[Seen] = []
         self._kept: list[Seen] = []
+        self._made: list[Seen] = []
         self._beside: list[asyncio.Task[None]] = []
 
     async def prepare(self) -> None:
@@ -117,13 +121,20 @@ class Program:
         while not self.world.calm:
             await asyncio.sleep(rng.expovariate(1 / load.pace))
             for _ in range(rng.choice((1, 1, 4))):
-                self.world.events += 1
+                self.world.counts["pieces of work"] += 1
                 if rng.random() < load.share_of_names:
                     await rng.choice(of_names)(await self._directory())
                 else:
                     await rng.choice((self._edit, self._edit, self._edit, self._append, self._borrow))(
                         self._some_home()
                     )
+
+    async def watch(self) -> None:
+        """Looks at what it has made last: that goes on while all others wait."""
+        while not self.world.calm:
+            await asyncio.sleep(self.rng.uniform(0.5, 2.0))
+            for seen in self._made[-2:]:
+                await self._stat(seen, seen)
 
     async def rest(self) -> None:
         while self._beside:
@@ -228,13 +239,14 @@ class Program:
         if seen.tag != tag:
             await self.close(handle)
             return
+        self._made.append(seen)
         fill, synced = self._named("fill", tag), self.rng.random() < self.load.syncs
         write = self.call("write", tag)
         await self.must(write, self.kernel.write_through(handle, 0, marked(tag, self.rng.choice(_SIZES))))
         if synced:
             sync = await self.sync(tag, self.kernel.sync(handle))
             self.history.end(fill, error=write.error or sync.error)
-            self.history.syncs.append(Call(self.mount, "sync", (tag,), fill.done + 0.1, fill.done + 0.2, fill.error))
+            fill.synced = fill.succeeded
         close = await self.close(handle)
         if not synced:
             self.history.end(fill, error=write.error or close.error)

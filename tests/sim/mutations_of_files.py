@@ -8,15 +8,18 @@ import pytest
 from mutations import FILES, mutation
 
 from curve_storage.client.files import staging
+from curve_storage.client.files.behind import WriteBehind
 from curve_storage.client.files.chores import Chores
 from curve_storage.client.files.filesystem import Filesystem
+from curve_storage.client.files.journal import Journal
+from curve_storage.client.files.lease import Lease
 from curve_storage.client.files.locking import Locking
 from curve_storage.client.files.objects import RecordObjects
 from curve_storage.errors import Unavailable
-from curve_storage.metaserver import keys, locks, sessions
+from curve_storage.metaserver import keys, locks, partition, sessions
 from curve_storage.metaserver.engine import Frozen
 from curve_storage.metaserver.machine import Machine
-from curve_storage.metaserver.partition import Partition
+from curve_storage.metaserver.partition import NOBODY, Occupied, Partition
 from curve_storage.metaserver.service import MetaService
 
 
@@ -138,3 +141,68 @@ def usage_never_falls(patch: pytest.MonkeyPatch) -> None:
         original(self, inode, max(0, size), max(0, files), **how)
 
     patch.setattr(Partition, "count", count)
+
+
+# --- write-behind ----------------------------------------------------------------------------------------------------
+
+
+@mutation("A new data process does not send the journal of the one before", FILES, "takeover")
+def journals_end_with_their_process(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Journal, "read", lambda self: [])
+
+
+@mutation("A new data process does again what the journal has, when the kernel repeats it", FILES, "takeover")
+def journals_give_no_answers(patch: pytest.MonkeyPatch) -> None:
+    original = Lease.recover
+
+    async def recover(self: Any) -> list[Any]:
+        await original(self)
+        return []
+
+    patch.setattr(Lease, "recover", recover)
+
+
+@mutation("fsync does not wait for the journal", FILES, "node lost")
+def syncs_do_not_wait_for_the_journal(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(WriteBehind, "sync", _nothing)
+
+
+@mutation("A question about a node that another mount has under a lease is answered without a recall", FILES)
+def questions_recall_nothing(patch: pytest.MonkeyPatch) -> None:
+    original = Partition._under_another
+
+    def under_another(self: Any, inode: Any) -> None:
+        try:
+            original(self, inode)
+        except Occupied:
+            if self._passes == NOBODY:
+                raise
+            inode.lease = 0
+
+    patch.setattr(Partition, "_under_another", under_another)
+
+
+@mutation("A lease that is wanted is given back without the rest of its journal", FILES)
+def recalled_journals_are_dropped(patch: pytest.MonkeyPatch) -> None:
+    original = Lease.end
+
+    def end(self: Any) -> None:
+        self._unsent.clear()
+        original(self)
+
+    patch.setattr(Lease, "end", end)
+
+
+@mutation("A mount that is cut off trusts its lease for ever", FILES, "node cut off")
+def leases_are_trusted_for_ever(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Lease, "trusted", property(lambda self: not self.ending))
+
+
+@mutation("A lease ends after a moment, although its mount is heard", FILES)
+def leases_end_early(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(partition, "LEASE_TTL", 0.3)
+
+
+@mutation("A journal that was refused is lost without a word", FILES, "node cut off")
+def lost_journals_are_not_told(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(WriteBehind, "_lose", lambda self, nodes: None)

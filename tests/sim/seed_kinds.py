@@ -23,7 +23,7 @@ def _cluster(seed: int) -> None:
 def _files(seed: int) -> None:
     import files_simulation
 
-    files_simulation.run(seed)
+    files_simulation.run(seed, focus={0: "takeover", 1: "node lost", 2: "node cut off"}.get(seed % 10, ""))
 
 
 def _log(seed: int) -> None:
