@@ -116,6 +116,8 @@ def rename(partition: Partition, wanted: Rename) -> Reply:
     if source.tree != target.tree:
         refuse(errno.EXDEV)
     _refuse_loop(partition, inode, target)
+    if there is not None and there.node == source.node and not wanted.exchange:
+        _check_removal(source, inode.is_directory)  # while it still has this entry
     _leave(partition, source, wanted.name, entry, time)
     if there is None:
         # In the same directory it keeps its place: a listing meets it once.
