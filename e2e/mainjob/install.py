@@ -16,6 +16,8 @@ NAMESPACE = "curve-system"
 CLUSTER = "curve"
 STORAGE_CLASS = "curve-block"
 XFS_CLASS = "curve-block-xfs"
+FILES_CLASS = "curve-fs"
+FILESYSTEM = "shared"
 CHARTS = Path(__file__).resolve().parents[2] / "charts"
 HEALTHY_PATIENCE = 300.0
 DISK = 6 * GiB
@@ -44,8 +46,9 @@ def storage_class(name: str, filesystem: str) -> dict[str, Any]:
     }
 
 
-def values(names: dict[str, str]) -> dict[str, dict[str, Any]]:
-    """Chart → values for the box. names: short → full image name (`images.references()`)."""
+def values(names: dict[str, str], files: bool = True) -> dict[str, dict[str, Any]]:
+    """Chart → values for the box. names: short → full image name (`images.references()`). files: with the shared
+    file system, as by default."""
     product = split(names["curve"])
     return {
         "curve-operator": {"image": product},
@@ -62,10 +65,12 @@ def values(names: dict[str, str]) -> dict[str, dict[str, Any]]:
                 },
             },
             "storageClasses": [storage_class(STORAGE_CLASS, "ext4"), storage_class(XFS_CLASS, "xfs")],
+            "filesystem": {"enabled": files},
         },
         "curve-csi": {
             "image": product,
             "cluster": {"name": CLUSTER},
+            "drivers": {"fs": files},
             "sidecars": {
                 "provisioner": {"image": split(names["csi-provisioner"])},
                 "attacher": {"image": split(names["csi-attacher"])},
@@ -78,10 +83,11 @@ def values(names: dict[str, str]) -> dict[str, dict[str, Any]]:
 class Installation:
     """The three releases on one box. Every method may be repeated."""
 
-    def __init__(self, box: Box, progress: Progress) -> None:
+    def __init__(self, box: Box, progress: Progress, *, files: bool = True) -> None:
+        self._files = files
         self._box = box
         self._progress = progress
-        self._values = values(images.references())
+        self._values = values(images.references(), files)
 
     def install(self) -> None:
         """Installs or upgrades everything and returns when the cluster is healthy and every node serves volumes."""
@@ -92,6 +98,29 @@ class Installation:
         with self._progress.step("helm upgrade --install curve-csi"):
             self._release("curve-csi")
         self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_PATIENCE)
+
+    def await_filesystem(self) -> None:
+        """Its store is a claim of block volumes, so it comes after them."""
+        self._box.wait("CurveFilesystem ready", self.filesystem_ready, HEALTHY_PATIENCE)
+
+    def filesystem_ready(self) -> bool:
+        status = self._box.get("curvefilesystem", FILESYSTEM, "-n", NAMESPACE).get("status", {})
+        return any((each["type"], each["status"]) == ("Ready", "True") for each in status.get("conditions", []))
+
+    def remove_filesystems(self) -> None:
+        """With their stores. Refused while claims are in them."""
+        box = self._box
+        if box.kubectl("get", "crd", "curvefilesystems.operator.curve.io", "--ignore-not-found").strip():
+            delete = ("delete", "curvefilesystem", "--all", "-n", NAMESPACE, "--wait=false")
+            box.wait("file systems may go", lambda: box.kubectl(*delete) or True, 180, every=2)  # their status lags
+            box.wait("file systems gone", lambda: not box.get("curvefilesystem", "-n", NAMESPACE)["items"], 180)
+
+        def stores() -> bool:
+            return any(
+                item["spec"].get("claimRef", {}).get("namespace") == NAMESPACE for item in box.get("pv")["items"]
+            )
+
+        box.wait("their stores gone", lambda: not stores(), 180)
 
     def install_operator(self) -> None:
         """The operator alone; returns at once."""
@@ -132,7 +161,8 @@ class Installation:
         return True
 
     def uninstall(self) -> None:
-        """In the order that lets finalizers work: driver, cluster (waits until it is gone), operator."""
+        """In the order that lets finalizers work: file systems, driver, cluster (waits until it is gone), operator."""
+        self.remove_filesystems()
         self._box.helm("uninstall", "curve-csi", "--namespace", NAMESPACE, "--ignore-not-found")
         self._box.wait("the cluster says that it has no volumes", self._empty, HEALTHY_PATIENCE)
         self._box.helm("uninstall", "curve-cluster", "--namespace", NAMESPACE, "--ignore-not-found")
@@ -161,12 +191,12 @@ class Installation:
             status = self._box.get("daemonset", kind, "-n", NAMESPACE)["status"]
             if status.get("numberReady", 0) < nodes:
                 return False
-        controller = self._box.get("deployment", "curve-csi-controller", "-n", NAMESPACE)["status"]
-        if not controller.get("availableReplicas"):
-            return False
+        for name in ["curve-csi-controller"] + ["curve-csi-fs-controller"] * self._files:
+            if not self._box.get("deployment", name, "-n", NAMESPACE)["status"].get("availableReplicas"):
+                return False
         drivers = [
             driver["name"]
             for node in self._box.get("csinodes")["items"]
             for driver in node["spec"].get("drivers") or []
         ]
-        return drivers.count("block.csi.curve.io") >= nodes
+        return all(drivers.count(name) >= nodes for name in ["block.csi.curve.io"] + ["fs.csi.curve.io"] * self._files)

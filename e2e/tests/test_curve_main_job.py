@@ -15,7 +15,7 @@ import pytest
 from e2e.box.box import Box
 from e2e.box.command import CommandFailed
 from e2e.box.progress import Progress
-from e2e.mainjob import job
+from e2e.mainjob import job, shared
 from e2e.mainjob.install import NAMESPACE, XFS_CLASS, Installation
 from e2e.mainjob.workload import Workload, claim, late_class, pod
 from e2e.tests.curve_faults import VerifiedLoad, container_processes, data_processes, kill_main, pod_name, pods
@@ -27,7 +27,10 @@ BURST = 20
 
 @pytest.fixture(scope="module")
 def installation(box: Box) -> Iterator[Installation]:
-    made = Installation(box, Progress())
+    made = Installation(box, Progress(), files=False)
+    if made.has_operator():  # as `make up` leaves it
+        shared.remove(box)
+        made.remove_filesystems()
     made.install()
     yield made
     remove_claims(box)
