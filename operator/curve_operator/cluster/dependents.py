@@ -52,7 +52,7 @@ async def with_dependents(kube: Kube, settings: Settings, observed: Observed) ->
         store = claim.get("namespace") == settings.namespace and claim["name"].startswith(names.store_claim(""))
         if store and claim["name"] in staying and claim["name"] in kept:
             stores.append(StoreView(name))
-        elif store and claim["name"] not in staying and spec.get("persistentVolumeReclaimPolicy") == "Delete":
+        elif store and spec.get("persistentVolumeReclaimPolicy") == "Delete" and await _is_going(kube, claim):
             driver = await kube.get("storage.k8s.io/v1", "CSIDriver", spec["csi"]["driver"])
             stores.append(StoreView(name, leaving=True, stranded=driver is None))
         else:
@@ -60,3 +60,9 @@ async def with_dependents(kube: Kube, settings: Settings, observed: Observed) ->
     return replace(
         observed, filesystems=tuple(filesystems), stores=tuple(stores), persistent_volumes=tuple(sorted(others))
     )
+
+
+async def _is_going(kube: Kube, reference: Mapping[str, Any]) -> bool:
+    """By its name: a claim without this cluster's labels may be the store of another cluster's file system."""
+    claim = await kube.get("v1", "PersistentVolumeClaim", reference["name"], reference["namespace"])
+    return claim is None or bool(claim["metadata"].get("deletionTimestamp"))

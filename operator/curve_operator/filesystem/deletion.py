@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from curve_operator import names
 from curve_operator.actions import Delete, Finding, SetFinalizers
 from curve_operator.filesystem.calls import FilesystemPlan, Remove
-from curve_operator.filesystem.seen import Seen
+from curve_operator.filesystem.seen import Seen, made_for
 from curve_operator.filesystem.settings import Wanted
 from curve_operator.observed import moment
 from curve_storage.units import format_size
@@ -80,6 +80,13 @@ def plan_teardown(wanted: Wanted, seen: Seen, now: datetime, plan: FilesystemPla
                 "from its disks finds the data there; else delete it"
             )
         plan.findings.append(Finding("DataRemoved", False, "NoCluster", text))
+    claim = seen.get(CLAIM, names.store_claim(wanted.name))
+    namesake = answers.record is not None and not wanted.confirmed  # this resource's own record is gone by now
+    if claim is not None and not kept and (not own_store or namesake or made_for(claim) not in ("", seen.cluster_id)):
+        kept = True
+        text = f"{CLAIM} {names.store_claim(wanted.name)} is kept: it may have the data of another file system"
+        if reached:
+            plan.findings.append(Finding("DataRemoved", False, "ClaimOfAnother", text))
     left = [
         (kind, name, item["apiVersion"])
         for (kind, name), item in sorted(seen.objects.items(), reverse=True)

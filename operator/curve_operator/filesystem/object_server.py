@@ -8,7 +8,7 @@ from typing import Any
 from curve_operator import daemon_config, manifests, names
 from curve_operator.actions import Apply, Finding
 from curve_operator.filesystem.calls import FilesystemPlan
-from curve_operator.filesystem.seen import Seen
+from curve_operator.filesystem.seen import Seen, made_for
 from curve_operator.filesystem.settings import HTTP_PORT, PORT, Wanted
 from curve_operator.manifests import Manifest
 from curve_operator.models.spec import Daemon
@@ -34,15 +34,24 @@ def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPl
             f"claim again with that volumeName and the labels of StatefulSet {name}; else delete this resource"
         )
         return Finding("StoreReady", False, "ClaimLost", text)
+    if claim is None and seen.answers.error:  # an empty one would stand in the way of the one that is being restored
+        return Finding("StoreReady", False, "Starting", f"PersistentVolumeClaim {claim_name} waits for the cluster")
     if claim is not None and claim["metadata"].get("deletionTimestamp"):
-        if not has_data:
+        if not has_data and not seen.answers.error:
             return Finding("StoreReady", False, "Starting", f"the earlier PersistentVolumeClaim {claim_name} is going")
         text = (
             f"PersistentVolumeClaim {claim_name} was deleted: all data are lost when pod {name}-0 ends. Set "
             f"persistentVolumeReclaimPolicy of PersistentVolume {claim['spec'].get('volumeName')} to Retain now"
         )
         return Finding("StoreReady", False, "ClaimDeleted", text)
-    _plan_claim(wanted, cluster, claim, plan)
+    owner = made_for(claim) or seen.cluster_id
+    if owner != seen.cluster_id:  # objects are named by numbers that each cluster counts from the start
+        text = (
+            f"PersistentVolumeClaim {claim_name} has data of cluster {owner}: make that cluster again from its disks, "
+            "give this file system another name, or delete the claim with its data"
+        )
+        return Finding("StoreReady", False, "ClaimOfAnother", seen.answers.error or text)
+    _plan_claim(wanted, cluster, claim, owner, plan)
     labels = names.store_labels(cluster.name, wanted.name)
     config = configuration(wanted, cluster)
     files = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": labels}}
@@ -71,14 +80,17 @@ def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPl
     return Finding("StoreReady", False, "NotReady", f"pod {name}-0 is not ready" + (f": {why}" if why else ""))
 
 
-def _plan_claim(wanted: Wanted, cluster: Settings, claim: Mapping[str, Any] | None, plan: FilesystemPlan) -> None:
+def _plan_claim(
+    wanted: Wanted, cluster: Settings, claim: Mapping[str, Any] | None, owner: str, plan: FilesystemPlan
+) -> None:
     server, name = wanted.spec.object_server, names.store_claim(wanted.name)
     spec = {
         "accessModes": ["ReadWriteOnce"],
         "storageClassName": server.storage_class_name,
         "resources": {"requests": {"storage": server.size}},
     }
-    metadata = {"name": name, "labels": names.store_labels(cluster.name, wanted.name)}
+    labels = names.store_labels(cluster.name, wanted.name)
+    metadata = {"name": name, "labels": labels, "annotations": {names.ANNOTATION_CLUSTER_ID: owner}}
     manifest = manifests.complete(
         cluster, {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}
     )

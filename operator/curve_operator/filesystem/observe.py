@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from curve_operator import names
 from curve_operator.cluster.dependents import of_cluster
 from curve_operator.cluster.reconcile import cluster_named
-from curve_operator.filesystem.seen import Answers, Record, Seen
+from curve_operator.filesystem.seen import Answers, Record, Seen, made_for
 from curve_operator.filesystem.settings import Wanted
 from curve_operator.interpret import interpret
 from curve_operator.kube import Kube
@@ -51,6 +51,10 @@ async def observe(kube: Kube, mds: MdsConnection, wanted: Wanted, resource: Mapp
         *(kube.list(api, kind, namespace, selector) for api, kind in (*KINDS, ("v1", "Pod")))
     )
     objects = {(item["kind"], item["metadata"]["name"]): item for group in groups for item in group}
+    key = "PersistentVolumeClaim", names.store_claim(wanted.name)
+    # one that was kept for a cluster of another name has other labels, and applying ours would take it over
+    if key not in objects and (claim := await kube.get("v1", *key, namespace)) and made_for(claim):
+        objects[key] = claim
     found = await cluster_named(kube, namespace, cluster_name)
     cluster = None
     if found is not None:

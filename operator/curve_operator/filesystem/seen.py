@@ -6,10 +6,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from curve_operator import names
 from curve_operator.settings import Settings
 from curve_storage.files.model import Usage
 
 Manifest = Mapping[str, Any]
+
+
+def made_for(claim: Manifest | None) -> str:
+    """The id of the cluster whose data a store's claim has; '' when it does not tell, as one made by hand."""
+    annotations = (claim["metadata"].get("annotations") if claim else None) or {}
+    return str(annotations.get(names.ANNOTATION_CLUSTER_ID, ""))
 
 
 @dataclass(frozen=True)
@@ -77,6 +84,11 @@ class Seen:
     def elsewhere(self) -> bool:
         """It was made in another cluster than the one that has this name now."""
         return not self.answers.error and self.status.get("clusterId", "") not in ("", self.answers.cluster_id)
+
+    @property
+    def cluster_id(self) -> str:
+        """Of the cluster that it was or will be made in; '' when nobody knows."""
+        return str(self.status.get("clusterId") or self.answers.cluster_id)
 
     def get(self, kind: str, name: str) -> Manifest | None:
         return self.objects.get((kind, name))

@@ -167,7 +167,49 @@ def test_one_that_is_lost_is_not_made_again(made: Place, answers: Answers, words
     assert not made.step().calls, "somebody else's is deleted"
 
 
+def test_no_claim_is_made_while_nobody_knows_whether_there_were_data(made: Place) -> None:
+    """As after a restore from a backup, which brings finalizers and no status."""
+    del made.objects[CLAIM], made.resource["status"]
+    made.answers = Answers(error="silence")
+    made.step()
+    assert CLAIM not in made.objects
+
+
+@pytest.mark.parametrize("confirmed", [False, True])
+@pytest.mark.parametrize("spec", [{}, {"s3": {"bucket": "b"}}])
+def test_a_claim_kept_for_one_cluster_is_neither_used_nor_deleted_in_another(
+    made: Place, spec: Any, *, confirmed: bool
+) -> None:
+    """Both clusters number file systems and objects from the start: the second would write over the first."""
+    made.resource["spec"] = {"objectServer": {"size": "1Ti"}}
+    made.answers = Answers(error="silence")
+    made.step()  # growing must not lose whose it is
+    place = Place()
+    place.resource["spec"], place.answers = spec, Answers(cluster_id="c-2")
+    place.objects = {CLAIM: made.objects[CLAIM]}
+    place.step()
+    if not spec:
+        assert list(place.objects) == [CLAIM] and "has data of cluster c-1" in place.status.message
+    place.delete(confirmed=confirmed)
+    assert place.released() and list(place.objects) == [CLAIM]
+
+
+def test_a_kept_claim_serves_the_cluster_that_is_made_again_from_its_disks(made: Place) -> None:
+    place = Place()
+    place.objects, place.answers = {CLAIM: made.objects[CLAIM]}, EMPTY
+    place.step()
+    place.run()
+    place.step()
+    assert place.status.phase == "Ready"
+
+
 class TestDeletion:
+    def test_the_claim_stays_while_the_cluster_has_this_name_with_another_store(self, made: Place) -> None:
+        """As after a restore into another namespace: the store's address is another, the data are its own."""
+        made.answers = Answers(cluster_id="c-1", record=replace(RECORD, store="curve://shared-objects.old.svc:6900"))
+        made.delete()
+        assert made.released() and list(made.objects) == [CLAIM]
+
     def test_an_empty_one_goes_before_its_store(self, made: Place) -> None:
         made.delete()
         plan = made.step()

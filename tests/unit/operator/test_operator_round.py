@@ -9,8 +9,14 @@ from typing import Any
 import pytest
 
 from curve_operator import names
+from curve_operator.cluster.dependents import with_dependents
 from curve_operator.cluster.reconcile import Reconciler
+from curve_operator.filesystem.observe import observe
+from curve_operator.filesystem.settings import read
+from curve_operator.interpret import interpret
 from curve_operator.kube import Kube
+from curve_operator.mds_view import MdsConnection
+from curve_operator.observed import Observed
 from curve_storage.errors import Aborted, NotFound, PermissionDenied, Unavailable
 
 DIRECTORY = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
@@ -297,3 +303,34 @@ async def test_without_the_finalizer_nothing_is_made(api: ApiInMemory, monkeypat
     await operator.round("a", "demo")
     assert len(workloads(api, "a")) == 6
     await operator.close()
+
+
+def store_claim(api: ApiInMemory, cluster: str, cluster_id: str) -> None:
+    metadata = {"name": "curve-objects-shared", "namespace": "a", "labels": names.store_labels(cluster, "shared")}
+    annotations = {f"{names.GROUP}/cluster-id": cluster_id}
+    api.put({"kind": "PersistentVolumeClaim", "metadata": {**metadata, "annotations": annotations}, "spec": {}})
+
+
+@pytest.mark.parametrize("more", [{}, {"metaserver": {}}])
+async def test_a_volume_with_the_store_of_another_clusters_file_system_keeps_its_cluster(more: Any) -> None:
+    api = ApiInMemory()
+    store_claim(api, "files", "c-2")
+    spec = {
+        "csi": {"driver": "block.csi.curve.io", "volumeHandle": "1.c-1.default.1"},
+        "persistentVolumeReclaimPolicy": "Delete",
+        "claimRef": {"namespace": "a", "name": "curve-objects-shared"},
+    }
+    api.put({"kind": "PersistentVolume", "metadata": {"name": "pv"}, "spec": spec})
+    api.cluster("a", "blocks", {"storage": DIRECTORY, **more})
+    cluster = api.objects[names.KIND, "a", "blocks"] | {"status": {"clusterId": "c-1"}}
+    cluster["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
+    found = await with_dependents(api, interpret(cluster, default_image=""), Observed(cluster, {}))
+    assert (found.persistent_volumes, found.stores) == (("pv",), ())
+
+
+async def test_a_claim_kept_for_a_cluster_of_another_name_is_seen_and_so_not_taken_over() -> None:
+    api = ApiInMemory()
+    store_claim(api, "earlier", "c-1")
+    resource = {"metadata": {"name": "shared", "namespace": "a"}, "spec": {"clusterName": "later"}}
+    seen = await observe(api, MdsConnection(), read(resource), resource, "")
+    assert seen.get("PersistentVolumeClaim", "curve-objects-shared") is not None
