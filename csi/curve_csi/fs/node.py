@@ -4,7 +4,6 @@ nothing."""
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any, NoReturn
@@ -80,7 +79,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             group = request.volume_capability.mount.volume_mount_group
             if group and "ro" not in restrictions:
                 doing(f"giving its files to group {group}")
-                await run([sys.executable, "-I", "-S", regroup.__file__, source, group], deadline=None)
+                # what lies in a whole file system are the claims of others
+                await run(regroup.command(source, group, root_only=not volume.tree), deadline=None)
             await mounts.detach(target)  # of a mount that has died
             os.makedirs(target, exist_ok=True)
             await self._shared.bind(mount, volume, target, restrictions)

@@ -20,7 +20,12 @@ def _mode(info: os.stat_result) -> int:
     return stat.S_IMODE(info.st_mode) | (0o2770 if stat.S_ISDIR(info.st_mode) else 0o660)
 
 
-def regroup(root: str, group: int) -> None:
+def command(root: str, group: str, *, root_only: bool) -> list[str]:
+    """That runs `regroup` in a process of its own."""
+    return [sys.executable, "-I", "-S", __file__, root, group, *["--root-only"] * root_only]
+
+
+def regroup(root: str, group: int, *, root_only: bool = False) -> None:
     """Raises OSError."""
     # From the root down: a descriptor, and the names in it that are still to do (None: not looked at yet).
     way: list[tuple[int, list[str] | None]] = [(os.open(root, os.O_PATH | os.O_NOFOLLOW), None)]
@@ -34,7 +39,7 @@ def regroup(root: str, group: int) -> None:
                 continue
             info = os.fstat(descriptor)
             if not stat.S_ISLNK(info.st_mode) and (info.st_gid, stat.S_IMODE(info.st_mode)) != (group, _mode(info)):
-                if names is None and stat.S_ISDIR(info.st_mode):
+                if names is None and stat.S_ISDIR(info.st_mode) and not root_only:
                     way[-1] = descriptor, os.listdir(path)
                     continue
                 os.chown(path, -1, group)
@@ -46,4 +51,4 @@ def regroup(root: str, group: int) -> None:
 
 
 if __name__ == "__main__":
-    regroup(sys.argv[1], int(sys.argv[2]))
+    regroup(sys.argv[1], int(sys.argv[2]), root_only="--root-only" in sys.argv[3:])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ from hypothesis import strategies as st
 
 from curve_csi import sizes
 from curve_csi.fs import capabilities, parameters, volume_id
-from curve_csi.fs.regroup import regroup
+from curve_csi.fs.regroup import command, regroup
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import InvalidArgument, NotFound, OutOfRange
 from curve_storage.units import MiB
@@ -83,3 +84,13 @@ def test_regrouping_follows_no_link_and_enters_no_directory_that_is_right(tmp_pa
     paths = [root / "a/b", root / "a/b/file", root / "done/file", outside, outside / "file"]
     assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o2770, 0o660, 0o600, 0o700, 0o600]
     assert root.stat().st_mode & 0o2770 == 0o2770
+
+
+@pytest.mark.parametrize(("whole", "mode"), [(False, 0o660), (True, 0o600)])
+def test_a_pod_with_a_whole_file_system_leaves_the_claims_in_it_alone(tmp_path: Path, whole: bool, mode: int) -> None:
+    """Such as one that makes backups, and has an fsGroup."""
+    key = tmp_path / "pvc-of-another" / "key"
+    key.parent.mkdir(mode=0o700)
+    key.touch(0o600)
+    subprocess.run(command(str(tmp_path), str(os.getgid()), root_only=whole), check=True)
+    assert stat.S_IMODE(key.stat().st_mode) == mode and tmp_path.stat().st_mode & 0o2770 == 0o2770
