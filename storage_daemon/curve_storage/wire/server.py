@@ -197,7 +197,7 @@ class ServerConnection(FrameConnection):
                     todo="Only daemons of the cluster may send it" if route.scope == CLUSTER_SCOPE else "",
                 )
             elif oneway:
-                return True
+                return kind in ONE_WAY  # others would get past the bounds
             elif kind in ONE_WAY:
                 error = InvalidArgument(f"message type {kind} is one-way", todo="Post it instead of calling")
             elif server.inflight >= server.max_inflight or (

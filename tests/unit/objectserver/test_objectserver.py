@@ -20,6 +20,7 @@ from curve_storage.objectstore.api import MARK
 from curve_storage.objectstore.remote import RemoteStore
 from curve_storage.units import MiB
 from curve_storage.wire.channel import ChannelPool
+from curve_storage.wire.messages import MessageType
 from curve_storage.wire.token import Keyring
 
 NAME = f"{5:016x}/2_1_0_0"
@@ -142,3 +143,23 @@ def test_its_location_is_host_and_port(wrong: str) -> None:
     location.check("curve://host:6900")
     with pytest.raises(InvalidArgument):
         location.check(wrong)
+
+
+async def test_requests_that_want_no_answer_get_past_no_bound(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, disk, waiting, get = rig.store(5), asyncio.Event(), [], directory.DirectoryStore.get
+
+    async def slow(*arguments: Any) -> bytes:
+        waiting.append(arguments)
+        await disk.wait()
+        return await get(*arguments)
+
+    await store.get(NAME, 0, 1)
+    monkeypatch.setattr(directory.DirectoryStore, "get", slow)
+    channel = rig.pools[-1].channel(f"127.0.0.1:{rig.server.port}")
+    try:
+        assert all(channel.post(protocol.GET, protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))) for _ in range(500))
+        for _ in range(2):  # the server has read them, and would have begun them
+            await channel.call(MessageType.PING, b"", timeout=30)
+        assert not waiting
+    finally:
+        disk.set()
