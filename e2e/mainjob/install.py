@@ -160,11 +160,15 @@ class Installation:
                 return False
         return True
 
-    def uninstall(self) -> None:
-        """In the order that lets finalizers work: file systems, driver, cluster (waits until it is gone), operator."""
+    def uninstall(self, *, wipe: bool = False) -> None:
+        """In the order that lets finalizers work: file systems, driver, cluster (waits until it is gone), operator.
+        wipe: the nodes' data go, too; else the next installation is the same cluster, and needs the same roles."""
         self.remove_filesystems()
         self._box.helm("uninstall", "curve-csi", "--namespace", NAMESPACE, "--ignore-not-found")
         self._box.wait("the cluster says that it has no volumes", self._empty, HEALTHY_PATIENCE)
+        if wipe and not self._gone():
+            confirmed = json.dumps({"spec": {"cleanupConfirm": "Confirm"}})
+            self._box.kubectl("patch", "curvecluster", CLUSTER, "-n", NAMESPACE, "--type=merge", "-p", confirmed)
         self._box.helm("uninstall", "curve-cluster", "--namespace", NAMESPACE, "--ignore-not-found")
         self._box.wait("CurveCluster gone", self._gone, HEALTHY_PATIENCE)
         self._box.helm("uninstall", "curve-operator", "--namespace", NAMESPACE, "--ignore-not-found")

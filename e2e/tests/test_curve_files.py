@@ -77,7 +77,7 @@ def installation(box: Box) -> Iterator[Installation]:
     yield made
     remove_claims(box)
     if not was_there:
-        made.uninstall()
+        made.uninstall(wipe=True)
 
 
 @pytest.fixture

@@ -28,9 +28,13 @@ BURST = 20
 @pytest.fixture(scope="module")
 def installation(box: Box) -> Iterator[Installation]:
     made = Installation(box, Progress(), files=False)
-    if made.has_operator():  # as `make up` leaves it
+    if made.has_operator():  # as `make up` leaves it, with metaservers
         shared.remove(box)
+        for kind in ("pod", "pvc"):
+            Workload(box).delete(kind, "--all")
         made.remove_filesystems()
+        remove_claims(box)
+        made.uninstall(wipe=True)
     made.install()
     yield made
     remove_claims(box)
