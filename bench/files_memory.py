@@ -121,7 +121,7 @@ async def measure(folder: Path, files: int) -> bool:
     importlib.import_module("curve_storage.metaserver.main")
     print(f"without files: {peak() / MiB:.0f} MiB resident")
     with ThreadPoolExecutor(1) as io:
-        machines = Machines(Surroundings(shared_cache(MetaServerConfig.model_fields["cache"].default), io))
+        machines = Machines(Surroundings(shared_cache(MetaServerConfig.model_fields["cache_size"].default), io))
         machines.create(folder / "replica", 1)
         try:
             replica, began = machines.load(folder / "replica", 1), time.monotonic()

@@ -22,7 +22,8 @@ State = dict[tuple[Any, Any], int]
 
 _GONE = frozenset({ENOENT, ESTALE})
 _CHANGES = frozenset({"make", "link", "remove", "rename", "chmod", "fill"})
-_MOST_STEPS = 400_000
+_SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
+"""Places that are tried."""
 
 
 class Outcome(NamedTuple):
@@ -129,13 +130,32 @@ class Model:
 
 class _Step(NamedTuple):
     """A call in the search. until: it has had its effect by then, if any. open: nobody knows whether. promised: it
-    may be late, but not lost."""
+    may be late, but not lost. doubted: the search tries first that it was lost."""
 
     call: Call
     until: float
     open: bool
     losses: list[Silence]
     promised: bool
+    doubted: bool
+
+    @property
+    def changes(self) -> bool:
+        return self.call.kind in _CHANGES and (self.open or not self.call.error)
+
+
+class _Search(NamedTuple):
+    """stuck: the first step that no order which was tried gets past, with the state there; None: one explains all."""
+
+    steps: list[_Step]
+    stuck: _Step | None
+    state: State
+    cut_short: bool = False
+    losses: int = 0
+
+    @property
+    def stuck_at(self) -> float:
+        return NEVER if self.stuck is None else self.stuck.until
 
 
 _Place = tuple[int, State, frozenset[Silence], tuple[tuple[Silence, int], ...]]
@@ -150,36 +170,54 @@ class Names:
         self.calls: list[Call] = []
 
     def check(self) -> None:
-        """Raises Broken."""
-        steps = self._steps()
+        """Raises Broken. That a change was lost may show only much later, with more orders between than can be tried.
+        So short searches find out first which changes to doubt: those that let them get further."""
+        search = self._search(self._steps(), _SHORT_SEARCH)
+        while search.cut_short and (better := self._guess_again(search)) is not search:
+            search = better
+        if search.cut_short:
+            search = self._search(search.steps, _LONG_SEARCH)
+        if search.stuck is None:
+            self.history.world.counts["changes lost"] += search.losses
+            return
+        call = search.stuck.call
+        what = f"none of {_LONG_SEARCH} orders of the calls" if search.cut_short else "no order of the calls"
+        raise Broken(f"{what} explains {call}; the model has {search.state}", call.line)
+
+    def _guess_again(self, search: _Search) -> _Search:
+        """The one that gets furthest, of this and those that think otherwise of one change."""
+        best = search
+        for step in search.steps:
+            if step.losses and step.changes and step.call.begun < search.stuck_at and best.stuck is not None:
+                guess = [each._replace(doubted=not each.doubted) if each is step else each for each in search.steps]
+                best = max(best, self._search(guess, _SHORT_SEARCH), key=lambda each: each.stuck_at)
+        return best
+
+    def _search(self, steps: list[_Step], most: int) -> _Search:
         everything, seen = (1 << len(steps)) - 1, set()
         furthest: tuple[int, State] = (-1, {})
         stack: list[Iterator[_Place]] = [iter([(0, {}, frozenset(), ())])]
-        while stack:
+        while stack and len(seen) < most:
             if (place := next(stack[-1], None)) is None:
                 stack.pop()
                 continue
             done, state, lost, late = place
             if done == everything and not any(steps[number].promised for _, number in late):
-                self.history.world.counts["changes lost"] += len(lost)
-                return
+                return _Search(steps, None, state, losses=len(lost))
             if (key := (done, hash(frozenset(state.items())), lost, late)) in seen:
                 continue
             seen.add(key)
-            if len(seen) > _MOST_STEPS:
-                break
             due = _due(steps, done)
             first = min(due or [number for _, number in late], key=lambda number: steps[number].until)
             if furthest[0] < 0 or steps[first].until > steps[furthest[0]].until:
                 furthest = first, state
             stack.append(self._next(steps, due, place))
-        call = steps[furthest[0]].call
-        what = "no order of the calls" if not stack else f"none of {_MOST_STEPS} orders of the calls"
-        raise Broken(f"{what} explains {call}; the model has {furthest[1]}", call.line)
+        return _Search(steps, steps[furthest[0]], furthest[1], cut_short=bool(stack))
 
     def _steps(self) -> list[_Step]:
         history, steps = self.history, []
         fills = {call.arguments[0]: call for call in self.calls if call.kind == "fill"}
+        arrived = self._arrived()
         for call in sorted(self.calls, key=lambda call: call.begun):
             unknown = call.done == NEVER or (history.excused(call) and (call.error == EIO or call.kind == "fill"))
             if unknown and call.kind not in _CHANGES:
@@ -192,10 +230,26 @@ class Names:
                 until = max(call.begun, history.lost.get(call.mount, 0), history.last_heard.get(call.mount, 0)) + 0.5
             promised = call.kind in ("make", "remove", "rename") and history.promised(call, call.arguments[0])
             losses = history.losses(call)
+            if call.done < arrived.get(call.mount, 0):
+                losses = [loss for loss in losses if loss.end != NEVER]
             if call.kind not in _CHANGES:  # by then no lease is of any use
                 losses = [loss for loss in losses if call.time < loss.time + LEASE or call.done > loss.end]
-            steps.append(_Step(call, until, unknown, losses, promised))
+            unmet = call.kind == "make" and call.result == call.arguments[2] and call.begun > arrived.get(call.mount, 0)
+            doubted = unmet and any(loss.end == NEVER for loss in losses)
+            steps.append(_Step(call, until, unknown, losses, promised, doubted))
         return steps
+
+    def _arrived(self) -> dict[int, int]:
+        """By mount: when it began to make the last node that another mount has met. What had ended before did not go
+        with its machine. A search that supposed so would learn better only much later, with all between to try anew."""
+        makers = {call.arguments[2]: call for call in self.calls if call.kind == "make"}
+        arrived: dict[int, int] = {}
+        for call in self.calls:
+            if call.succeeded and call.kind in ("lookup", "make", "list"):
+                for node in call.result.values() if call.kind == "list" else (call.result,):
+                    if (maker := makers.get(node)) is not None and maker.mount != call.mount:
+                        arrived[maker.mount] = max(arrived.get(maker.mount, 0), maker.begun)
+        return arrived
 
     def _next(self, steps: list[_Step], due: list[int], place: _Place) -> Iterator[_Place]:
         """What changes nothing and fits is taken at once: no order is better for having it later."""
@@ -205,7 +259,7 @@ class Names:
         for number in sorted(due, key=lambda number: steps[number].until):
             step, then = steps[number], done | 1 << number
             call, begun = step.call, [loss for loss in step.losses if loss in lost]
-            change = call.kind in _CHANGES and (step.open or not call.error)
+            change = step.changes
             unsent = [loss for loss in begun if call.done < loss.end]
             after = None if unsent else self._after(step, state)
             if not change and (begun or after is not None):
@@ -213,13 +267,13 @@ class Names:
             if not change:
                 continue
             if after is not None:
-                ways.append((then, after, lost, late))
+                (worse if step.doubted else ways).append((then, after, lost, late))
             if step.open or after == state:
                 worse.append((then, state, lost, late))
             for loss in begun[:1] or step.losses:
                 if loss.end != NEVER or not step.promised:
                     held = late if loss.end == NEVER else (*late, (loss, number))
-                    (ways if unsent else worse).append((then, state, lost | {loss}, held))
+                    (ways if unsent or step.doubted else worse).append((then, state, lost | {loss}, held))
         end = min((steps[number].until for number in due), default=NEVER)
         for loss, number in {loss: number for loss, number in reversed(late)}.items():
             if loss.end <= end and (after := self._after(steps[number], state)) is not None:

@@ -42,7 +42,7 @@ class MetaServer:
         """Raises CurveError: a foreign or used directory, a refused registration, an address in use …"""
         config, daemon = self.config, self.daemon
         await daemon.open()
-        machines = Machines(Surroundings(shared_cache(config.cache), daemon.io))
+        machines = Machines(Surroundings(shared_cache(config.cache_size), daemon.io))
         daemon.closing.callback(machines.close)
         daemon.closing.callback(daemon.io.shutdown, cancel_futures=True)  # before that: a thread may be flushing
         self.copysets = Copysets(config.data, machines, trash_retention=config.trash_retention)

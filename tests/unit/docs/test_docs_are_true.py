@@ -16,6 +16,7 @@ import typer
 import yaml
 from documents import PAGES, ROOT, Command
 
+from curve_storage import config
 from curve_storage.cli import main as cli
 
 GENERATOR = ROOT / "docs" / "generate.py"
@@ -51,6 +52,13 @@ def generator() -> Any:
 def test_generated_pages_are_current(name: str) -> None:
     files = generator().files()
     assert (ROOT / "docs" / name).read_text() == files[name], f"docs/{name} is old: run `make docs`"
+
+
+def test_no_setting_has_the_name_of_a_variable_that_means_something_else() -> None:
+    """`CURVE_<KEY>` overrides a key: with one named `cache` no daemon would start below `make`."""
+    others = ("CURVE_CACHE", "CURVE_ETCD", "CURVE_IMAGE", "CURVE_VOLUMEHOST", "CURVE_CLIENT_CONFIG")
+    for title, _, model, _ in generator().FILES:
+        assert not [name for name in others if config._is_scalar(model, name.removeprefix("CURVE_").lower())], title
 
 
 def test_every_command_is_in_the_reference() -> None:
