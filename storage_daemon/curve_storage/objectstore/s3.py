@@ -60,6 +60,10 @@ class S3Store:
                 if "NoSuchBucket" in str(error):
                     raise
                 raise NotFound("there is no such object", where=f"{self.where}/{name}") from None
+            except BaseError as error:
+                if "status code: 416" in str(error):  # it ends before `offset`
+                    return b""
+                raise
 
     async def delete(self, names: list[str]) -> None:
         with self._errors():

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from files_cluster import Files, Mounted, until
 
+from curve_storage.objectstore.s3 import S3Store
 from curve_storage.units import MiB
 from e2e.box.places import Places
 
@@ -132,3 +133,12 @@ def test_data_in_s3(files: Files, s3: str, tmp_path: Path) -> None:
             (mounted.one / "file").read_bytes()
     files.curve("fs", "delete", "ins3", "--yes")
     assert not [path for path in (tmp_path / "bucket").glob("below/**/*") if path.is_file()]
+
+
+@pytest.mark.turns(2, "storage_daemon/curve_storage/objectstore")
+async def test_an_object_that_was_cut_short_is_not_taken_for_a_store_that_is_away(s3: str) -> None:
+    store = S3Store("bucket", "below", {"endpoint": s3, **{key.lower(): value for key, value in KEYS.items()}})
+    await store.put("short", b"0123")
+    await store.put("empty", b"")
+    asked = [("short", 2), ("short", 4), ("short", 9), ("empty", 0)]
+    assert [await store.get(name, offset, 5) for name, offset in asked] == [b"23", b"", b"", b""]
