@@ -12,20 +12,34 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from crc32c import crc32c
 
-from curve_storage.errors import CurveError, Internal, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from curve_storage.errors import (
+    CurveError,
+    Internal,
+    InvalidArgument,
+    NotFound,
+    Overloaded,
+    PermissionDenied,
+    Unavailable,
+)
 from curve_storage.files.requests import SCOPE
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import MARK
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.objectstore.protocol import Ask
 from curve_storage.telemetry import logs
-from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server
+from curve_storage.units import MiB
+from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server, ServerConnection
 
 _NAME: Final = re.compile(r"[0-9a-f]{16}/[0-9a-z_]{1,128}", re.ASCII)
+_OWED_TO_ALL: Final = 128 * MiB
+"""Bytes that are being read, or wait for their peer to take them. Beyond that comes `overloaded`."""
+_OWED_TO_ONE: Final = 64 * MiB
+_ALWAYS_GRANTED: Final = 8 * MiB
+"""To each connection: those that do not read hold up no other."""
 
 Work = Callable[[Request, Ask, DirectoryStore], Awaitable[bytes | None]]
 
@@ -40,10 +54,11 @@ class ObjectService:
         self._stores: dict[int, DirectoryStore] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._putting: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
+        self._reading: WeakKeyDictionary[ServerConnection, int] = WeakKeyDictionary()
 
     def register(self, server: Server) -> None:
         routes: dict[int, Work] = {
-            protocol.PUT: self._put, protocol.GET: _get, protocol.DELETE: _delete, protocol.LIST: _list,
+            protocol.PUT: self._put, protocol.GET: self._get, protocol.DELETE: _delete, protocol.LIST: _list,
             protocol.PREPARE: _prepare, protocol.CLEAR: _clear,
         }  # fmt: skip
         for kind, work in routes.items():
@@ -78,6 +93,24 @@ class ObjectService:
         async with self._putting.setdefault((ask.filesystem, ask.name), asyncio.Lock()):
             await store.put(ask.name, request.payload)
 
+    async def _get(self, request: Request, ask: Ask, store: DirectoryStore) -> bytes:
+        if ask.name != MARK:
+            _check_name(ask.name)
+        connection, reading = request.connection, self._reading
+        owed = reading.setdefault(connection, 0) + connection.unsent + ask.length
+        if owed > _ALWAYS_GRANTED and (
+            owed > _OWED_TO_ONE or ask.length + sum(n + each.unsent for each, n in reading.items()) > _OWED_TO_ALL
+        ):
+            raise Overloaded("earlier replies have not been read yet", todo="Retry in a moment")
+        reading[connection] += ask.length
+        try:
+            return await store.get(ask.name, ask.offset, ask.length)
+        except (NotFound, Unavailable):
+            await _check_mark(store)
+            raise
+        finally:
+            reading[connection] -= ask.length
+
 
 async def _answer(work: Work, request: Request, ask: Ask, store: DirectoryStore) -> None:
     try:
@@ -91,16 +124,7 @@ async def _answer(work: Work, request: Request, ask: Ask, store: DirectoryStore)
         request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
     else:
         request.reply(b"", result or b"")
-
-
-async def _get(request: Request, ask: Ask, store: DirectoryStore) -> bytes:
-    if ask.name != MARK:
-        _check_name(ask.name)
-    try:
-        return await store.get(ask.name, ask.offset, ask.length)
-    except (NotFound, Unavailable):
-        await _check_mark(store)
-        raise
+        request.flush()
 
 
 async def _delete(request: Request, ask: Ask, store: DirectoryStore) -> None:

@@ -78,6 +78,10 @@ class Request:
         return self._connection.peer
 
     @property
+    def connection(self) -> ServerConnection:
+        return self._connection
+
+    @property
     def answered(self) -> bool:
         return self._answered
 
@@ -149,6 +153,11 @@ class ServerConnection(FrameConnection):
     def closed(self, error: Exception | None) -> None:
         self._release_reserved()
         self.server.disconnected(self)
+
+    @property
+    def unsent(self) -> int:
+        """Bytes of flushed replies that wait in memory for the peer to read on."""
+        return 0 if self.transport is None else self.transport.get_write_buffer_size()
 
     def pause_writing(self) -> None:
         # The peer does not read its replies: take no more of its requests.

@@ -7,6 +7,7 @@ import shutil
 import socket
 import time
 from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -15,12 +16,15 @@ import pytest
 from curve_storage.errors import ConfigError, InUse, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from curve_storage.objectserver.config import ObjectServerConfig
 from curve_storage.objectserver.daemon import ObjectServer
+from curve_storage.objectserver.service import ObjectService
 from curve_storage.objectstore import directory, location, protocol, remote
 from curve_storage.objectstore.api import MARK
 from curve_storage.objectstore.remote import RemoteStore
 from curve_storage.units import MiB
 from curve_storage.wire.channel import ChannelPool
+from curve_storage.wire.frame import encode
 from curve_storage.wire.messages import MessageType
+from curve_storage.wire.server import Server
 from curve_storage.wire.token import Keyring
 
 NAME = f"{5:016x}/2_1_0_0"
@@ -163,3 +167,27 @@ async def test_requests_that_want_no_answer_get_past_no_bound(rig: Rig, monkeypa
         assert not waiting
     finally:
         disk.set()
+
+
+async def test_who_does_not_read_its_replies_holds_little_memory_and_hinders_nobody(rig: Rig) -> None:
+    large = bytes(4 * MiB)
+    await rig.store(5).put(NAME, large)
+    service = ObjectService(rig.data)
+    service.register(server := Server(verifier=None))
+    port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))
+    with ExitStack() as sockets:
+        try:
+            for number in range(1, 5):
+                slow = sockets.enter_context(socket.create_connection(("127.0.0.1", port)))
+                slow.sendall(b"".join(encode(protocol.GET, ask, b"", request_id=n + 1) for n in range(30)))
+                while server.requests()[protocol.GET] < 30 * number or server.inflight:
+                    await asyncio.sleep(0.001)
+            await asyncio.sleep(0)
+            held = [each.transport.get_write_buffer_size() for each in server._connections]
+            assert max(held) <= 65 * MiB and sum(held) <= (128 + 4 * 8) * MiB
+            rig.pools.append(ChannelPool(token=lambda: b"", client="test"))
+            assert (
+                await rig.pools[-1].channel(f"127.0.0.1:{port}").call(protocol.GET, ask, timeout=30)
+            ).payload == large
+        finally:
+            await server.stop()
