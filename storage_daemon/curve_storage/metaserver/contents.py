@@ -21,7 +21,7 @@ from curve_storage.metaserver.partition import Partition, refuse
 STEP: Final = 512
 """Records after which a command begins no further chunk: all others wait for it."""
 CROWD: Final = 8192
-"""Records that one command takes from a chunk that goes as a whole: a log has one for each line."""
+"""Records that one command takes from a chunk: a log has one for each line."""
 AT_ONCE: Final = 0
 """The time of garbage that waits for no reader."""
 _LOOKED_AT: Final = 32
@@ -135,10 +135,14 @@ def _clear(partition: Partition, inode: Inode, start: int, end: int, size: int =
         if dropped >= STEP:
             return min(before * CHUNK, size)
         before = keys.numbers(last[0][0], 2)[1]
-        if start <= before * CHUNK and (before + 1) * CHUNK <= end and _thin(partition, inode, before):
+        if start <= before * CHUNK and _end_of(before) <= end and _thin(partition, inode, before):
             return min(before * CHUNK + 1, size)  # not its start: that might look like the last step
         dropped += _clear_chunk(partition, inode, before, max(start, before * CHUNK), min(end, (before + 1) * CHUNK))
     return start
+
+
+def _end_of(chunk: int) -> int:
+    return min((chunk + 1) * CHUNK, LARGEST)
 
 
 def _thin(partition: Partition, inode: Inode, chunk: int) -> bool:
@@ -148,14 +152,15 @@ def _thin(partition: Partition, inode: Inode, chunk: int) -> bool:
         return False
     for key, value in found:
         _drop(partition, inode, key, decode_record(value))
-    _put(partition, inode, Record(chunk * CHUNK, CHUNK))
+    _put(partition, inode, Record(chunk * CHUNK, _end_of(chunk) - chunk * CHUNK))
     return True
 
 
 def _clear_chunk(partition: Partition, inode: Inode, chunk: int, start: int, end: int) -> int:
-    """How many records have gone."""
-    dropped, shows = 0, False
-    for key, value in partition.below(keys.key(keys.RECORD, inode.node, chunk)):
+    """How many records have gone. Those before the newest CROWD are only hidden."""
+    found = partition.below(keys.key(keys.RECORD, inode.node, chunk), CROWD, backwards=True)
+    dropped, shows = 0, len(found) == CROWD
+    for key, value in found:
         record = decode_record(value)
         if start <= record.offset and record.end <= end:
             _drop(partition, inode, key, record)

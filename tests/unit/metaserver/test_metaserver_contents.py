@@ -101,6 +101,23 @@ def test_a_chunk_of_many_small_records_is_cut_in_steps(replica: Any) -> None:
     assert not records_of(replica, node, 1) and replica.ask(r.GetInode(node)).inode.stored == 0
 
 
+@pytest.mark.parametrize("chunk", [0, LARGEST // CHUNK])
+def test_no_cut_takes_more_than_a_crowd_of_records_at_once(
+    replica: Any, monkeypatch: pytest.MonkeyPatch, chunk: int
+) -> None:
+    monkeypatch.setattr(contents, "CROWD", 16)
+    node, start = replica.make(b"log"), chunk * CHUNK
+    replica.do(r.Write(node, [record(start + n, 1, n) for n in range(128)], 1))
+    finish(replica, r.SetAttributes(node, 1, size=start + 1))
+    assert replica.ask(r.GetInode(node)).inode.stored >= 128 - 16
+    shown: Extents[Record] = Extents()
+    for _, each in replica.ask(r.GetRecords(node, chunk)).records:
+        shown.cover(each.offset, each.end, each)
+    assert [part[:2] for part in shown.within(0, LARGEST) if not part[2].is_hole] == [(start, start + 1)]
+    assert finish(replica, r.SetAttributes(node, 1, size=0)) > 5
+    assert not replica.ask(r.GetRecords(node, chunk)).records
+
+
 @pytest.mark.parametrize(
     "wrong",
     [
