@@ -29,6 +29,13 @@ class Extents(Generic[T]):
                 new.append((end, right[1], right[2]))
         parts[first:behind] = new
 
+    def forget(self, end: int) -> None:
+        """All before this offset."""
+        parts = self._parts
+        del parts[: bisect_right(parts, end, key=_END)]
+        if parts and parts[0][0] < end:
+            parts[0] = (end, *parts[0][1:])
+
     def within(self, start: int, end: int) -> list[tuple[int, int, T]]:
         """What shows there, cut to that range."""
         parts = self._parts

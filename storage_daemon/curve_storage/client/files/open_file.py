@@ -170,14 +170,15 @@ class OpenFile:
     async def _store(self, stage: Stage) -> None:
         if not stage.extents:
             list(stage.check())  # it may be empty because its first write is damaged
-        for batch, ranges in enumerate(_batches(stage)):
+        for batch, ranges in enumerate(list(_batches(stage))):
             begun = stage in self._uploads
             records = await (self._uploaded(stage) if begun else self._upload(stage, ranges, check=not batch))
             try:
-                await self._commit(Write(self.node, records, stage.time), stage.name(batch), stage.read)
+                await self._commit(Write(self.node, records, stage.time), stage.name(ranges), stage.read)
             except OSError:
                 stage.refuse()
                 raise
+            stage.extents.forget(ranges[-1][1])  # should the rest be refused, this is not stored with every attempt
         stage.remove()
         self.stages.remove(stage)
 
@@ -248,6 +249,7 @@ class OpenFile:
 
     async def alter(self, unique: int, command: SetAttributes | Allocate) -> Inode:
         async with self.flushing:
+            cut_off = False
             try:
                 await self._flush()
             except (OSError, NoSpace) as error:
@@ -255,11 +257,14 @@ class OpenFile:
                 size = command.size if isinstance(command, SetAttributes) else None
                 if not full or size is None or any(s.extents.within(0, size) for s in self.stages):
                     raise
-                self.discard()  # all that has no room is cut off anyway
-                self.refused = False
+                # All that has no room is cut off anyway. A successor that still finds it has to cut again.
+                cut_off, unique = True, 0
             while True:
                 reply = await self._partitions.change(self.node, command, unique, expected=(errno.EINPROGRESS,))
                 if not reply.errno:
+                    if cut_off:
+                        self.discard()
+                        self.refused = False
                     content = isinstance(command, Allocate) or command.size is not None
                     return self._changed(reply.inode, by_the_kernel=content)
 

@@ -99,9 +99,9 @@ class Stage:
                 return b"".join(data[low - first : high - first] for low, high in places)
         return b"".join(data for _, data in self.parts(offset, offset + length))
 
-    def name(self, batch: int) -> int:
+    def name(self, ranges: list[tuple[int, int]]) -> int:
         """For the command that commits this part of it: the same in a successor, and far above the kernel's names."""
-        facts = f"{self._path.name} {self.time} {self.size} {os.fstat(self._file).st_mtime_ns} {batch}"
+        facts = f"{self._path.name} {self.time} {self.size} {os.fstat(self._file).st_mtime_ns} {ranges}"
         return 1 << 62 | int.from_bytes(hashlib.blake2b(facts.encode(), digest_size=8).digest()) >> 2
 
     def refuse(self) -> None:
