@@ -13,7 +13,7 @@ import stat
 from typing import Final
 
 from curve_storage.client.files.filesystem import Filesystem, may_write
-from curve_storage.client.files.locking import Locking
+from curve_storage.client.files.locking import Locking, to_its_end
 from curve_storage.filemount import replies
 from curve_storage.filemount.passthrough import Passthrough
 from curve_storage.filemount.sizes import Sizes
@@ -244,14 +244,13 @@ class FileRequests(Operations):
         handle, _, _, owner = abi.FLUSH_IN.unpack_from(body)
         try:
             if may_write(handle):
-                await self._files.flush(node)
-                self._partitions.tell_loss(node)
+                await self._files.close(node, handle)
         finally:
             await self._locking.closed(node, owner)
         return b""
 
     async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:
-        await self._files.sync(inode)
+        await self._files.sync(inode, handle)
 
     async def _fsyncdir(self, request: Request, node: int, body: memoryview) -> bytes:
         await self._files.sync(node)
@@ -296,10 +295,10 @@ class FileRequests(Operations):
     async def _setlk(self, request: Request, node: int, body: memoryview, wait: bool = False) -> bytes:
         handle, kind, lock = self._lock(body)
         if kind == fcntl.F_UNLCK:
-            await self._locking.give_up(node, lock)
+            await to_its_end(self._locking.give_up(node, lock))
         else:
             await (self._locking.wait_for if wait else self._locking.take)(node, handle, lock)
-            await self._follow(node)
+            await to_its_end(self._follow(node))  # EINTR would say that it has no lock
         return b""
 
     async def _setlkw(self, request: Request, node: int, body: memoryview) -> bytes:

@@ -5,25 +5,31 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
+import os
 import random
 import stat
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from curve_storage.client.files import partitions
 from curve_storage.client.files.behind import WriteBehind
+from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.lease_policy import BUSY, FIRST_REST, LeasePolicy
 from curve_storage.client.stall import StallMonitor
 from curve_storage.clock import SystemClock
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, StoreReadOnly
+from curve_storage.filemount.requests import FileRequests
 from curve_storage.files import requests as r
 from curve_storage.files.model import ROOT, Lock, Record
 from curve_storage.files.requests import LEASE_TTL
-from curve_storage.metaserver import check, queries
+from curve_storage.fuse import abi
+from curve_storage.fuse.ops import Request
+from curve_storage.metaserver import check, queries, sessions
 from curve_storage.metaserver.partition import Partition
 from curve_storage.metaserver.recalls import Recalls
 
@@ -542,3 +548,51 @@ def test_a_directory_that_others_want_rests_ever_longer() -> None:
     assert [asks(6, 0.0), asks(6, 1.0), asks(5, FIRST_REST - 1), asks(5, FIRST_REST)] == [False, True, False, True]
     policy.wanted(5, FIRST_REST)
     assert [asks(5, 3 * FIRST_REST - 1), asks(5, 3 * FIRST_REST)] == [False, True]
+
+
+@pytest.mark.parametrize("killed", [False, True])
+async def test_a_loss_is_told_to_every_handle_that_was_open_whoever_hears_of_it_first(
+    mount: Mount, world: Any, killed: bool
+) -> None:
+    """A child that is started closes its copy of the descriptor, and looks at no result."""
+
+    def served(client: Client) -> FileRequests:
+        files = Filesystem(client.behind, Mock(), world.folder / "mount1", SystemClock())
+        files.kernel = Mock()
+        return FileRequests(files)
+
+    one, _, file = await _overtaken(mount, world)
+    requests, request = served(one), Request(0, False, 0, 0, 0)
+    handles = [(await requests._files.open(unique, file, os.O_RDWR))[0] for unique in (1, 2)]
+    one.link.up.set()
+    await one.behind.give_back()
+    with pytest.raises(OSError, match="Input/output"):
+        await asyncio.create_task(requests._flush(request, file, memoryview(abi.FLUSH_IN.pack(handles[0], 0, 0, 0))))
+    if killed:
+        one.behind.stop()
+        requests = served(await mount(1, 2))
+    for handle in handles:
+        with pytest.raises(OSError, match="Input/output"):
+            await requests.fsync(request, file, handle, False)
+    await requests.fsync(request, file, (await requests._files.open(3, file, os.O_RDWR))[0], False)
+
+
+async def test_a_command_that_waits_for_space_lets_the_answers_of_others_be_forgotten(mount: Mount, world: Any) -> None:
+    one, space = await mount(1, take_leases=False), asyncio.Event()
+    call = one.link.call
+
+    async def disk_full(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
+        pack(1, None)
+        while kind == r.META_OP and isinstance(r.decode_command(payload), r.Make) and not space.is_set():
+            await asyncio.sleep(0)
+            pack(1, StoreReadOnly("the metaserver's disk is full"))
+        return await call(kind, group, pack, payload, length=length)
+
+    one.link.call = disk_full
+    making = asyncio.create_task(one.make(ROOT, b"waits"))
+    for _ in range(50):
+        await one.do(ROOT, r.SetAttributes(ROOT, 1))
+    kept = len(sessions.load(Partition(world.engine, 1, 0), 1).answers)
+    space.set()
+    await making
+    assert kept <= 3 and await one.names(ROOT) == [b"file", b"waits"]

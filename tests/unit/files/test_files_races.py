@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,8 +14,10 @@ import pytest
 
 from curve_storage.errors import NoSpace
 from curve_storage.files import requests as r
-from curve_storage.files.model import BLOCK, INLINE, Lock
+from curve_storage.files.model import BLOCK, INLINE, LARGEST, Lock
 from curve_storage.files.requests import SESSION_TTL
+from curve_storage.fuse import abi
+from curve_storage.fuse.ops import Request
 
 
 async def killed(_: r.Command) -> None:
@@ -198,3 +201,26 @@ async def test_writes_that_the_store_has_no_room_for_can_be_cut_off(world: Any) 
         await mount.files.alter(0, r.SetAttributes(world.node, 1, size=1))
     assert (await mount.files.alter(0, r.SetAttributes(world.node, 1, size=0))).size == 0
     await mount.flush()
+
+
+@pytest.mark.parametrize("kind", [fcntl.F_UNLCK, fcntl.F_WRLCK], ids=["unlock", "conversion"])
+async def test_a_signal_breaks_off_the_wait_for_a_lock_but_not_the_end_of_one(world: Any, kind: int) -> None:
+    """flock(2) without LOCK_NB comes as a request that may be interrupted, also to unlock."""
+    one, other = world.mount(1), world.mount(2)
+    handle, others = await one.open(), await other.open()
+    await one.lock(handle, exclusive=False)
+    await other.lock(others, exclusive=False)
+    await one.write(b"x" * 2 * INLINE)
+
+    async def signal(command: r.Command) -> None:
+        if isinstance(command, r.Write):
+            call.cancel()
+        await asyncio.sleep(0)
+
+    one.calls.before = signal
+    body = memoryview(abi.LK_IN.pack(handle, handle, 0, LARGEST, kind, 0, abi.LK_FLOCK, 0))
+    call = asyncio.create_task(one.requests._setlkw(Request(0, False, 0, 0, 0), world.node, body))
+    await asyncio.wait([call])
+    assert call.cancelled() == (kind == fcntl.F_WRLCK)
+    await other.lock(others)
+    assert await other.read() == b"x" * 2 * INLINE

@@ -156,7 +156,8 @@ class Filesystem:
                 return
             if flags & _IN_STEP:
                 await file.write_through(unique, offset, data, self.now())
-                await self.partitions.sync(node)
+                with self._telling_loss(node):
+                    await self.partitions.sync(node)
                 return
             if file.fullness >= 2 or (file.refused and not file.flushing.locked()):
                 await file.flush()
@@ -194,10 +195,29 @@ class Filesystem:
             with self.using(node) as file:
                 await file.flush()
 
-    async def sync(self, node: int) -> None:
-        """fsync(2), also of a directory."""
+    async def close(self, node: int, handle: int) -> None:
+        """close(2) of one descriptor of a handle that may write."""
         await self.flush(node)
-        await self.partitions.sync(node)
+        with self._telling_loss(node, handle):
+            self.partitions.tell_loss(node)
+
+    async def sync(self, node: int, handle: int = 0) -> None:
+        """fsync(2); without a handle, of a directory."""
+        await self.flush(node)
+        with self._telling_loss(node, handle):
+            await self.partitions.sync(node)
+
+    @contextmanager
+    def _telling_loss(self, node: int, handle: int = 0) -> Iterator[None]:
+        """`partitions` tells it once, perhaps to a child that only closes what it has inherited. So it sticks to all
+        handles that are open then."""
+        try:
+            yield
+        except OSError:
+            self.handles.lose(node)
+            raise
+        if handle in self.handles.lost:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     async def seek(self, node: int, offset: int, *, data: bool) -> int:
         """SEEK_DATA or SEEK_HOLE of lseek(2)."""

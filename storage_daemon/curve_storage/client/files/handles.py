@@ -14,18 +14,20 @@ from struct import Struct
 from typing import Final
 
 _CHANGE: Final = Struct("<BQQQ")
-_OPENED, _RELEASED, _LOCKED, _UNLOCKED, _EVER_LOCKED = range(5)
+_OPENED, _RELEASED, _LOCKED, _UNLOCKED, _EVER_LOCKED, _LOST = range(6)
 _SLACK: Final = 20_000
 """Changes beyond what is needed, after which the file is written anew."""
 
 
 class Handles:
     """of: by node its handles, each with the owners that may have locks by it. ever_locked: nodes of which a lock was
-    asked for since they are open. Methods raise OSError, but those that only take something away."""
+    asked for since they are open. lost: handles that were open when changes of their file were lost. Methods raise
+    OSError, but `lose` and those that only take something away."""
 
     def __init__(self, path: Path) -> None:
         self.of: dict[int, dict[int, set[int]]] = {}
         self.ever_locked: set[int] = set()
+        self.lost: set[int] = set()
         self._path = path
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         data = path.read_bytes()
@@ -50,6 +52,10 @@ class Handles:
     def unlocked(self, node: int, owner: int) -> None:
         self._note(_UNLOCKED, 0, node, owner)
 
+    def lose(self, node: int) -> None:
+        for handle in list(self.of.get(node, ())):
+            self._note(_LOST, handle, node, 0)
+
     def _note(self, kind: int, handle: int, node: int, owner: int) -> None:
         try:
             change = _CHANGE.pack(kind, handle, node, owner)
@@ -57,7 +63,7 @@ class Handles:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
             self._count += 1
         except OSError:
-            if kind not in (_RELEASED, _UNLOCKED):
+            if kind not in (_RELEASED, _UNLOCKED, _LOST):
                 raise
             self._limit = 0  # written anew as soon as that works
         self._take(kind, handle, node, owner)
@@ -75,6 +81,9 @@ class Handles:
             self.ever_locked.add(node)
         elif kind == _RELEASED:
             handles.pop(handle, None)
+            self.lost.discard(handle)
+        elif kind == _LOST:
+            self.lost.add(handle)
         elif kind == _UNLOCKED:
             for owners in handles.values():
                 owners.discard(owner)
@@ -87,6 +96,8 @@ class Handles:
         for node, handles in self.of.items():
             for handle, owners in handles.items():
                 changes += [(_OPENED, handle, node, 0), *((_LOCKED, handle, node, owner) for owner in owners)]
+                if handle in self.lost:
+                    changes.append((_LOST, handle, node, 0))
         changes += [(_EVER_LOCKED, 0, node, 0) for node in self.ever_locked]
         fresh = self._path.with_suffix(".new")
         fresh.write_bytes(b"".join(_CHANGE.pack(*change) for change in changes))

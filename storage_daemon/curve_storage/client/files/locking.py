@@ -4,14 +4,29 @@ and what the kernel has cached is dropped when one is taken."""
 from __future__ import annotations
 
 import asyncio
-import errno
+from collections.abc import Coroutine
 from contextlib import suppress
+from typing import Any, TypeVar
 
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.retry import Backoff
 from curve_storage.errors import CurveError
 from curve_storage.files.model import Lock
 from curve_storage.files.requests import CloseLocks, GetLock, SetLock
+
+T = TypeVar("T")
+
+
+async def to_its_end(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
+    """Its result, and whether the caller was cancelled meanwhile. That never reaches the work: under a timer's signals
+    a flush would begin anew for ever."""
+    task, cancelled = asyncio.ensure_future(work), False
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            cancelled = True
+    return task.result(), cancelled
 
 
 class Locking:
@@ -44,23 +59,23 @@ class Locking:
         """When cancelled it has the lock and returns, or has not and raises that."""
         backoff = Backoff(0.002, 0.1)
         while True:
-            attempt = asyncio.ensure_future(self.take(node, handle, lock))
-            cancelled = None
-            while not attempt.done():
-                try:
-                    await asyncio.wait([attempt])
-                except asyncio.CancelledError as error:
-                    cancelled = error
-            failure = attempt.exception()
-            if not isinstance(failure, OSError) or failure.errno != errno.EAGAIN:
-                return attempt.result()
-            if cancelled is not None:
-                raise cancelled
-            if lock.whole:  # as flock(2) has it; else two that share it and both want it alone would wait for ever
-                await self.give_up(node, lock)
+            taken, cancelled = await to_its_end(self._try(node, handle, lock))
+            if taken:
+                return
+            if cancelled:
+                raise asyncio.CancelledError
             await asyncio.sleep(backoff.next())
             while await self.in_the_way(node, lock) is not None:
                 await asyncio.sleep(backoff.next())
+
+    async def _try(self, node: int, handle: int, lock: Lock) -> bool:
+        try:
+            await self.take(node, handle, lock)
+        except BlockingIOError:
+            if lock.whole:  # as flock(2) has it; else two that share it and both want it alone would wait for ever
+                await self.give_up(node, lock)
+            return False
+        return True
 
     async def give_up(self, node: int, lock: Lock) -> None:
         if self._handles.has_locked(node, lock.owner):

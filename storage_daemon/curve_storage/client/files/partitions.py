@@ -11,7 +11,7 @@ from typing import Final
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files.grant import FileGrant
 from curve_storage.client.group_caller import ANY_LENGTH, GroupCaller
-from curve_storage.client.sequence import Sequence
+from curve_storage.client.sequence import Attempts, Sequence
 from curve_storage.client.stall import StallMonitor
 from curve_storage.errors import Cancelled, CurveError, Unavailable
 from curve_storage.files.model import NODE_BITS, ROOT
@@ -77,11 +77,16 @@ class Partitions:
 
     async def _attempt(self, head: Head, command: Command, unique: int) -> Reply:
         sequence = self._sequences[head.partition]
-        number = sequence.begin()
+        number = present = sequence.begin()
+        attempts: Attempts | None = None
 
-        def pack(generation: int, _failed: CurveError | None) -> bytes:
+        def pack(generation: int, failed: CurveError | None) -> bytes:
+            nonlocal attempts, present
+            if failed is not None:  # while it waits for space, the answers of all later ones would be kept
+                attempts = attempts or Attempts(sequence, number)
+                present = attempts.failed(failed)
             return head._replace(
-                generation=generation, number=number, low=sequence.low, unique=unique, settled=self.settled()
+                generation=generation, number=present, low=sequence.low, unique=unique, settled=self.settled()
             ).pack()
 
         kept = bool(unique)
