@@ -50,6 +50,7 @@ class FileRequests(Operations):
         | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP | Init.PASSTHROUGH
     )  # fmt: skip
     ordinary = frozenset(errno.errorcode) - {errno.EIO}
+    patience = r.LEASE_TTL + 5  # longer than any wait while the cluster works
 
     def __init__(self, filesystem: Filesystem, passthrough: Passthrough | None = None) -> None:
         self.granted = 0

@@ -89,6 +89,9 @@ class Operations:
     what is called with this object, the request, its node and its body, and returns the body of the reply."""
 
     caching = Caching()
+    patience = 0.0
+    """Seconds from its start in which no signal breaks a request off, but for the wait for a lock. The kernel tells of
+    every signal that is handled, SA_RESTART or not, and programs do not expect EINTR of stat(2) or read(2)."""
     wanted: int = WANTED
     ordinary: Container[int] = (errno.ENOSYS, errno.ENOENT, errno.EINTR)
     """Errors that are neither counted nor logged."""

@@ -266,14 +266,13 @@ class Session:
         if found is None:
             self._send_error(unique, errno.EAGAIN)  # not seen yet, or just answered: the kernel sorts it out
         elif found[1] in INTERRUPTIBLE:
-            self._interrupted.add(target)
-            self._loop.call_soon(self._cancel, target)  # a task that has not begun would end without an answer
+            left = 0.0 if found[1] == abi.Opcode.SETLKW else found[0] + self._ops.patience - self._now()
+            # Never at once: a task that has not begun would end without an answer.
+            self._loop.call_later(max(0.0, left), self._cancel, target)
 
     def _cancel(self, unique: int) -> None:
-        found = self._inflight.get(unique)
-        if found is None:
-            self._interrupted.discard(unique)
-        else:
+        if (found := self._inflight.get(unique)) is not None:
+            self._interrupted.add(unique)
             found[2].cancel()
 
     # -- running

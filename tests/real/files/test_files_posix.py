@@ -347,6 +347,27 @@ def test_who_waits_for_a_lock_can_be_killed(here: Path, there: Path) -> None:
             assert waiter.wait(30) == -signal.SIGTERM
 
 
+_UNDER_A_TIMER = """
+import ctypes, fcntl, os, signal, sys
+libc, folder, errors = ctypes.CDLL(None, use_errno=True), sys.argv[1], set()  # Python would repeat the calls
+file = os.open(folder + "/file", os.O_RDWR | os.O_CREAT)
+fcntl.flock(file, fcntl.LOCK_EX)
+os.write(file, bytes(4 << 20))
+signal.signal(signal.SIGALRM, lambda *_: None)
+signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
+for number in range(300):
+    libc.access(f"{folder}/{number}".encode(), os.F_OK)
+    errors.add(ctypes.get_errno())
+print(libc.flock(file, fcntl.LOCK_UN), *errors)
+signal.setitimer(signal.ITIMER_REAL, 0)
+"""
+
+
+def test_signals_that_a_program_handles_fail_none_of_its_calls(here: Path) -> None:
+    said = subprocess.run([sys.executable, "-c", _UNDER_A_TIMER, here], stdout=subprocess.PIPE, text=True, check=True)
+    assert said.stdout == f"0 {errno.ENOENT}\n"
+
+
 def test_a_database_is_shared_by_its_locks(here: Path, there: Path) -> None:
     """Each keeps the file open: only the locks tell of the other's writes."""
 

@@ -174,8 +174,10 @@ async def test_more_writes_than_buffers(tmp_path: Path) -> None:
             assert ops.data[index * MiB : (index + 1) * MiB] == pattern(index * MiB, MiB)
 
 
-async def test_interrupted_read(tmp_path: Path) -> None:
+@pytest.mark.parametrize("patience", [0.0, 0.5])
+async def test_interrupted_read(tmp_path: Path, patience: float) -> None:
     ops = Memory(MiB)
+    ops.patience = patience
     async with mounted(tmp_path / "m", ops) as found:
         ops.gate.clear()
         reader = await asyncio.create_subprocess_exec(
