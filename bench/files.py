@@ -8,16 +8,20 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import json
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
+from statistics import median
 
 from bench import files_jobs as jobs
 from bench import output
 from bench.history import ROOT
+from bench.peers import files as peers
 from bench.rig import Rig, progress, require, rig, workspace
 from curve_storage.cli.connect import volume_host
 from curve_storage.cli.playground import PlaygroundOptions
@@ -25,6 +29,8 @@ from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import GiB, KiB, MiB
 
 _MOUNT_MEMORY = 150
+_SPARE_WITHIN = 3.0
+"""Seconds after which a data process that was used up has its next spare."""
 
 
 @dataclass(frozen=True)
@@ -55,6 +61,8 @@ class Bench:
         self._options = options
         self._local = directory / "local"
         self._local.mkdir()
+        self._commands: dict[str, list[str]] = {}
+        self._rates: dict[str, float] = {}
         asyncio.run(cluster.playground.up(PlaygroundOptions(files=True)))
         cluster.curve("fs", "create", "bench")
         self._ours = self._mount("ours")
@@ -106,29 +114,40 @@ class Bench:
                 yield Row(f"{name} reads, {kind}", "page cache", "MiB/s", ours, theirs, 0.9)
 
     def git(self) -> Iterator[Row]:
-        return self._program("git clone", lambda to: jobs.run("git", "clone", "-q", "--no-hardlinks", ROOT, to))
+        return self._program("git clone", ["git", "clone", "-q", "--no-hardlinks", str(ROOT)])
 
     def tar(self) -> Iterator[Row]:
         archive = jobs.source_archive(self._directory / "sources.tar", self._options.scale)
-        return self._program("tar x", lambda to: jobs.run("tar", "xf", archive, "-C", to))
+        return self._program("tar x", ["tar", "xf", str(archive), "-C"])
 
     def pip(self) -> Iterator[Row]:
         wheel = jobs.wheel(self._directory, self._options.package)
         install = "-m pip install -q --no-index --no-deps --ignore-installed --root-user-action=ignore"
-        command = sys.executable, *install.split(), "--no-warn-script-location", str(wheel), "--prefix"
-        return self._program(f"pip install {self._options.package}", lambda to: jobs.run(*command, to))
+        command = [sys.executable, *install.split(), "--no-warn-script-location", str(wheel), "--prefix"]
+        return self._program(f"pip install {self._options.package}", command)
 
-    def _program(self, what: str, work: Callable[[Path], None]) -> Iterator[Row]:
-        def in_(place: Path, name: str = "") -> float:
-            target = place / f"{self._directory.name}-{what.split()[0]}{name}"
-            target.mkdir()
-            return jobs.rate(60, lambda: work(target))
+    def _program(self, what: str, command: list[str]) -> Iterator[Row]:
+        jobs.program(command, self._local)  # what it reads is cached from here on
+        self._commands[what] = command
+        self._rates[what] = jobs.program(command, self._ours)
+        yield Row(what, "local", "1/min", self._rates[what], jobs.program(command, self._local), 0.4)
 
-        in_(self._local, "-warm")
-        ours = in_(self._ours)
-        yield Row(what, "local", "1/min", ours, in_(self._local), 0.4)
-        for peer in self._options.peer:
-            yield Row(what, peer.name, "1/min", ours, in_(peer), 3)
+    def beside(self, system: str) -> Iterator[Row]:
+        """The programs that have run so far."""
+        for what, theirs in peers.rates(system, self._commands, self._directory).items():
+            yield Row(what, system, "1/min", self._rates[what], theirs, 3)
+
+    def takeover(self) -> Iterator[Row]:
+        device, file = self._cluster.attach("fuse", 1), self._ours / "taken over"
+        file.touch()
+        ours, theirs = [], []
+        for _ in range(max(3, self._scaled(9))):
+            process = asyncio.run(self._data_process(self._ours))
+            ours.append(jobs.longest_wait(file, partial(os.kill, process, signal.SIGKILL), _SPARE_WITHIN))
+            process = asyncio.run(self._data_process(None))
+            theirs.append(jobs.longest_wait(device, partial(os.kill, process, signal.SIGKILL), _SPARE_WITHIN))
+        self._cluster.remove("fuse")
+        yield Row("longest wait after kill -9", "a volume's", "ms", 1e3 * median(ours), 1e3 * median(theirs), 1.2, True)
 
     def memory(self) -> Iterator[Row]:
         jobs.tree(self._ours / "tree", self._scaled(1_000_000))
@@ -138,13 +157,16 @@ class Bench:
         resident = int(status.partition("VmRSS:")[2].split()[0]) * KiB / MiB
         yield Row(f"a mount that has read {count:,} files", "its limit", "MiB", resident, _MOUNT_MEMORY, 1, True)
 
-    async def _data_process(self, path: Path) -> int:
+    async def _data_process(self, path: Path | None) -> int:
+        """None: of the volume."""
+        if path is None:
+            return int(json.loads(self._cluster.curve("volume", "attachments", "-o", "json"))[0]["pid"])
         async with volume_host(self._cluster.playground.layout().host_socket) as host:
             listed = await host.call("ListMounts", pb.ListRequest(), timeout=30)
         return int(next(each.pid for each in listed.mounts if each.path == str(path)))
 
 
-ROWS = ("creates", "waited", "listing", "writes", "reads", "git", "tar", "pip", "memory")
+ROWS = ("creates", "waited", "listing", "writes", "reads", "git", "tar", "pip", "takeover", "memory")
 
 
 def main() -> None:
@@ -153,20 +175,21 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1.0, help="factor for numbers of files and sizes")
     parser.add_argument("--package", default="mypy", help="an installed one, for pip")
     parser.add_argument(
-        "--peer", type=Path, action="append", default=[], help="where another shared file system is mounted"
+        "--peers", type=output.some_of(peers.PACKAGES), default=[], help="gluster,cephfs: git, tar and pip there, too"
     )
     parser.add_argument("--dir", type=Path, help="on the disk to be measured; default: that of temporary files")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "files.json")
     options = parser.parse_args()
     require("git", "tar")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    os.chdir(ROOT)  # `-m bench…` in a peer's sandbox finds its modules here
     say, rows = progress(), []
     with workspace(options.dir, say) as directory, rig(directory, say, pool_size=2 * GiB) as cluster:
         bench = Bench(cluster, directory, options)
-        for name in options.rows:
-            for row in getattr(bench, name)():
-                say(f"{row.what}: {row.ratio:.2f} of {row.beside}")
-                rows.append(row)
+        parts = [*(getattr(bench, name) for name in options.rows), *(partial(bench.beside, p) for p in options.peers)]
+        for row in (row for part in parts for row in part()):
+            say(f"{row.what}: {row.ratio:.2f} of {row.beside}")
+            rows.append(row)
     output.write(options.output, [{**asdict(row), "ratio": row.ratio, "met": row.met} for row in rows])
     titles = ("WHAT", "BESIDE", "OURS", "THEIRS", "UNIT", "RATIO", "GOAL", "")
     table = output.columns(titles, left=("WHAT", "BESIDE", "UNIT", ""))

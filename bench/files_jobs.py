@@ -10,6 +10,8 @@ import os
 import subprocess
 import sysconfig
 import tarfile
+import tempfile
+import threading
 import time
 import zipfile
 from collections.abc import Callable
@@ -139,6 +141,34 @@ def cached_reads(path: Path, size: int) -> float:
 
 def run(*command: str | Path) -> None:
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+
+
+def program(command: list[str], place: Path) -> float:
+    """Runs a minute. It gets a new directory there as its last argument."""
+    target = tempfile.mkdtemp(dir=place)
+    return rate(60, lambda: run(*command, target))
+
+
+def longest_wait(path: Path | str, fault: Callable[[], object], seconds: float) -> float:
+    """Of durable writes of 4 KiB, one at a time, during the fault and for so long after it."""
+    file, waits, end = os.open(path, os.O_WRONLY | os.O_DIRECT | os.O_DSYNC), [], threading.Event()
+
+    def write() -> None:
+        with mmap.mmap(-1, 4 * KiB) as aligned:
+            while not end.is_set():
+                waits.append(1 / rate(1, lambda: os.pwrite(file, aligned, 0)))
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write)
+        try:
+            time.sleep(0.2)
+            fault()
+            time.sleep(seconds)
+        finally:
+            end.set()
+    os.close(file)
+    writing.result()
+    return max(waits)
 
 
 def source_archive(path: Path, share: float) -> Path:

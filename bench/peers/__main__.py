@@ -20,36 +20,14 @@ from bench import block, output
 from bench.block_jobs import JOBS, KEYS
 from bench.history import ROOT
 from bench.peers import ceph, gluster, sandbox
+from bench.peers.installation import install
 from bench.peers.report import SYSTEMS, durability, table
 from bench.rig import Say, mark_of, progress, require, workspace
 from curve_storage.units import MiB, parse_size
-from e2e.box import packages
-from e2e.box.progress import Progress
 
 PACKAGES = {"ceph": ceph.PACKAGES, "gluster": gluster.PACKAGES, "gluster-strict": gluster.PACKAGES}
 PROGRAMS = {"ceph": ceph.PROGRAMS, "gluster": gluster.PROGRAMS, "gluster-strict": gluster.PROGRAMS}
-_POLICY = Path("/usr/sbin/policy-rc.d")
-_POLICY_TEXT = "#!/bin/sh\n# made by bench.peers: no daemon is to be started by installing it\nexit 101\n"
 _SETUP = 600.0  # seconds a peer may take beside its jobs
-
-
-def install(systems: list[str]) -> None:
-    wanted: dict[str, str] = {}
-    for system in systems:
-        wanted.update(PACKAGES.get(system, {}))
-    if not packages.missing(wanted):
-        return
-    if _POLICY.exists() and _POLICY.read_text() == _POLICY_TEXT:
-        _POLICY.unlink()  # a killed run of ours
-    made = not _POLICY.exists()
-    if made:
-        _POLICY.write_text(_POLICY_TEXT)
-        _POLICY.chmod(0o755)
-    try:
-        packages.ensure(Progress(), wanted)
-    finally:
-        if made:
-            _POLICY.unlink(missing_ok=True)
 
 
 def run_peer(system: str, options: argparse.Namespace, directory: Path) -> dict[str, Any]:
@@ -90,7 +68,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
 def main() -> None:
     options = parse_arguments()
     require()
-    install(options.systems)
+    install({package for system in options.systems for package in PACKAGES.get(system, ())})
     require("fio", "unshare", *{program for system in options.systems for program in PROGRAMS.get(system, ())})
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.chdir(ROOT)  # `-m bench…` in the sandbox finds its modules here

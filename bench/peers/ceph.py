@@ -22,6 +22,7 @@ PACKAGES = {
     "iproute2": "loopback of the sandbox",
     "fio": "load",
 }
+FILE_PACKAGES = {"ceph-mds": "the metadata server of CephFS", "ceph-fuse": "its mount"}
 PROGRAMS = ("ceph-mon", "ceph-osd", "ceph", "rbd", "monmaptool")
 POOL = "rbd"
 IMAGE = "bench"
@@ -85,6 +86,28 @@ class Ceph:
 
     def up(self, size: int) -> str:
         """A cluster with an image of at least `size` bytes; returns "pool/image"."""
+        conf = self._start(size)
+        command(self._ceph("osd", "pool", "create", POOL, "32", "32", "replicated"), timeout=90)
+        command(self._ceph("osd", "pool", "application", "enable", POOL, "rbd"), timeout=90)
+        image = [*("rbd", *conf), "create", IMAGE, "--pool", POOL, "--size", f"{-(-size // MiB)}M"]
+        command(image, timeout=180)
+        return f"{POOL}/{IMAGE}"
+
+    def mounted(self) -> Path:
+        """A cluster with CephFS and one metadata server. By ceph-fuse: not every kernel has the faster client."""
+        conf, mount = self._start(GiB), self._directory / "mnt"
+        for pool in ("metadata", "data"):
+            command(self._ceph("osd", "pool", "create", pool, "32", "32", "replicated"), timeout=90)
+        command(self._ceph("fs", "new", "bench", "metadata", "data"), timeout=90)
+        self._daemons.start("mds.a", ["ceph-mds", *conf, "-i", "a", "-f"])
+        self._daemons.until("the MDS to be active", lambda: "up:active" in command(self._ceph("mds", "stat")), 120)
+        mount.mkdir()
+        self._daemons.start("mount", ["ceph-fuse", *conf, "-f", str(mount)])
+        self._daemons.until("the mount", mount.is_mount, 60)
+        return mount
+
+    def _start(self, size: int) -> list[str]:
+        """Monitor and OSDs; returns the arguments by which programs find them."""
         fsid = str(uuid.uuid4())
         for part in ("run", "mon"):
             (self._directory / part).mkdir(parents=True, exist_ok=True)
@@ -99,11 +122,7 @@ class Ceph:
         for number in range(_OSDS):
             self._osd(number, conf)
         self._daemons.until("three OSDs up", self._all_up, 180)
-        command(self._ceph("osd", "pool", "create", POOL, "32", "32", "replicated"), timeout=90)
-        command(self._ceph("osd", "pool", "application", "enable", POOL, "rbd"), timeout=90)
-        image = [*("rbd", *conf), "create", IMAGE, "--pool", POOL, "--size", f"{-(-size // MiB)}M"]
-        command(image, timeout=180)
-        return f"{POOL}/{IMAGE}"
+        return conf
 
     def _osd(self, number: int, conf: list[str]) -> None:
         identity = str(uuid.uuid4())

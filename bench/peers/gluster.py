@@ -50,13 +50,16 @@ def configuration(directory: Path) -> str:
 
 
 class Gluster:
-    def __init__(self, directory: Path, *, strict: bool) -> None:
+    def __init__(self, directory: Path, *, strict: bool = False) -> None:
         self._directory, self._strict = directory, strict
         self._mount = directory / "mnt"
         self._daemons = Daemons(directory / "log")
 
     def up(self, size: int) -> str:
         """Returns the path of a file to be made on the mount."""
+        return str(self.mounted() / "file")
+
+    def mounted(self) -> Path:
         for part in ("work", "run", "mnt", "brick1", "brick2", "brick3"):
             (self._directory / part).mkdir(parents=True, exist_ok=True)
         for system in ("/var/log/glusterfs", "/run/gluster"):  # its programs write there whatever they are told
@@ -78,7 +81,7 @@ class Gluster:
         self._daemons.until("the mount to be usable", lambda: succeeds(["stat", "-f", str(self._mount)]), 60)
         if not os.path.ismount(self._mount):
             raise RuntimeError(f"{self._mount} is no mount\n{self._daemons.tails()}")
-        return str(self._mount / "file")
+        return self._mount
 
     def _gluster(self, *arguments: str) -> list[str]:
         return [

@@ -1,0 +1,28 @@
+"""The Debian packages of a peer, without its daemons being started."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+
+from e2e.box import packages
+from e2e.box.progress import Progress
+
+_POLICY = Path("/usr/sbin/policy-rc.d")
+_POLICY_TEXT = "#!/bin/sh\n# made by bench.peers: no daemon is to be started by installing it\nexit 101\n"
+
+
+def install(wanted: Collection[str]) -> None:
+    if not packages.missing(wanted):
+        return
+    if _POLICY.exists() and _POLICY.read_text() == _POLICY_TEXT:
+        _POLICY.unlink()  # a killed run of ours
+    made = not _POLICY.exists()
+    if made:
+        _POLICY.write_text(_POLICY_TEXT)
+        _POLICY.chmod(0o755)
+    try:
+        packages.ensure(Progress(), wanted)
+    finally:
+        if made:
+            _POLICY.unlink(missing_ok=True)
