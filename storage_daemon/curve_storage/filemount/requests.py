@@ -15,6 +15,7 @@ from typing import Final
 from curve_storage.client.files.filesystem import Filesystem, may_write
 from curve_storage.client.files.locking import Locking, to_its_end
 from curve_storage.filemount import replies
+from curve_storage.filemount.listed import Listed
 from curve_storage.filemount.passthrough import Passthrough
 from curve_storage.filemount.sizes import Sizes
 from curve_storage.files import requests as r
@@ -59,6 +60,7 @@ class FileRequests(Operations):
         self._partitions = filesystem.partitions
         self._locking = Locking(filesystem)
         self._sizes = Sizes(filesystem.clock)
+        self._listed = Listed(filesystem.clock)
 
     # ---- names
 
@@ -144,12 +146,14 @@ class FileRequests(Operations):
     async def _readdir(self, request: Request, node: int, body: memoryview, plus: bool = False) -> bytes:
         _, after, size = abi.IO_IN_START.unpack_from(body)
         limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), r.PAGE))
+        asked = self._files.clock.monotonic()
         reply = await self._partitions.ask(node, r.List(node, min(after, LARGEST - 1), limit))
         assert reply.inode is not None
         dots = [(b".", _DOT, node, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
         found = [(each.name, each.position, each.inode.node, self._files.view(each.inode)) for each in reply.entries]
         for *_, inode in found if plus else ():
             self._sizes.told(inode)
+        self._listed.learn((each.inode for each in reply.entries), asked)
         return replies.listing([*dots, *found], size, plus=plus, valid=self._sizes.valid)
 
     async def _readdirplus(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -180,10 +184,13 @@ class FileRequests(Operations):
         return replies.attributes(self._sizes.told(inode))
 
     async def _getxattr(self, request: Request, node: int, body: memoryview) -> bytes:
-        return _sized(await self._files.xattr(node, _xattr_name(body, abi.XATTR_SIZE.size)), body)
+        name = _xattr_name(body, abi.XATTR_SIZE.size)
+        if self._listed.has_none(node):
+            raise _error(errno.ENODATA)
+        return _sized(await self._files.xattr(node, name), body)
 
     async def _listxattr(self, request: Request, node: int, body: memoryview) -> bytes:
-        names = (await self._files.xattr(node, None)).split(b"\0")[:-1]
+        names = [] if self._listed.has_none(node) else (await self._files.xattr(node, None)).split(b"\0")[:-1]
         return _sized(b"".join(n + b"\0" for n in names if not (request.uid and n.startswith(b"trusted."))), body)
 
     async def _setxattr(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -192,7 +199,8 @@ class FileRequests(Operations):
             more, start = abi.SETXATTR_IN_EXT.unpack_from(body, start)[0], start + abi.SETXATTR_IN_EXT.size
         value, drop = bytes(body[len(body) - size :]), bool(more & abi.SETXATTR_ACL_KILL_SGID)
         command = r.SetXattr(node, _xattr_name(body, start), value, self._files.now(), flags, drop)
-        await self._files.change(node, command, request.unique)
+        with self._listed.changing(node):
+            await self._files.change(node, command, request.unique)
         return b""
 
     async def _removexattr(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -208,6 +216,7 @@ class FileRequests(Operations):
 
     async def _open(self, request: Request, node: int, body: memoryview) -> bytes:
         flags = abi.OPEN_IN.unpack_from(body)[0]
+        self._listed.forget(node)  # close-to-open
         again = self._sizes.tries_again(request.pid, node) or request.repeated
         believed = None if again else self._sizes.believed(node)
         try:

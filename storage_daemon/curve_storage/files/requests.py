@@ -368,6 +368,14 @@ class GetEntry(Request, tag=90):
     name: bytes
 
 
+class GetEntries(Request, tag=93):
+    """pairs: a page of names after this one in the order of their bytes, each with its encoded `Entry`. more: there may
+    be further ones."""
+
+    parent: Number
+    after: bytes = b""
+
+
 class Recall(Request, tag=91):
     """Its holder is told that it is wanted for this node. more: it still lives."""
 
@@ -438,7 +446,7 @@ Command = (
 )  # fmt: skip
 Query = (
     Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores | GetTree | ListTrees
-    | Export | GetEntry | Recall | Watch
+    | Export | GetEntry | GetEntries | Recall | Watch
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -52,6 +52,10 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
         case r.GetEntry():
             found_entry = names.find(partition, query.parent, query.name)
             return Reply() if found_entry is None else Reply(nodes=[found_entry.node], number=found_entry.position)
+        case r.GetEntries():
+            start = keys.key(keys.ENTRY, query.parent)
+            found = partition.scan(start + query.after + b"\0", keys.behind(start), PAGE)
+            return Reply(pairs=[(key[len(start) :], entry) for key, entry in found], more=len(found) == PAGE)
         case r.Recall() | r.Watch():
             return Reply(more=query.lease in partition.state.leases)
         case r.GetLock():

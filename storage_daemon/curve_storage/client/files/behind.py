@@ -33,6 +33,10 @@ MOST_WEIGHT: Final = 40 * MiB
 """Of all copies together: then the largest lease ends."""
 _MOST_ACQUIRED: Final = 3
 """Nodes for one command."""
+_NAMES_FOR_A_QUESTION: Final = 64
+"""So many cost about as much as asking for one. All are fetched once the single questions have cost as much."""
+_MOST_NAMES: Final = 40_000
+"""Of a directory whose names are fetched all."""
 _JOURNALED: Final = frozenset(get_args(r.Journaled))
 _OF_NAMES: Final = frozenset({r.Make, r.Remove, r.Rename, r.Link})
 _OF_NO_NODE: Final = frozenset({r.Renew, r.Sweep, r.CloseLocks})
@@ -143,9 +147,20 @@ class WriteBehind(Partitions):
     async def _look_up(self, lease: Lease, directory: int, name: bytes) -> None:
         """A name that was not changed under the lease is as the metaservers have it."""
         holding = lease.held.nodes[directory]
-        reply = await super().ask(directory, r.GetEntry(directory, name))
-        holding.learn(name, Entry(reply.nodes[0], reply.number) if reply.nodes else None)
-        lease.looked_up += 1
+        holding.missed += 1
+        if decode_inode(holding.inode).entries <= min(holding.missed * _NAMES_FOR_A_QUESTION, _MOST_NAMES):
+            holding.missed, after, more = 0, b"", True
+            while more:
+                reply = await super().ask(directory, r.GetEntries(directory, after))
+                for after, entry in reply.pairs:
+                    holding.learn(after, entry)
+                lease.looked_up += len(reply.pairs)
+                more = reply.more
+            holding.whole = True
+        else:
+            reply = await super().ask(directory, r.GetEntry(directory, name))
+            holding.learn(name, r.encode(Entry(reply.nodes[0], reply.number)) if reply.nodes else None)
+            lease.looked_up += 1
         self._bound_memory()
 
     # ---- commands

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from curve_storage.files.dump import Pair
-from curve_storage.files.model import Entry, Inode
+from curve_storage.files.model import Inode
 from curve_storage.files.requests import encode
 from curve_storage.metaserver import keys
 
@@ -26,20 +26,21 @@ class Unknown(Exception):  # no error: the answer is elsewhere
 
 class Holding:
     """whole: all of its entries or records are known. entries: by name; None where there is none. directory: where it
-    was met, itself for a directory."""
+    was met, itself for a directory. missed: names that had to be asked for."""
 
-    __slots__ = ("directory", "entries", "inode", "keys", "whole")
+    __slots__ = ("directory", "entries", "inode", "keys", "missed", "whole")
 
     def __init__(self, inode: bytes, directory: int, *, whole: bool) -> None:
         self.inode = inode
         self.directory = directory
         self.whole = whole
+        self.missed = 0
         self.entries: dict[bytes, bytes | None] = {}
         self.keys: dict[bytes, bytes] = {}
 
-    def learn(self, name: bytes, entry: Entry | None) -> None:
+    def learn(self, name: bytes, entry: bytes | None) -> None:
         """What the metaserver has said, unless the name was changed here meanwhile."""
-        self.entries.setdefault(name, None if entry is None else encode(entry))
+        self.entries.setdefault(name, entry)
 
 
 class Held:
