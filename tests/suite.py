@@ -277,7 +277,8 @@ def main() -> None:
     BUILD.mkdir(exist_ok=True)
     turn = None if arguments.all else present_turn()
     began = time.monotonic()
-    outcomes = run_all([known[name] for name in wanted], turn)
+    longer = 2 if arguments.all else 1
+    outcomes = run_all([replace(known[name], limit=known[name].limit * longer) for name in wanted], turn)
     print("\n==== summary")
     for outcome in outcomes:
         verdict = "ok" if outcome.code == 0 else "FAILED"

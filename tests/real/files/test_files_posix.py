@@ -277,6 +277,17 @@ def test_extended_attributes(here: Path, there: Path) -> None:
         os.setxattr(there, "unguarded.name", b"")
 
 
+def test_a_listing_hides_no_extended_attribute_of_its_own_mount_or_from_an_open(here: Path, there: Path) -> None:
+    for name in ("own", "foreign"):
+        (here / name).touch()
+    assert sorted(os.listdir(there)) == ["foreign", "own"]
+    os.setxattr(here / "foreign", "user.a", b"1")
+    with opened(there / "foreign") as file:
+        assert os.getxattr(file, "user.a") == b"1"
+    os.setxattr(there / "own", "user.b", b"2")
+    assert os.listxattr(there / "own") == ["user.b"]
+
+
 # ---- contents
 
 

@@ -29,7 +29,7 @@ from curve_storage.files.model import ROOT, Lock, Record
 from curve_storage.files.requests import LEASE_TTL
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Request
-from curve_storage.metaserver import check, queries, sessions
+from curve_storage.metaserver import check, keys, queries, sessions
 from curve_storage.metaserver.partition import Partition
 from curve_storage.metaserver.recalls import Recalls
 
@@ -424,15 +424,26 @@ async def test_a_loss_is_told_again_when_the_process_dies_before_its_answer(moun
     await (await mount(1, 3)).behind.sync(file)
 
 
-async def test_names_that_were_only_looked_up_count_for_the_memory_of_a_lease(mount: Mount) -> None:
-    one = await mount(1)
+@pytest.mark.parametrize("count", [5, r.PAGE, r.PAGE + 1])
+async def test_the_names_of_a_leased_directory_are_fetched_at_once_and_count_for_its_memory(
+    mount: Mount, count: int
+) -> None:
+    one, other = await mount(1), await mount(2, take_leases=False)
     await one.busy_in(b"a")
-    await one.make(ROOT, b"in the root")
-    (lease,) = one.behind._leases
-    before = lease.weight
-    for number in range(100):
-        await one.behind.ask(ROOT, r.Lookup(ROOT, b"%0200d" % number), expected=(errno.ENOENT,))
-    assert lease.weight - before >= 100 * 200
+    old = await other.make(ROOT, b"old", DIRECTORY)
+    names = [b"%d" % number for number in range(count)]
+    for name in names:
+        await other.make(old, name)
+    for number in range(20):
+        await one.make(old, b"new%d" % number)
+    await one.do(old, r.Remove(old, names.pop(), False, 1))
+    one.link.up.clear()
+    async with asyncio.timeout(5):
+        await one.make(old, b"without a question")
+        await one.make(old, b"%d" % (count - 1))
+        for name in names:
+            assert one.behind._holder(old).held.get(keys.prefix(1, 0) + keys.key(keys.ENTRY, old) + name)
+    assert sum(lease.weight for lease in one.behind._leases) >= count * 200
 
 
 async def _random_change(client: Client, rng: random.Random, top: int) -> Any:
