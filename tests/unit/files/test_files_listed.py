@@ -1,4 +1,4 @@
-"""What a listing has shown of extended attributes is believed for a second, and never against the mount's own changes."""
+"""What a listing shows of extended attributes is believed for a second, but not against the mount's own changes."""
 
 from __future__ import annotations
 
