@@ -23,7 +23,7 @@ from curve_storage.metaserver.partition import NOBODY, Occupied, Partition
 from curve_storage.metaserver.service import MetaService
 
 
-async def _nothing(*_: Any) -> None:
+async def _nothing(*_: Any, **__: Any) -> None:
     pass
 
 

@@ -7,16 +7,17 @@ import errno
 import os
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from curve_storage.client.files import cache, cached_file, open_file
+from curve_storage.client.files import cache, cached_file, objects, open_file
 from curve_storage.client.files.cache import Cache, Limits
 from curve_storage.client.files.cached_file import CachedFile, Stamp
 from curve_storage.client.files.mirror import Mirror
-from curve_storage.errors import Unavailable
+from curve_storage.errors import NoSpace, Unavailable
 from curve_storage.files import requests as r
 from curve_storage.files.model import BLOCK, CHUNK, PIECE, Inode
 from curve_storage.units import KiB, MiB
@@ -300,3 +301,71 @@ async def test_the_data_of_an_upload_that_was_given_up_do_not_change_under_it(wo
     await really(*late[0])
     for number, part in enumerate(parts):
         assert await world.mount(2).files.read(world.node, number * BLOCK, len(part), 0) == part
+
+
+@pytest.mark.parametrize("seed", (7, 38))
+async def test_readers_beside_uploads_refusals_eviction_and_kills_get_what_was_written(
+    world: Any, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
+    monkeypatch.setattr(open_file, "MOST_RECORDS", 2)
+    monkeypatch.setattr(objects, "_STEP", PIECE)
+    rng, versions, full = random.Random(seed), [b""], False
+
+    def start(generation: int) -> Any:
+        made = world.mount(1, generation)
+        store, put = made.files.objects.store, made.files.objects.store.put
+
+        async def slow(_: object) -> None:
+            await asyncio.sleep(rng.choice((0, 0, 0.002)))
+
+        async def unreliable(name: str, data: Any) -> None:
+            await slow(None)
+            if full and rng.random() < 0.3:
+                raise NoSpace("full")
+            await put(name, data)
+
+        made.calls.before = made.calls.after = slow
+        store.put = unreliable
+        return made
+
+    async def read() -> None:
+        while True:
+            oldest, offset = len(versions) - 1 - changing, rng.randrange(8) * PIECE
+            data = await mount.files.read(world.node, offset, PIECE, 0)
+            allowed = [each[offset : offset + PIECE] for each in versions[oldest:]]
+            if data not in allowed:  # beside a write it may have parts of both
+                assert len(data) >= min(map(len, allowed))
+                allowed = [each.ljust(PIECE, b"\0") for each in allowed]
+                assert all(byte in others for byte, *others in zip(data, *allowed, strict=False))
+            await asyncio.sleep(0.001)
+
+    for generation in range(1, 5):
+        mount, changing = start(generation), False
+        await mount.open()
+        reader = asyncio.create_task(read())
+        for _ in range(25):
+            kind, offset, old = rng.random(), rng.randrange(6 * PIECE), versions[-1]
+            data, full = rng.randbytes(rng.choice((1, 3000, PIECE, 2 * PIECE))), rng.random() < 0.4
+            new = old.ljust(offset, b"\0")[:offset]
+            versions.append(new + data + old[offset + len(data) :] if kind < 0.9 else new)
+            changing = True
+            try:
+                if kind < 0.9:
+                    await mount.write(data, offset, 0 if kind < 0.8 else os.O_DSYNC)
+                else:
+                    await mount.files.alter(0, r.SetAttributes(world.node, 1, size=offset))
+            except NoSpace:
+                versions[-1] = old
+            changing = False
+            if rng.random() < 0.1:
+                await mount.files.cache.clear()
+            await asyncio.sleep(rng.choice((0, 0.003)))
+        reader.cancel()
+        with suppress(asyncio.CancelledError):
+            await reader
+        mount.files.stop()
+        await asyncio.sleep(0)
+    full, mount = False, start(9)
+    await mount.flush()
+    assert await mount.read() == versions[-1] == await world.mount(2).read()

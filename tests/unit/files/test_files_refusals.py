@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from curve_storage.client.files import open_file
 from curve_storage.errors import NoSpace
 from curve_storage.files import requests as r
-from curve_storage.files.model import INLINE
+from curve_storage.files.model import INLINE, Lock
 from curve_storage.units import MiB
 
 
@@ -119,3 +120,30 @@ async def test_a_successor_stores_all_of_a_flush_whose_second_attempt_was_cut_sh
     await asyncio.gather(mount.flush(), return_exceptions=True)
     await world.mount(1, generation=2).flush()
     assert await world.mount(2).read() == b"x\0x\0x"
+
+
+@pytest.mark.parametrize("synced", [False, True])
+@pytest.mark.parametrize("how", ["unlock", "downgrade", "close", "release"])
+async def test_writes_without_room_do_not_outlast_their_lock(world: Any, how: str, synced: bool) -> None:
+    """Else they would be stored when there is room again, over what the next holder has written."""
+    one, other, node = world.mount(1), world.mount(2), world.node
+    handle, second, lock = await one.open(), await one.open(), Lock(0, 7, 0, 9, True)
+    await one.locking.take(node, handle, lock)
+    quota(world, 1)
+    await one.write(b"stale")
+    if synced:
+        with pytest.raises(OSError, match="No space"):
+            await one.files.sync(node, handle)
+    await {
+        "unlock": lambda: one.locking.give_up(node, lock),
+        "downgrade": lambda: one.locking.take(node, handle, Lock(0, 7, 0, 9, False)),
+        "close": lambda: one.locking.closed(node, lock.owner),
+        "release": lambda: one.release(handle),
+    }[how]()
+    quota(world, 0)
+    await other.write(b"newer", flags=os.O_DSYNC)
+    for each in [second] if how == "release" else [handle, second]:
+        told = synced and each == handle  # a database goes on after a transaction that had no room
+        with nullcontext() if told else pytest.raises(OSError, match="Input/output"):
+            await one.files.sync(node, each)
+    assert await other.read(os.O_DIRECT) == await one.read(os.O_DIRECT) == b"newer"

@@ -23,7 +23,7 @@ from curve_storage.client.files import staging
 from curve_storage.client.files.cache import Cache
 from curve_storage.client.files.handles import Handles
 from curve_storage.client.files.objects import RecordObjects
-from curve_storage.client.files.open_file import OpenFile
+from curve_storage.client.files.open_file import OpenFile, no_room
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
@@ -203,7 +203,12 @@ class Filesystem:
 
     async def sync(self, node: int, handle: int = 0) -> None:
         """fsync(2); without a handle, of a directory."""
-        await self.flush(node)
+        with self.using(node) as file:
+            try:
+                await file.flush()
+            except (OSError, CurveError):
+                file.warned.add(handle)
+                raise
         with self._telling_loss(node, handle):
             await self.partitions.sync(node)
 
@@ -275,6 +280,17 @@ class Filesystem:
             with self.using(node) as file:
                 await self._flush_or_say(file)
 
+    async def flush_or_lose(self, node: int) -> None:
+        """Before a lock goes. What has no room now would later be stored over what the next holder writes, so it is
+        lost; that and other errors are told at close and fsync."""
+        with self.using(node) as file:
+            try:
+                await file.flush()
+            except (OSError, CurveError) as error:
+                if no_room(error) and self.partitions.calls.dead is None:
+                    self.handles.lose(node, but=file.warned)
+                    self._give_up(file)
+
     def drop_refused(self, node: int) -> None:
         """After a flush, when the last handle goes."""
         if (file := self.files.get(node)) is not None and file.refused:
@@ -288,7 +304,7 @@ class Filesystem:
 
     def _give_up(self, file: OpenFile) -> None:
         if self.partitions.calls.dead is None and not file.flushing.locked():  # else they are a successor's
-            _log.error("writes to a closed file are lost", node=file.node, bytes=sum(s.size for s in file.stages))
+            _log.error("writes that were refused are lost", node=file.node, bytes=sum(s.size for s in file.stages))
             file.discard()
             self._cached.pop(file.node, None)
             self.kernel.invalidate_attributes(file.node)

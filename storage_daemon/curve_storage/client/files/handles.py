@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Set
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
@@ -52,8 +53,8 @@ class Handles:
     def unlocked(self, node: int, owner: int) -> None:
         self._note(_UNLOCKED, 0, node, owner)
 
-    def lose(self, node: int) -> None:
-        for handle in list(self.of.get(node, ())):
+    def lose(self, node: int, but: Set[int] = frozenset()) -> None:
+        for handle in self.of.get(node, {}).keys() - but - self.lost:
             self._note(_LOST, handle, node, 0)
 
     def _note(self, kind: int, handle: int, node: int, owner: int) -> None:

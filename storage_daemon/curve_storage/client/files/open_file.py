@@ -42,6 +42,7 @@ class OpenFile:
     """users: requests in hand. since: monotonic seconds of the oldest write that is staged. refused: the last flush has
     failed. kernel_has: by handle, the version of which the kernel's pages were when it was opened, or made since.
     releasing: held while a handle goes, so that one of them knows itself the last, and no new lock overtakes that.
+    warned: handles whose fsync has failed since the last write.
     on_changed: told of each inode that this mount's changes result in."""
 
     def __init__(
@@ -59,6 +60,7 @@ class OpenFile:
         self.users = 0
         self.since = 0.0
         self.refused = False
+        self.warned: set[int] = set()
         self.kernel_has: dict[int, int] = {}
         self.flushing = asyncio.Lock()
         self.releasing = asyncio.Lock()
@@ -94,6 +96,7 @@ class OpenFile:
             self._growing = Stage(self._folder, self.node, self.stages[-1].number + 1 if self.stages else 1)
             self.stages.append(self._growing)
         self._growing.write(offset, data, time)
+        self.warned.clear()
 
     def seal(self) -> Stage | None:
         """When the newest stage is full: its upload begins, and it is returned for `flush`."""
@@ -253,9 +256,8 @@ class OpenFile:
             try:
                 await self._flush()
             except (OSError, NoSpace) as error:
-                full = isinstance(error, NoSpace) or error.errno == errno.ENOSPC
                 size = command.size if isinstance(command, SetAttributes) else None
-                if not full or size is None or any(s.extents.within(0, size) for s in self.stages):
+                if not no_room(error) or size is None or any(s.extents.within(0, size) for s in self.stages):
                     raise
                 # All that has no room is cut off anyway. A successor that still finds it has to cut again.
                 cut_off, unique = True, 0
@@ -283,6 +285,11 @@ class OpenFile:
         self.kernel_has.clear()
         while self.stages:
             self.stages.pop().remove()
+
+
+def no_room(error: Exception) -> bool:
+    """In a quota, or in the store."""
+    return isinstance(error, NoSpace) or (isinstance(error, OSError) and error.errno == errno.ENOSPC)
 
 
 def _by_chunks(start: int, end: int) -> list[tuple[int, int]]:
