@@ -158,6 +158,9 @@ def delete(
     name: NameArgument,
     yes: Annotated[bool, typer.Option("--yes", help="Also when it holds files. There is no way back.")] = False,
     leave_objects: Annotated[bool, typer.Option("--leave-objects", help="Do not touch its store.")] = False,
+    leave_metadata: Annotated[
+        bool, typer.Option("--leave-metadata", help="Do not ask its metaservers: for when they are lost for good.")
+    ] = False,
     config: ConfigOption = None,
 ) -> None:
     """Delete a file system that is mounted nowhere, with its objects."""
@@ -166,7 +169,7 @@ def delete(
         known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
         if not yes and known.status == pb.FILESYSTEM_STATUS_READY:
             _refuse_unless_empty(await administration.usage(cluster, name), name)
-        await administration.delete(cluster, name, leave_objects=leave_objects)
+        await administration.delete(cluster, name, leave_objects=leave_objects, leave_metadata=leave_metadata)
 
     on_cluster(config, work)
     print(f"{name} deleted")

@@ -12,7 +12,7 @@ from curve_storage.client.files.grant import FileGrant
 from curve_storage.client.files.objects import names_of
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.stall import StallMonitor
-from curve_storage.errors import CurveError, FailedPrecondition, NotFound
+from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NotFound, Unavailable
 from curve_storage.files.model import ROOT, Usage
 from curve_storage.files.requests import Drop, Format, GetChores, GetUsage, SetQuota, Sweep
 from curve_storage.objectstore.api import MARK, ObjectStore
@@ -115,15 +115,24 @@ async def set_store_options(cluster: Cluster, name: str, options: Mapping[str, s
     await cluster.mds.filesystems.SetStoreOptions(request)
 
 
-async def delete(cluster: Cluster, name: str, *, leave_objects: bool = False) -> None:
-    """With all that it holds, for good. Raises InUse while it is mounted, CurveError."""
+async def delete(cluster: Cluster, name: str, *, leave_objects: bool = False, leave_metadata: bool = False) -> None:
+    """With all that it holds, for good. leave_metadata: the metaservers are not asked, and keep what they have of it
+    for ever. Raises InUse while it is mounted, CurveError."""
     service = cluster.mds.filesystems
     async with administered(cluster, name) as (grant, _):
         if grant.filesystem.status == pb.FILESYSTEM_STATUS_READY and not leave_objects:
             await check_store(grant.store(cluster), grant.filesystem)  # else its objects would stay unnoticed
     async with _granted(cluster, await service.Delete(pb.NameRequest(name=name))) as (grant, partitions):
-        for first in partitions.firsts:
-            await partitions.change(first, Drop())
+        try:
+            for first in () if leave_metadata else partitions.firsts:
+                await partitions.change(first, Drop())
+        except (DeadlineExceeded, Unavailable) as error:
+            raise Unavailable(
+                f"its metaservers do not remove it: {error.what}",
+                where=name,
+                todo="It can be deleted when a majority of them is back. If they are lost for good: "
+                f"curve fs delete {name} --yes --leave-metadata{' --leave-objects' * leave_objects}",
+            ) from error
         if not leave_objects:
             await grant.store(cluster).clear()
     await service.FinishDeletion(pb.IdRequest(id=grant.filesystem.id))
