@@ -38,6 +38,15 @@ class Disown:
 
 
 @dataclass(frozen=True)
+class MarkClaim:
+    """Note on a store's claim which file system it has the data of: its id, or `filesystem.seen.DELETED`."""
+
+    name: str
+    filesystem: str
+    reason: str
+
+
+@dataclass(frozen=True)
 class ConfirmDeletion:
     """Note on the resource that it may go: from then on the MDS need not be asked, which is the first to end."""
 
@@ -109,6 +118,7 @@ Action = (
     Apply
     | Delete
     | Disown
+    | MarkClaim
     | Scale
     | StoreAuthority
     | IssueCertificate

@@ -107,13 +107,31 @@ class StoreView:
 
 
 @dataclass(frozen=True)
-class Observed:
+class OfResource:
+    """What a round has seen of its own resource, of whatever kind."""
+
+    resource: Manifest
+
+    @property
+    def deleting(self) -> bool:
+        return bool(self.resource["metadata"].get("deletionTimestamp"))
+
+    @property
+    def finalizers(self) -> list[str]:
+        return list(self.resource["metadata"].get("finalizers") or [])
+
+    @property
+    def status(self) -> dict[str, Any]:
+        return dict(self.resource.get("status") or {})
+
+
+@dataclass(frozen=True)
+class Observed(OfResource):
     """objects: by (kind, name). persistent_volumes: of this cluster, but for `stores` (deletion only).
     answers: pod → why it is not ready, as it says itself.
     taken: (node, path) that another CurveCluster has → a sentence on it.
     claims: PersistentVolumeClaims of etcd that are to be wiped (deletion only). mds_view: of whatever cluster it is."""
 
-    resource: Manifest
     objects: Mapping[tuple[str, str], Manifest]
     pods: Sequence[Manifest] = ()
     nodes: Sequence[Node] = ()
@@ -128,18 +146,6 @@ class Observed:
     @property
     def created(self) -> datetime:
         return moment(self.resource["metadata"].get("creationTimestamp") or "1970-01-01T00:00:00Z")
-
-    @property
-    def deleting(self) -> bool:
-        return bool(self.resource["metadata"].get("deletionTimestamp"))
-
-    @property
-    def finalizers(self) -> list[str]:
-        return list(self.resource["metadata"].get("finalizers") or [])
-
-    @property
-    def status(self) -> dict[str, Any]:
-        return dict(self.resource.get("status") or {})
 
     def get(self, kind: str, name: str) -> Manifest | None:
         return self.objects.get((kind, name))

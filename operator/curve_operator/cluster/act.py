@@ -16,6 +16,7 @@ from curve_operator.actions import (
     Delete,
     Disown,
     IssueCertificate,
+    MarkClaim,
     Plan,
     RaiseFeatureLevel,
     Scale,
@@ -64,6 +65,8 @@ def _title(action: Action) -> str:
             return f"apply {manifest['kind']} {manifest['metadata']['name']}"
         case Delete(kind=kind, name=name):
             return f"delete {kind} {name}"
+        case MarkClaim(name=name):
+            return f"annotate PersistentVolumeClaim {name}"
         case Disown(kind=kind, name=name):
             return f"keep {kind} {name} from garbage collection"
         case ConfirmDeletion():

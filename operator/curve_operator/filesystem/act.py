@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from curve_operator import names
-from curve_operator.actions import Apply, Delete, SetFinalizers
+from curve_operator.actions import Apply, Delete, MarkClaim, SetFinalizers
 from curve_operator.filesystem.calls import Call, Create, FilesystemPlan, Remove, SetLimits, SetOptions
 from curve_operator.filesystem.observe import connect, within
 from curve_operator.filesystem.seen import Seen
@@ -44,6 +44,10 @@ async def act(kube: Kube, mds: MdsConnection, seen: Seen, plan: FilesystemPlan) 
                 case Delete():
                     await kube.delete(action.api, action.kind, action.name, namespace, version=action.version)
                     different = True
+                case MarkClaim():
+                    mark = {"metadata": {"annotations": {names.ANNOTATION_FILESYSTEM_ID: action.filesystem}}}
+                    await kube.patch("v1", "PersistentVolumeClaim", action.name, namespace, mark)
+                    different = True
                 case SetFinalizers(finalizers=finalizers):
                     await kube.set_finalizers(names.FILESYSTEM_KIND, metadata, finalizers)
                     different = True
@@ -53,6 +57,8 @@ async def act(kube: Kube, mds: MdsConnection, seen: Seen, plan: FilesystemPlan) 
             errors.append(f"{action.reason}: {error}")
             if isinstance(action, SetFinalizers):
                 return errors, different  # the resource may be gone, and what is made for it would stay for good
+            if isinstance(action, MarkClaim) and seen.deleting:
+                return errors, different  # the record's end would look like its loss
     for call in plan.calls:
         assert seen.cluster is not None
         title = f"{_TITLES[type(call)]} file system {call.name}"

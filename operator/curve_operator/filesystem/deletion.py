@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 
 from curve_operator import names
-from curve_operator.actions import Delete, Finding, SetFinalizers
+from curve_operator.actions import Delete, Finding, MarkClaim, SetFinalizers
 from curve_operator.filesystem.calls import FilesystemPlan, Remove
-from curve_operator.filesystem.seen import Seen, made_for
+from curve_operator.filesystem.seen import DELETED, Seen, data_of, made_for
 from curve_operator.filesystem.settings import Wanted
 from curve_operator.observed import moment
 from curve_storage.units import format_size
@@ -30,6 +30,8 @@ def in_use(wanted: Wanted, seen: Seen) -> list[str]:
     if answers.sharing and (record is not None or wanted.spec.s3 is None):
         others = [each.name for each in answers.sharing]
         found.append(f"{len(others)} other file system(s) have their data in its store: {names.some(others)}")
+    if seen.forgotten and wanted.spec.s3 is None:
+        found.append(f"{CLAIM} {names.store_claim(wanted.name)} may hold its files: the MDS has no record of them")
     return found
 
 
@@ -60,6 +62,8 @@ def plan_teardown(wanted: Wanted, seen: Seen, now: datetime, plan: FilesystemPla
         record = seen.own(wanted.store)
         # what shares a bucket does not need this resource; what shares its claim would be left without data
         going = [*(answers.sharing if own_store else ()), *([record] if record else [])]
+        if record and own_store and seen.claim is not None and data_of(seen.claim) != DELETED:
+            plan.add(MarkClaim(names.store_claim(wanted.name), DELETED, "its file system is about to be deleted"))
         for each in going:
             # a claim goes as a whole, also when its pod does not run; a creation may not have reached its store
             leave = own_store or each.state == "creating"

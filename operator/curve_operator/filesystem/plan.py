@@ -5,11 +5,11 @@ from __future__ import annotations
 from datetime import datetime
 
 from curve_operator import names
-from curve_operator.actions import Finding, SetFinalizers
+from curve_operator.actions import Finding, MarkClaim, SetFinalizers
 from curve_operator.filesystem import deletion
 from curve_operator.filesystem.calls import Create, FilesystemPlan, SetLimits, SetOptions
 from curve_operator.filesystem.object_server import plan_store
-from curve_operator.filesystem.seen import Record, Seen
+from curve_operator.filesystem.seen import Record, Seen, data_of
 from curve_operator.filesystem.settings import Wanted
 
 
@@ -79,6 +79,12 @@ def _refusal(wanted: Wanted, seen: Seen) -> Finding | None:
     if record is not None and record.store != wanted.store:
         text = f"the cluster has a file system of this name with the store {record.store}: use another name"
         return Finding("Accepted", False, "NameTaken", text)
+    if seen.forgotten and wanted.spec.s3 is None:
+        text = (
+            f"the file system was deleted at the MDS, or etcd was restored from before it. PersistentVolumeClaim "
+            f"{names.store_claim(wanted.name)} still has its objects: restore a later etcd, or {anew}"
+        )
+        return Finding("Accepted", False, "Lost", text)
     if (record is None and seen.status.get("id")) or (record is not None and record.state == "deleting"):
         return Finding("Accepted", False, "Lost", f"the file system was deleted at the MDS: {anew}")
     return None
@@ -88,6 +94,8 @@ def _keep(wanted: Wanted, seen: Seen, record: Record, plan: FilesystemPlan) -> N
     answers = seen.answers
     usage = answers.usage
     _tell(plan, Finding("MetadataReady", usage is not None, "Answers" if usage else "NotReached", answers.usage_error))
+    if wanted.spec.s3 is None and seen.claim is not None and data_of(seen.claim) != str(record.id):
+        plan.add(MarkClaim(names.store_claim(wanted.name), str(record.id), "its claim must tell that it has data"))
     if usage is not None and (usage.most_bytes, usage.most_files) != wanted.limits:
         plan.calls.append(SetLimits(record.name, *wanted.limits, "its quota is not as wanted"))
     if seen.options is not None and seen.options != answers.options:

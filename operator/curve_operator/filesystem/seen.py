@@ -7,16 +7,23 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from curve_operator import names
+from curve_operator.observed import Manifest, OfResource
 from curve_operator.settings import Settings
 from curve_storage.files.model import Usage
 
-Manifest = Mapping[str, Any]
+DELETED = "deleted"
+"""In the place of a file system's id on its store's claim, before the operator has the MDS forget it."""
 
 
 def made_for(claim: Manifest | None) -> str:
     """The id of the cluster whose data a store's claim has; '' when it does not tell, as one made by hand."""
     annotations = (claim["metadata"].get("annotations") if claim else None) or {}
     return str(annotations.get(names.ANNOTATION_CLUSTER_ID, ""))
+
+
+def data_of(claim: Manifest) -> str:
+    """The id of the file system whose data a store's claim has, or DELETED; '' when it does not tell."""
+    return str((claim["metadata"].get("annotations") or {}).get(names.ANNOTATION_FILESYSTEM_ID, ""))
 
 
 @dataclass(frozen=True)
@@ -48,13 +55,12 @@ class Answers:
 
 
 @dataclass(frozen=True)
-class Seen:
+class Seen(OfResource):
     """cluster_resource None: there is none of that name; cluster None: or it cannot be read.
 
     objects: of the store by (kind, name), its claim too. options: that the store shall have; None: `options_error`.
     persistent_volumes: that lie in this file system (deletion only)."""
 
-    resource: Manifest
     cluster_resource: Manifest | None
     cluster: Settings | None
     answers: Answers
@@ -63,18 +69,6 @@ class Seen:
     options: Mapping[str, str] | None = field(default_factory=dict, repr=False)
     options_error: str = ""
     persistent_volumes: tuple[str, ...] = ()
-
-    @property
-    def deleting(self) -> bool:
-        return bool(self.resource["metadata"].get("deletionTimestamp"))
-
-    @property
-    def finalizers(self) -> list[str]:
-        return list(self.resource["metadata"].get("finalizers") or [])
-
-    @property
-    def status(self) -> dict[str, Any]:
-        return dict(self.resource.get("status") or {})
 
     @property
     def cluster_status(self) -> dict[str, Any]:
@@ -89,6 +83,22 @@ class Seen:
     def cluster_id(self) -> str:
         """Of the cluster that it was or will be made in; '' when nobody knows."""
         return str(self.status.get("clusterId") or self.answers.cluster_id)
+
+    @property
+    def claim(self) -> Manifest | None:
+        """Of its store, unless that is being deleted or is another cluster's."""
+        claim = self.get("PersistentVolumeClaim", names.store_claim(self.resource["metadata"]["name"]))
+        if claim is None or claim["metadata"].get("deletionTimestamp") or made_for(claim) not in ("", self.cluster_id):
+            return None
+        return claim
+
+    @property
+    def forgotten(self) -> bool:
+        """Its claim has data that the MDS knows nothing of, and not by the operator's doing: etcd may be an old one."""
+        record = self.answers.record
+        if self.claim is None or self.answers.error or self.elsewhere or (record and record.state != "creating"):
+            return False
+        return (data_of(self.claim) or self.status.get("id") or DELETED) != DELETED
 
     def get(self, kind: str, name: str) -> Manifest | None:
         return self.objects.get((kind, name))

@@ -181,6 +181,38 @@ async def test_a_file_system_with_its_own_store_from_nothing_to_nothing(site: Si
         assert await site.left(api, kind) == []
 
 
+@pytest.mark.turns(2, "operator/curve_operator/filesystem")
+async def test_deletions_without_a_record_and_without_metaservers(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    confirmed = {name: {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: name}}} for name in ("lost", "stuck")}
+    for name in confirmed:
+        await site.apply(FILESYSTEM, name, spec={"clusterName": "files"})
+    for name in confirmed:
+        await site.until(FILESYSTEM, name, ready)
+    cluster = await site.cluster()
+    await administration.delete(cluster, "lost", leave_objects=True, leave_metadata=True)  # all that an old etcd does
+    await site.kube.patch(names.API, FILESYSTEM, "lost", site.namespace, {"status": None}, subresource="status")
+    await site.delete(FILESYSTEM, "lost")
+    status = await site.until(FILESYSTEM, "lost", lambda status: not status or condition(status, "DeletionBlocked"))
+    assert await site.left("v1", "PersistentVolumeClaim") == ["curve-objects-lost", "curve-objects-stuck"]
+    assert "the MDS has no record" in status["message"]
+    await site.kube.patch(names.API, FILESYSTEM, "lost", site.namespace, confirmed["lost"])
+    await site.until(FILESYSTEM, "lost", gone)
+
+    monkeypatch.setattr(administration, "_PATIENCE", 2.0)
+    paused = {"metadata": {"annotations": {names.ANNOTATION_PAUSE: "true"}}}
+    await site.kube.patch(names.API, CURVEFS, "files", site.namespace, paused)
+    for name in [name for name in await site.left("apps/v1", "StatefulSet") if "-ms-" in name][:2]:
+        await site.kube.delete("apps/v1", "StatefulSet", name, site.namespace)
+    await site.until(FILESYSTEM, "stuck", lambda status: condition(status, "MetadataReady")["status"] == "False")
+    await site.kube.patch(names.API, FILESYSTEM, "stuck", site.namespace, confirmed["stuck"])
+    await site.delete(FILESYSTEM, "stuck")
+    status = await site.until(FILESYSTEM, "stuck", lambda status: condition(status, "Reconciled")["status"] == "False")
+    assert status["message"].endswith("curve fs delete stuck --yes --leave-metadata --leave-objects"), status["message"]
+    await administration.delete(cluster, "stuck", leave_objects=True, leave_metadata=True)
+    await site.until(FILESYSTEM, "stuck", gone)
+    assert await site.left("v1", "PersistentVolumeClaim") == []
+
+
 @contextmanager
 def s3_server(folder: Path, port: int, secret: str) -> Iterator[None]:
     command = [program("versitygw"), "--port", f"127.0.0.1:{port}", "--quiet", "--access", "me", "--secret", secret]

@@ -10,7 +10,8 @@ import pytest
 from plan_view import applied
 
 from curve_operator import names
-from curve_operator.actions import Apply, Delete, SetFinalizers
+from curve_operator.actions import Apply, Delete, MarkClaim, SetFinalizers
+from curve_operator.daemon_config import merge
 from curve_operator.filesystem.calls import Create, FilesystemPlan, Remove, SetLimits
 from curve_operator.filesystem.observe import lies_in
 from curve_operator.filesystem.plan import make_plan
@@ -54,7 +55,9 @@ class Place:
             match action:
                 case Apply(manifest=manifest):
                     key = manifest["kind"], manifest["metadata"]["name"]
-                    self.objects[key] = {**self.objects.get(key, {}), **manifest}
+                    self.objects[key] = merge(self.objects.get(key, {}), dict(manifest))
+                case MarkClaim(filesystem=filesystem):
+                    self.objects[CLAIM]["metadata"]["annotations"][names.ANNOTATION_FILESYSTEM_ID] = filesystem
                 case Delete(kind=kind, name=name):
                     del self.objects[kind, name]
                 case SetFinalizers(finalizers=finalizers):
@@ -213,7 +216,8 @@ class TestDeletion:
     def test_an_empty_one_goes_before_its_store(self, made: Place) -> None:
         made.delete()
         plan = made.step()
-        assert plan.calls == [Remove("shared", True, False, "its resource is deleted")] and not plan.actions
+        assert plan.calls == [Remove("shared", True, False, "its resource is deleted")]
+        assert [type(action) for action in plan.actions] == [MarkClaim]
         made.answers = Answers(cluster_id="c-1")
         assert made.released() and not made.objects
 
@@ -237,6 +241,37 @@ class TestDeletion:
         assert not plan.calls and not plan.actions
         said = next(item.message for item in made.status.conditions if item.type == "DeletionBlocked")
         assert words in said and f"{names.ANNOTATION_CONFIRM}=shared" in said
+
+    @pytest.mark.parametrize("record", [None, replace(RECORD, state="creating")])
+    @pytest.mark.parametrize("lost", ["nothing else", "status", "mark"])
+    def test_data_that_the_mds_has_forgotten_go_only_when_confirmed(self, made: Place, record: Any, lost: str) -> None:
+        """As after a restore of etcd from before it was made; one of the resource brings no status."""
+        if lost == "status":
+            del made.resource["status"]
+        if lost == "mark":
+            del made.objects[CLAIM]["metadata"]["annotations"]
+        made.answers = Answers(cluster_id="c-1", record=record)
+        assert not made.step().calls and made.status.phase == "Failed"
+        assert "the MDS has no record" in made.status.in_use
+        made.delete()
+        assert not made.step().calls and not made.released() and CLAIM in made.objects
+        made.answers = Answers(cluster_id="c-1")
+        made.delete(confirmed=True)
+        assert made.released() and not made.objects
+
+    def test_one_that_was_filled_at_the_last_moment_is_protected_again(self, made: Place) -> None:
+        made.delete()
+        assert made.step().calls
+        made.answers = replace(EMPTY, usage=Usage(0, 2))
+        made.step()
+        made.answers = Answers(cluster_id="c-1")
+        assert not made.released() and CLAIM in made.objects
+
+    def test_one_that_was_never_made_takes_its_claim_along(self) -> None:
+        place = Place()
+        place.step()
+        place.delete()
+        assert place.released() and not place.objects
 
     def test_without_its_cluster_the_claim_stays(self, made: Place) -> None:
         made.cluster, made.answers = None, Answers(error="there is no cluster")
