@@ -849,7 +849,8 @@ spec:
                     pattern: ^/[^\s:]*$
                     type: string
                     description: "On the nodes, for the folders meta0, meta1 \u2026 of new metaservers; unless given,\
-                      \ one in dataDir with the cluster's namespace and name in it"
+                      \ one in dataDir with the cluster's namespace and name in it (in /var/lib/curve-meta where\
+                      \ dataDir is a disk)"
                   port:
                     default: 6800
                     maximum: 65535

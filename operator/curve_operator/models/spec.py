@@ -279,7 +279,7 @@ class Metaserver(Daemon):
     directory: ABSOLUTE_PATH | None = Field(
         default=None,
         description="On the nodes, for the folders meta0, meta1 … of new metaservers; unless given, one in dataDir "
-        "with the cluster's namespace and name in it",
+        "with the cluster's namespace and name in it (in /var/lib/curve-meta where dataDir is a disk)",
     )
     port: PORT = 6800
     http_port: PORT = 6801

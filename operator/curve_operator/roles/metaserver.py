@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from curve_operator.actions import CreatePool, Finding, Plan, RaiseFeatureLevel
 from curve_operator.manifests import Manifest
 from curve_operator.models.status import DaemonCount
 from curve_operator.names import META_POOL, OBJECT_SERVER
 from curve_operator.placement import Layout
-from curve_operator.reader import SYSTEM_DIRECTORIES, Reader
+from curve_operator.reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, Reader
 from curve_operator.roles.base import Certificate, Progress, Situation, names_of
 from curve_operator.roles.replicas import PoolWish, Replicas
 from curve_operator.settings import MetaserverSettings, Settings, StorageSettings, options_of
@@ -19,6 +19,8 @@ NAME = "metaserver"
 WIPE = "--directory"
 REQUESTS = {"requests": {"cpu": "100m", "memory": "512Mi"}}
 LEVEL = Feature.FILE_SYSTEMS.level
+BESIDE_DISKS = f"{DEFAULT_DATA_DIR}-meta"
+"""In the place of dataDir where that is a disk: a cluster may get metaservers by an upgrade of its chart alone."""
 
 
 def read(reader: Reader, storage: StorageSettings) -> MetaserverSettings | None:
@@ -41,17 +43,22 @@ def read(reader: Reader, storage: StorageSettings) -> MetaserverSettings | None:
         )
     if given.port == given.http_port:
         reader.problems.append(f"metaserver.port and metaserver.httpPort are both {given.port}: give two ports")
+    disks = {disk.path for request in storage.requests for disk in request.disks} | {d.path for d in storage.disks}
     directory = (given.directory or reader.own_directory).rstrip("/")
+    if not given.directory and (around := _overlapped(directory, disks)):
+        directory = f"{BESIDE_DISKS}/{reader.folder}"
+        reader.notes.append(
+            f"new metaservers have their data in {directory}, outside the disk {around[0]}: metaserver.directory "
+            "names another place"
+        )
     if directory in SYSTEM_DIRECTORIES or directory.startswith("/dev/"):
         reader.problems.append(
             f"metaserver.directory: {given.directory} belongs to the system: use a folder of its own"
         )
-    disks = {disk.path for request in storage.requests for disk in request.disks} | {d.path for d in storage.disks}
-    for path in sorted(disks):
-        if f"{directory}/".startswith(f"{path}/") or path.removeprefix(f"{directory}/meta").split("/")[0].isdigit():
-            reader.problems.append(
-                f"metaservers in {directory} would overlap the disk {path}: name another metaserver.directory"
-            )
+    for path in _overlapped(directory, disks):
+        reader.problems.append(
+            f"metaservers in {directory} would overlap the disk {path}: name another metaserver.directory"
+        )
     if given.external_port:
         reader.notes.append("metaserver.externalPort is not used: all clients connect to metaserver.port")
     if given.instances:
@@ -74,6 +81,15 @@ def read(reader: Reader, storage: StorageSettings) -> MetaserverSettings | None:
         copysets=given.pool.copysets or 0,
         pods=options_of(given, fallback, reader.config(NAME, given.config)),
     )
+
+
+def _overlapped(directory: str, disks: Iterable[str]) -> list[str]:
+    """The disks that `directory` lies in, or that lie in one of its metaservers' folders."""
+    return [
+        path
+        for path in sorted(disks)
+        if f"{directory}/".startswith(f"{path}/") or path.removeprefix(f"{directory}/meta").split("/")[0].isdigit()
+    ]
 
 
 def _replicas(settings: Settings, wanted: MetaserverSettings) -> Replicas:

@@ -90,6 +90,21 @@ class TestPlaces:
         claims = neighbours.claims(files.settings, files.observed())
         assert neighbours.Claim("n1", "/var/lib/curve/curve_demo/meta0", held=True) in claims
 
+    @pytest.mark.parametrize(("disk", "more"), [("/var/lib/curve", {}), ("/data", {"dataDir": "/data/curve"})])
+    def test_a_cluster_whose_disk_is_its_data_dir_gets_them_beside_it(
+        self, make_world: Any, disk: str, more: Any
+    ) -> None:
+        """The chart adds `metaserver: {}` at an upgrade with unchanged values."""
+        spec = {"storage": {**STORAGE, "directories": [{"path": disk, "size": "4Gi"}]}, **more}
+        world = make_world(spec)
+        world.settle()
+        world.resource["spec"] = {**spec, "metaserver": {}}
+        world.register(pool=True, level=2)
+        assert applied(world.step()) == world.metaservers() != []
+        paths = [slot.disk.path for slot in place(world.settings, world.observed()).metaservers]
+        assert paths == ["/var/lib/curve-meta/curve_demo/meta0"] * 3
+        assert any(f"outside the disk {disk}" in note for note in world.status().notes)
+
     @pytest.mark.parametrize(
         ("metaserver", "words"),
         [
