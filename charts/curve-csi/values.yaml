@@ -82,6 +82,11 @@ volumehost:
   priorityClassName: system-node-critical
   podAnnotations: {}
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
+  # Each mount's cache of file contents, below dataDir: size (10Gi), free (0.1, the share of that disk which stays free),
+  # passthrough (never, unwritable or always)
+  fileCache: {}
+  # Mounts of file systems take no leases: each change and each close waits for the metaservers
+  filesInStep: false
   # More keys of the volume host's configuration file
   config: {}
 

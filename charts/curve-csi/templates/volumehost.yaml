@@ -8,7 +8,10 @@ metadata:
 data:
   volumehost.yaml: |
     {{- $config := dict "root" (printf "%s/volumehost" .Values.dataDir) "node" "set-by-CURVE_NODE" "client" "/etc/curve/client.yaml" "http" (printf "0.0.0.0:%d" (int .Values.volumehost.httpPort)) "log_level" .Values.logLevel }}
-    {{- toYaml (merge (deepCopy .Values.volumehost.config) $config) | nindent 4 }}
+    {{- with .Values.volumehost.fileCache }}{{ $_ := set $config "file_cache" . }}{{ end }}
+    {{- with .Values.volumehost.filesInStep }}{{ $_ := set $config "files_in_step" . }}{{ end }}
+    {{- $config = mergeOverwrite (deepCopy $config) .Values.volumehost.config }}
+    {{- toYaml $config | nindent 4 }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -28,7 +31,7 @@ spec:
         {{- include "curve-csi.selector" . | nindent 8 }}
         app.kubernetes.io/component: volumehost
       annotations:
-        checksum/config: {{ toYaml (list .Values.volumehost.config .Values.logLevel .Values.volumehost.httpPort) | sha256sum }}
+        checksum/config: {{ toYaml $config | sha256sum }}
         {{- with .Values.volumehost.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       automountServiceAccountToken: false

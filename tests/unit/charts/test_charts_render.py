@@ -262,14 +262,18 @@ def test_configuration_of_the_volume_host_is_one_it_reads() -> None:
     from curve_storage.config import parse
     from curve_storage.volumehost.config import VolumeHostConfig
 
-    (config,) = [
-        item
-        for item in render("curve-csi", "volumehost.config.watchdog=7")
-        if item["kind"] == "ConfigMap" and item["metadata"]["name"] == "curve-volumehost"
-    ]
-    read = parse(VolumeHostConfig, yaml.safe_load(config["data"]["volumehost.yaml"]), where="chart")
-    assert read.watchdog == 7
+    def made(**given: Any) -> tuple[VolumeHostConfig, Any]:
+        documents = render("curve-csi", given={"volumehost": given})
+        own = {item["kind"]: item for item in documents if item["metadata"]["name"] == "curve-volumehost"}
+        text = own["ConfigMap"]["data"]["volumehost.yaml"]
+        return parse(VolumeHostConfig, yaml.safe_load(text), where="chart"), own["DaemonSet"]
+
+    read, pods_before = made(config={"watchdog": 7})
+    assert read.watchdog == 7 and not read.files_in_step
     assert str(read.client) == "/etc/curve/client.yaml"
+    read, pods_after = made(config={"watchdog": 7}, fileCache={"size": 0, "passthrough": "never"}, filesInStep=True)
+    assert (read.file_cache.size, read.file_cache.passthrough, read.files_in_step) == (0, "never", True)
+    assert pods_after != pods_before, "the volume hosts would go on with the old one"
 
 
 @pytest.mark.parametrize("role", ["controller", "node"])

@@ -61,6 +61,8 @@ volumehost:
   priorityClassName: volumehost-class
   podAnnotations: {example.com/volumehost-note: noted}
   updateStrategy: {type: OnDelete, rollingUpdate: {maxUnavailable: 42%}}
+  fileCache: {size: 37Gi, free: 0.25, passthrough: always}
+  filesInStep: true
   config: {watchdog: 7}
 keeper:
   resources: {requests: {cpu: 61m, memory: 17Mi}}
