@@ -31,7 +31,7 @@ class DataPath:
     def __init__(self, cluster: Cluster, session: Session, stall: StallMonitor, *, patience: float | None) -> None:
         self._session = session
         self._sequences: dict[int, Sequence] = {}
-        self.calls = GroupCaller(cluster, session, stall, patience=patience, words=_WORDS)
+        self.calls = GroupCaller(cluster, session, stall, patience=patience, words=_WORDS, member="chunkserver")
         self.calls.on_fenced = self._fenced
         self.on_fenced: Callable[[Fenced], None] = lambda _error: None
 

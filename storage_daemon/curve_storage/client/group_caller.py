@@ -102,8 +102,8 @@ Failure = tuple[Flight, int, CurveError]
 
 
 class GroupCaller:
-    """words: what requests of a message type are called. on_fenced: told once, when nothing will succeed any more.
-    on_look: called whenever the watchdog has looked."""
+    """words: what requests of a message type are called; member: what those who answer them are. on_fenced: told
+    once, when nothing will succeed any more. on_look: called whenever the watchdog has looked."""
 
     def __init__(
         self,
@@ -113,6 +113,7 @@ class GroupCaller:
         *,
         patience: float | None,
         words: Mapping[int, str],
+        member: str,
     ) -> None:
         self._session = session
         self._router = cluster.router
@@ -121,6 +122,7 @@ class GroupCaller:
         self._patience = patience
         self._rng = random.Random()
         self._words = words
+        self._member = member
         self._monotonic = cluster.clock.monotonic
         self._pool: ChannelPool = cluster.channels(lambda: session.token)
         self._channels: dict[str, Channel] = {}
@@ -348,7 +350,7 @@ class GroupCaller:
         if leader and leader != flight.node and not self._health.shunned(flight.route.members.get(leader, "")):
             flight.redirects = 0
             return
-        asked = f"asked chunkserver {flight.node}: {error}" if flight.node else str(error)
+        asked = f"asked {self._member} {flight.node}: {error}" if flight.node else str(error)
         await self._wait(flight, error, f"a leader of {flight.route}; {asked}", cap=0.25)
 
     async def _authenticate(self, flight: Flight, generation: int, error: CurveError) -> None:
@@ -394,7 +396,7 @@ class GroupCaller:
             if age >= STALLED_AFTER:
                 flight.key = flight.key or self.next_key()
                 word = self._words.get(flight.kind, "request")
-                who = f"chunkserver {flight.node} ({flight.address})"
+                who = f"{self._member} {flight.node} ({flight.address})"
                 self._stall.waiting(flight.key, f"{who} to answer a {word} of {flight.route}", age)
 
     def _leader_changed(self, route: Route) -> None:
@@ -407,4 +409,4 @@ class GroupCaller:
     def _move(self, flight: Flight) -> None:
         future = flight.future
         if future is not None and not future.done():
-            future.set_exception(_Moved(f"{flight.route} is led by chunkserver {flight.route.leader} now"))
+            future.set_exception(_Moved(f"{flight.route} is led by {self._member} {flight.route.leader} now"))

@@ -143,10 +143,8 @@ def _chunkservers(core: Core, in_use: list[ChunkServerRecord], now: float) -> It
                 + (f"; in {left:.0f} s its data begin to be copied elsewhere" if moves else ""),
             )
         elif state is not None and state.beat.disk is Disk.FULL:
-            yield Reason(
-                "disk_full",
-                f"the disk of {name(record)} is full and takes no more writes. Delete volumes or add chunkservers",
-            )
+            todo = "Delete volumes or add chunkservers" if record.kind == BLOCK else "Free space on it, or remove files"
+            yield Reason("disk_full", f"the disk of {name(record)} is full and takes no more writes. {todo}")
         if state is not None and state.halted:
             yield _halted(record, [one.halted for key in state.halted if (one := state.replicas[key]).halted])
 

@@ -27,7 +27,7 @@ def disk_failed(error: OSError, path: Path) -> CurveError:
         return StoreReadOnly(
             "the file system is full",
             where=str(path),
-            todo="Free space on the chunkserver's file system; it becomes writable by itself",
+            todo="Free space on that daemon's file system; it becomes writable by itself",
         )
     return data_lost(error, path)
 

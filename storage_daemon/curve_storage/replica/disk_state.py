@@ -62,7 +62,7 @@ class DiskState:
     def store_read_only(self) -> StoreReadOnly:
         return StoreReadOnly(
             f"the store is read-only: the file system is full ({self._exhausted})",
-            todo="Free space on the chunkserver's file system; it becomes writable by itself",
+            todo="Free space on that daemon's file system; it becomes writable by itself",
         )
 
     def state(self) -> tuple[mds_pb2.DiskState.ValueType, str]:

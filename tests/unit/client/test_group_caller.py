@@ -54,8 +54,8 @@ async def parts() -> AsyncIterator[SimpleNamespace]:
         server.handle(KIND, handler, scope="any")
     addresses = [f"127.0.0.1:{await server.start('127.0.0.1', 0)}" for server in servers]
     cluster = Cluster(ClientConfig(mds=["127.0.0.1:1"]))
-    stall = StallMonitor(SystemClock(), Grant.where)
-    found.calls = GroupCaller(cluster, found.grant, stall, patience=None, words={KIND: "lookup"})
+    found.stall = stall = StallMonitor(SystemClock(), Grant.where)
+    found.calls = GroupCaller(cluster, found.grant, stall, patience=None, words={KIND: "lookup"}, member="metaserver")
     route = found.calls.route(GROUP)
     route.members, route.leader = dict(enumerate(addresses, 1)), 1
     found.calls.start()
@@ -80,3 +80,16 @@ async def test_a_request_is_packed_anew_until_the_leader_answers(parts: SimpleNa
     parts.calls.die(Cancelled("unmounted"))
     with pytest.raises(Cancelled, match="unmounted"):
         await parts.calls.call(KIND, GROUP, pack, b"", length=ANY_LENGTH)
+
+
+async def test_who_is_waited_for_is_called_what_it_is(parts: SimpleNamespace) -> None:
+    silent = Server(verifier=None)
+    silent.handle(KIND, lambda _request: None, scope="any")
+    parts.calls.route(GROUP).members = {1: f"127.0.0.1:{await silent.start('127.0.0.1', 0)}"}
+    call = asyncio.create_task(parts.calls.call(KIND, GROUP, lambda *_: b"", b"", length=ANY_LENGTH))
+    async with asyncio.timeout(30):
+        while not (reason := parts.stall.reason()):
+            await asyncio.sleep(0.05)
+    call.cancel()
+    await silent.stop()
+    assert "metaserver 1" in reason and "chunkserver" not in reason

@@ -50,7 +50,7 @@ class Partitions:
         self._stall = stall
         self._groups = {each.number: group_id(each.pool_id, each.copyset_id) for each in grant.filesystem.partitions}
         self._sequences = {number: Sequence() for number in self._groups}
-        self.calls = GroupCaller(cluster, grant, stall, patience=patience, words=_WORDS)
+        self.calls = GroupCaller(cluster, grant, stall, patience=patience, words=_WORDS, member="metaserver")
         self.calls.start()
         grant.on_lost = self.calls.die
 
