@@ -7,9 +7,11 @@ import ctypes
 import errno
 import os
 import stat
+import tempfile
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from pathlib import Path
 
 from curve_csi.commands import run
@@ -62,9 +64,24 @@ async def mount_read_only(source: str, target: str, kind: str, options: Sequence
 
 
 async def bind(source: str, target: str, read_only: bool) -> None:
-    await run(["mount", "--bind", source, target], deadline=DEADLINE)
-    if read_only:
-        await run(["mount", "-o", "remount,bind,ro", target], deadline=DEADLINE)
+    """One that is read-only is never writable, in any mount namespace. So it is bound in a place between first: a
+    remount does not propagate to the kubelet's namespace, but a bind of what was remounted does. That place is in this
+    container's own TMPDIR, and ends with it."""
+    if not read_only:
+        await run(["mount", "--bind", source, target], deadline=DEADLINE)
+        return
+    folder = Path(tempfile.mkdtemp(prefix="bind-")).resolve()
+    between = folder / "source"  # nothing removes a tree here: it would be the volume's
+    try:
+        between.touch() if is_block(source) else between.mkdir()
+        await run(["mount", "--bind", source, str(between)], deadline=DEADLINE)
+        await run(["mount", "-o", "remount,bind,ro", str(between)], deadline=DEADLINE)
+        await run(["mount", "--bind", str(between), target], deadline=DEADLINE)
+    finally:
+        await detach(str(between))
+        with suppress(OSError):
+            between.rmdir() if between.is_dir() else between.unlink()
+            folder.rmdir()
 
 
 def _umount(target: str, flags: int) -> None:
