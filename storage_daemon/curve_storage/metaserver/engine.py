@@ -8,12 +8,14 @@ directory, like any other.
 from __future__ import annotations
 
 import errno
+import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from rocksdict import (
+    AccessType,
     BlockBasedOptions,
     Cache,
     DBCompressionType,
@@ -24,7 +26,7 @@ from rocksdict import (
     WriteOptions,
 )
 
-from curve_storage.errors import Aborted, Corruption, CurveError
+from curve_storage.errors import Aborted, Corruption, CurveError, StoreReadOnly
 from curve_storage.files.dump import Pair
 from curve_storage.replica.disk_error import disk_failed
 from curve_storage.units import KiB, MiB
@@ -33,6 +35,7 @@ Changes = Mapping[bytes, bytes | None]
 """None: the key goes."""
 Range = tuple[bytes, bytes]
 """From the first key to before the second."""
+_ROOM_TO_OPEN: Final = MiB
 
 
 def shared_cache(size: int) -> Cache:
@@ -41,7 +44,9 @@ def shared_cache(size: int) -> Cache:
 
 
 class Engine:
-    """Implements partition.Keys. All methods raise Corruption, StoreReadOnly, DiskFailed."""
+    """Implements partition.Keys. All methods raise Corruption, StoreReadOnly, DiskFailed.
+
+    Opening a database for writing makes files. On a full disk it is opened for reading, until `make_writable`."""
 
     def __init__(self, path: Path, cache: Cache, *, create: bool = False) -> None:
         self.path = path
@@ -50,8 +55,31 @@ class Engine:
         self._frozen: set[Frozen] = set()
         if not create and not (path / "CURRENT").exists():
             raise Corruption("its database is missing", where=str(path), todo="The replica must be rebuilt")
-        with _errors(path):
-            self._db: Any = Rdict(str(path), _options(cache, create))
+        self._options = _options(cache, create)
+        self._writable = False
+        self._db: Any = None
+        try:
+            self._open_for_writing()
+        except StoreReadOnly:
+            if create:
+                raise
+            with _errors(path):
+                self._db = Rdict(str(path), self._options, access_type=AccessType.read_only())
+
+    def _open_for_writing(self) -> None:
+        with _errors(self.path):
+            opened = Rdict(str(self.path), self._options)
+        self.close()
+        self._db, self._writable = opened, True
+
+    def make_writable(self) -> None:
+        """Raises StoreReadOnly while the disk on which it was opened is still full."""
+        if self._writable or self._db is None:
+            return
+        with _errors(self.path):
+            if shutil.disk_usage(self.path).free < _ROOM_TO_OPEN:  # each attempt would leave files
+                raise disk_failed(OSError(errno.ENOSPC, "full"), self.path)
+        self._open_for_writing()
 
     def get(self, key: bytes) -> bytes | None:
         try:
@@ -82,6 +110,8 @@ class Engine:
 
     def write(self, changes: Changes, ranges: Sequence[Range] = ()) -> None:
         """All or nothing. ranges: are deleted first."""
+        if not self._writable:
+            self.make_writable()
         batch = WriteBatch(raw_mode=True)
         for start, end in ranges:
             batch.delete_range(start, end)

@@ -116,6 +116,7 @@ class Machine:
 
     def catch_up(self) -> None:
         """The engine has all that was applied. Raises StoreReadOnly while its disk is full, DiskFailed."""
+        self.engine.make_writable()
         if self._backlog is not None:
             self._backlog.store()
             self._backlog = None

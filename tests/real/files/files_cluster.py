@@ -25,6 +25,7 @@ from curve_storage.proto import volumehost_pb2 as pb
 UP_TIMEOUT = 120.0
 PATIENCE = 90.0
 LOG_SIZE = 64 << 20
+METASERVERS = ("metaserver1", "metaserver2", "metaserver3")
 
 
 def until(condition: Callable[[], Any], seconds: float = PATIENCE) -> Any:
@@ -96,6 +97,15 @@ class Files:
 
     def heal(self) -> None:
         asyncio.run(self.playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT))
+
+    def make_lead(self, name: str, change: Callable[[], Any]) -> None:
+        """Of the two metaservers that run in the end, this one alone has the newest entry. change: makes one."""
+        behind, last = (each for each in METASERVERS if each != name)
+        self.kill(behind)
+        change()
+        self.kill(last)
+        self.playground.start_missing(self.playground.layout(), leave=[last])
+        change()
 
     @contextmanager
     def made(self, name: str, store: str = "", options: Mapping[str, str] = {}) -> Iterator[Mounted]:

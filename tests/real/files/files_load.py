@@ -8,6 +8,7 @@ the number of calls and the seconds of the longest.
 from __future__ import annotations
 
 import ctypes
+import errno
 import hashlib
 import mmap
 import os
@@ -60,6 +61,17 @@ def tree(root: Path) -> dict[str, Any]:
         attributes = {name: os.getxattr(path, name) for name in os.listxattr(path, follow_symlinks=False)}
         found[entry.name] = (oct(info.st_mode), info.st_nlink, what, attributes)
     return found
+
+
+def tree_after_others(root: Path) -> dict[str, Any]:
+    """The kernel cannot follow a directory that another mount has moved while any rename is under way in this one."""
+    deadline = time.monotonic() + 60
+    while True:
+        try:
+            return tree(root)
+        except OSError as error:
+            if error.errno != errno.ESTALE or time.monotonic() > deadline:
+                raise
 
 
 def mapped(file: int, offset: int, data: bytes) -> None:
@@ -144,11 +156,11 @@ def main() -> None:
         if len(done) > stay and not ours:
             time.sleep(VALID)  # for so long the other kernel believes what it has
             mount, other, stay = other, mount, len(done) + 300
-            assert tree(mount) == tree(local), f"data differ in the other mount, after {done[-15:]}"
+            assert tree_after_others(mount) == tree(local), f"data differ in the other mount, after {done[-15:]}"
     for file in ours:
         os.close(file)
     time.sleep(VALID)
-    assert tree(mount) == tree(other) == tree(local), "data differ at the end"
+    assert tree(mount) == tree_after_others(other) == tree(local), "data differ at the end"
     print(f"\n{len(done)} {longest:.2f}")
 
 

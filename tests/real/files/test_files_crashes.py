@@ -13,10 +13,14 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
-from files_cluster import LOG_SIZE, Files, Mounted, until
+from files_cluster import LOG_SIZE, METASERVERS, Files, Mounted, until
+from test_files_tools import settle
 
+from curve_storage.client.files import administration
+from curve_storage.errors import Unavailable
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.wire.messages import group_id
 
@@ -24,7 +28,6 @@ pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(3000)]
 
 ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "8"))
 SEED = int(os.environ.get("CURVE_TEST_SEED") or random.getrandbits(30))
-METASERVERS = ("metaserver1", "metaserver2", "metaserver3")
 MDS = ("mds1", "mds2", "mds3")
 APPENDER = """
 import os, select, sys
@@ -144,11 +147,36 @@ def test_a_replica_whose_database_is_lost_is_rebuilt_from_a_copy(
         files.heal()
         until(lambda: log.read_text().count("snapshot installed") > copies)
         files.heal()
-        files.kill("metaserver2")
-        running.goes_on()
-        files.kill("metaserver3")
-        files.playground.start_missing(files.playground.layout(), leave=["metaserver3"])
-        running.goes_on()
+        files.make_lead("metaserver1", running.goes_on)
+
+
+@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver")
+def test_a_new_metaserver_takes_the_place_of_one_whose_disk_is_lost(
+    files: Files, mounted: Mounted, tmp_path: Path
+) -> None:
+    """By the steps of docs/operations.md, at the same address. In the end the new one has to lead."""
+    layout = files.playground.layout()
+    (mounted.one / "old").write_bytes(b"small enough to lie with its metadata")
+    settle(mounted.one)
+
+    def known() -> dict[int, Any]:
+        return {one["id"]: one for one in files.data("chunkserver", "list")}
+
+    before = known()
+    (old,) = (number for number, one in before.items() if one["address"] == layout.address("metaserver1.data"))
+    with load(mounted, tmp_path, "new disk") as running:
+        files.kill("metaserver1")
+        shutil.rmtree(files.playground.directory / "metaserver1")
+        files.playground.start_missing(layout)
+        (new,) = until(lambda: known().keys() - before.keys())
+        files.curve("chunkserver", "drain", old)
+        until(lambda: not known()[old]["copysets"], 300)
+        files.curve("chunkserver", "retire", old)
+        files.heal()
+        assert known()[new]["copysets"] == before[old]["copysets"] > 0
+        files.make_lead("metaserver1", running.goes_on)
+    assert (mounted.other / "old").read_bytes() == b"small enough to lie with its metadata"
+    files.curve("fs", "fsck", mounted.name, "--data")
 
 
 def test_after_kill_9_of_all_metaservers_exactly_the_synced_files_are_there(files: Files, mounted: Mounted) -> None:
@@ -227,6 +255,22 @@ def test_io_waits_for_a_store_that_is_away_and_says_so(files: Files, mounted: Mo
 
 def test_a_mount_that_waits_for_the_metaservers_can_be_unmounted_by_force(files: Files, mounted: Mounted) -> None:
     files.kill("metaserver1", "metaserver2")
-    until(lambda: files.mount_at(mounted.one).message)
+    said = until(lambda: files.mount_at(mounted.one).message)
+    assert "chunkserver" not in said
     files.curve("fs", "umount", "--force", mounted.one)
     assert files.mount_at(mounted.one) is None
+
+
+def test_a_file_system_whose_metaservers_are_lost_can_be_deleted(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+    made = files.data("fs", "create", "headless")
+    monkeypatch.setattr(administration, "_PATIENCE", 2.0)
+    files.kill("metaserver1", "metaserver2")
+    try:
+        with pytest.raises(Unavailable) as raised:
+            files.on_cluster(lambda cluster: administration.delete(cluster, "headless"))
+        assert "chunkserver" not in str(raised.value)
+        files.curve(*str(raised.value).rpartition(": curve ")[2].split())
+        assert "headless" not in [one["name"] for one in files.data("fs", "list")]
+        assert not (Path(made["store"]) / made["prefix"]).exists()
+    finally:
+        files.heal()

@@ -12,6 +12,7 @@ from files_cluster import Files, Mounted, until
 from test_files_tools import settle
 
 from curve_storage.cli.playground.processes import alive
+from curve_storage.proto import mds_pb2
 from curve_storage.units import MiB
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
@@ -37,15 +38,7 @@ def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, moun
             settle(mounted.one)
             return "this replica waits" in log.read_text()
 
-        def have_it_lead() -> None:
-            """Of the two that run, it alone has the newest entry."""
-            files.kill("metaserver2")
-            set_one()
-            files.kill("metaserver3")
-            files.playground.start_missing(layout, leave=["metaserver3"])
-            set_one()
-
-        have_it_lead()
+        files.make_lead("metaserver1", set_one)
         files.heal()
         with suppress(OSError), open(folder / "filler", "wb", buffering=0) as filler:
             while True:
@@ -57,7 +50,7 @@ def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, moun
         until(lambda: "the replica goes on" in log.read_text())
         assert alive(process)
         assert "asked to lead" in log.read_text()
-        have_it_lead()
+        files.make_lead("metaserver1", set_one)
         assert [os.getxattr(mounted.other, f"user.{number}") for number in range(len(values))] == values
     finally:
         files.kill("metaserver1")
@@ -67,3 +60,44 @@ def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, moun
         folder.rmdir()
         aside.rename(folder)
         files.curve("scheduler", "enable", "leader")
+
+
+@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver")
+def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(files: Files, mounted: Mounted) -> None:
+    layout, folder = files.playground.layout(), files.playground.directory / "metaserver1"
+    log, aside = layout.logs / "metaserver1.log", folder.with_name("aside")
+    os.setxattr(mounted.one, "user.before", b"1")
+    settle(mounted.one)
+    files.kill("metaserver1")
+    folder.rename(aside)
+    folder.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "small", folder], check=True)
+    try:
+        shutil.copytree(aside, folder, dirs_exist_ok=True)
+        with suppress(OSError), open(folder / "filler", "wb", buffering=0) as filler:
+            while True:
+                filler.write(bytes(MiB))
+        start = log.stat().st_size
+
+        def said(words: str) -> bool:
+            assert alive(files.playground.identity("metaserver1")), log.read_bytes()[start:].decode()
+            return words.encode() in log.read_bytes()[start:]
+
+        files.playground.start_missing(layout)
+        until(lambda: said("this replica waits"))
+        until(lambda: "Free space on it" in str(files.on_cluster(lambda c: c.mds.admin.GetStatus(mds_pb2.Empty()))))
+        os.setxattr(mounted.one, "user.meanwhile", b"2")
+        settle(mounted.one)
+        subprocess.run(["mount", "-o", "remount,size=2g", folder], check=True)  # more than its reserve
+        until(lambda: said("the replica goes on"))
+        files.heal()
+        files.make_lead("metaserver1", lambda: (os.setxattr(mounted.one, "user.after", b"3"), settle(mounted.one)))
+        found = [os.getxattr(mounted.other, f"user.{name}") for name in ("before", "meanwhile", "after")]
+        assert found == [b"1", b"2", b"3"] and not said("replica damaged")
+    finally:
+        files.kill("metaserver1")
+        shutil.rmtree(aside)
+        shutil.copytree(folder, aside, ignore=shutil.ignore_patterns("filler"))
+        subprocess.run(["umount", "--lazy", folder], check=True)
+        folder.rmdir()
+        aside.rename(folder)
