@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any
 
 import pytest
+import yaml
 from etcd_cluster import EtcdCluster
 from ports import free_ports
 
@@ -136,3 +137,13 @@ async def kubelets(kube: Kube) -> AsyncIterator[None]:
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task
+
+
+def resource(name: str, spec: Any, kind: str = "CurveCluster") -> str:
+    document = {
+        "apiVersion": "operator.curve.io/v1",
+        "kind": kind,
+        "metadata": {"name": name, "namespace": "default"},
+        "spec": yaml.safe_load(spec) if isinstance(spec, str) else spec,
+    }
+    return json.dumps(document)

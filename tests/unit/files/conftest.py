@@ -6,13 +6,16 @@ import asyncio
 import itertools
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from lease_client import Client, Link
 
+from curve_storage.client.files import partitions
+from curve_storage.client.files.behind import WriteBehind
 from curve_storage.client.files.cache import Cache, Limits
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.objects import RecordObjects
@@ -27,6 +30,7 @@ from curve_storage.files.model import LARGEST, ROOT, Lock
 from curve_storage.fuse.ops import Request
 from curve_storage.metaserver import commands, queries
 from curve_storage.metaserver.engine import Engine, shared_cache
+from curve_storage.metaserver.recalls import Recalls
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.units import MiB
 
@@ -138,3 +142,24 @@ def world(tmp_path: Path) -> Iterator[World]:
     made = World(tmp_path)
     yield made
     made.engine.close()
+
+
+@pytest.fixture
+async def mount(world: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[..., Any]]:
+    recalls, made, clock = Recalls(), [], SystemClock()
+    monkeypatch.setattr(partitions, "GroupCaller", lambda _c, grant, *_, **__: Link(world, recalls, grant.generation))
+
+    async def one(session: int, generation: int = 1, *, take_leases: bool = True, settled: bool = True) -> Client:
+        filesystem = SimpleNamespace(id=1, partitions=[SimpleNamespace(number=0, pool_id=1, copyset_id=1)])
+        grant: Any = SimpleNamespace(filesystem=filesystem, where="test", generation=generation)
+        made.append(WriteBehind(SimpleNamespace(clock=clock), grant, StallMonitor(clock, "test"), session=session))
+        made[-1].settled = lambda: settled
+        (folder := world.folder / f"mount{session}").mkdir(exist_ok=True)
+        await made[-1].change(ROOT, r.Renew())
+        await made[-1].recover(folder, take_leases=take_leases)
+        return Client(made[-1], world)
+
+    yield one
+    for each in made:
+        each.stop()
+    await asyncio.sleep(0)

@@ -4,132 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import itertools
 import os
-import random
-import stat
-from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from lease_client import DIRECTORY, FILE, Client, Mount
 
 from curve_storage.client.files import partitions
-from curve_storage.client.files.behind import WriteBehind
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.lease_policy import BUSY, FIRST_REST, LeasePolicy
-from curve_storage.client.stall import StallMonitor
 from curve_storage.clock import SystemClock
-from curve_storage.errors import CurveError, StoreReadOnly
+from curve_storage.errors import StoreReadOnly
 from curve_storage.filemount.requests import FileRequests
 from curve_storage.files import requests as r
 from curve_storage.files.model import ROOT, Lock, Record
 from curve_storage.files.requests import LEASE_TTL
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Request
-from curve_storage.metaserver import check, keys, queries, sessions
+from curve_storage.metaserver import keys, sessions
 from curve_storage.metaserver.partition import Partition
-from curve_storage.metaserver.recalls import Recalls
-
-FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
-
-
-class Link:
-    """In the place of a GroupCaller. up: nothing passes while it is not set. commands: those that have arrived."""
-
-    def __init__(self, world: Any, recalls: Recalls, generation: int) -> None:
-        self.dead: CurveError | None = None
-        self.up = asyncio.Event()
-        self.up.set()
-        self.commands: list[tuple[r.Head, r.Command]] = []
-        self.next_key = itertools.count(1).__next__
-        self._world, self._recalls, self._generation = world, recalls, generation
-
-    def start(self) -> None: ...
-
-    def deadline(self) -> None: ...
-
-    def die(self, error: CurveError) -> None:
-        self.dead = error
-
-    async def pause(self, key: int, delay: float, *_: Any) -> None:
-        await asyncio.sleep(delay)
-
-    async def call(self, kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
-        await asyncio.sleep(0)
-        await self.up.wait()
-        head = r.Head._make(r.HEAD.unpack(pack(self._generation, None)))
-        if kind == r.META_OP:
-            self.commands.append((head, r.decode_command(payload)))
-            result = self._world.apply(*self.commands[-1])
-        else:
-            result = r.encode(await self._answer(head, r.decode_query(payload)))
-        await asyncio.sleep(0)
-        return SimpleNamespace(payload=result)
-
-    async def _answer(self, head: r.Head, query: r.Query) -> r.Reply:
-        if isinstance(query, r.Recall):
-            self._recalls.want((1, 0, query.lease), query.node)
-        if not isinstance(query, r.Watch):
-            return queries.answer(self._world.engine, head, query)
-        told: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
-        self._recalls.watch((1, 0, query.lease), lambda node: told.done() or told.set_result(node))
-        node = await told
-        await self.up.wait()
-        return r.Reply(more=node is not None, number=node or 0)
-
-
-class Client:
-    def __init__(self, behind: WriteBehind, world: Any) -> None:
-        self.behind, self.link, self._numbers = behind, behind.calls, world.numbers
-
-    async def do(self, node: int, command: r.Command, unique: int = 0) -> r.Reply:
-        return await asyncio.create_task(self.behind.change(node, command, unique or next(self._numbers)))
-
-    async def make(self, parent: int, name: bytes, mode: int = FILE) -> int:
-        return (await self.do(parent, r.Make(parent, name, mode, 0, 0, 0, 1))).inode.node
-
-    async def write(self, node: int, data: bytes) -> r.Reply:
-        return await self.do(node, r.Write(node, [Record(0, len(data), data=data)], 1))
-
-    async def names(self, node: int) -> list[bytes]:
-        return sorted(each.name for each in (await self.behind.ask(node, r.List(node, 0, r.PAGE))).entries)
-
-    async def busy_in(self, name: bytes, parent: int = ROOT) -> int:
-        """A new directory under its lease; `parent` is under none. All is sent."""
-        for number in range(BUSY - 2):
-            await self.make(parent, b"%s%d" % (name, number))
-        outer = await self.make(parent, name, DIRECTORY)
-        node = await self.make(outer, b"work", DIRECTORY)
-        await self.behind.sync(node)
-        assert (await self.behind.ask(node, r.GetInode(node))).inode.lease
-        return node
-
-
-Mount = Callable[..., Any]
-
-
-@pytest.fixture
-async def mount(world: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Mount]:
-    recalls, made, clock = Recalls(), [], SystemClock()
-    monkeypatch.setattr(partitions, "GroupCaller", lambda _c, grant, *_, **__: Link(world, recalls, grant.generation))
-
-    async def one(session: int, generation: int = 1, *, take_leases: bool = True, settled: bool = True) -> Client:
-        filesystem = SimpleNamespace(id=1, partitions=[SimpleNamespace(number=0, pool_id=1, copyset_id=1)])
-        grant: Any = SimpleNamespace(filesystem=filesystem, where="test", generation=generation)
-        made.append(WriteBehind(SimpleNamespace(clock=clock), grant, StallMonitor(clock, "test"), session=session))
-        made[-1].settled = lambda: settled
-        (folder := world.folder / f"mount{session}").mkdir(exist_ok=True)
-        await made[-1].change(ROOT, r.Renew())
-        await made[-1].recover(folder, take_leases=take_leases)
-        return Client(made[-1], world)
-
-    yield one
-    for each in made:
-        each.stop()
-    await asyncio.sleep(0)
 
 
 async def test_changes_wait_for_nobody_and_another_mount_sees_them_all(mount: Mount) -> None:
@@ -444,106 +339,6 @@ async def test_the_names_of_a_leased_directory_are_fetched_at_once_and_count_for
         for name in names:
             assert one.behind._holder(old).held.get(keys.prefix(1, 0) + keys.key(keys.ENTRY, old) + name)
     assert sum(lease.weight for lease in one.behind._leases) >= count * 200
-
-
-async def _random_change(client: Client, rng: random.Random, top: int) -> Any:
-    """What a program would see of it."""
-
-    async def place() -> tuple[int, bytes]:
-        node = top
-        for _ in range(rng.randrange(3)):
-            found = await client.behind.ask(node, r.Lookup(node, rng.choice([b"a", b"b"])), expected=(errno.ENOENT,))
-            node = found.inode.node if found.inode is not None and found.inode.is_directory else node
-        return node, rng.choice([b"a", b"b", b"c", b"d"])
-
-    (parent, name), (target, new), time, size = await place(), await place(), rng.randrange(99), rng.randrange(1, 40)
-    found = (await client.behind.ask(parent, r.Lookup(parent, name), expected=(errno.ENOENT,))).inode
-    node = parent if found is None else found.node
-    where, command = rng.choice([
-        *[(parent, r.Make(parent, name, mode, 0, 0, 0, time)) for mode in (FILE, FILE, DIRECTORY)],
-        (parent, r.Remove(parent, name, rng.random() < 0.3, time)),
-        (parent, r.Rename(parent, name, target, new, time, exchange=rng.random() < 0.2)),
-        (target, r.Link(node, target, new, time)),
-        (node, r.Write(node, [Record(rng.randrange(3) * 10, size, data=rng.randbytes(size))], time)),
-        (node, r.Append(node, [Record(0, size, data=rng.randbytes(size))], time)),
-        (node, r.SetAttributes(node, time, size=size)),
-        (node, r.SetXattr(node, b"user.x", rng.choice([None, name]), time)),
-    ])  # fmt: skip
-    try:
-        inode = (await client.do(where, command)).inode
-    except OSError as error:
-        return error.errno
-    return inode and (inode.mode, inode.links, inode.size, inode.stored, inode.mtime, inode.ctime)
-
-
-async def _described(client: Client, node: int) -> Any:
-    listed = await client.behind.ask(node, r.List(node, 0, r.PAGE))
-    records = (await client.behind.ask(node, r.GetRecords(node, 0))).records
-    xattrs = (await client.behind.ask(node, r.GetXattr(node, None))).data
-    below = [(each.name, await _described(client, each.inode.node)) for each in listed.entries]
-    return listed.inode.links, listed.inode.size, listed.inode.mtime, records, xattrs, below
-
-
-@pytest.mark.parametrize("seed", range(6))
-async def test_write_behind_gives_what_changes_in_step_give(mount: Mount, seed: int) -> None:
-    """Every tenth change is another mount's; no directory rests after a recall."""
-    holder, rival, plain = await mount(1), await mount(2), await mount(3, take_leases=False)
-    for client in (holder, rival):
-        client.behind._policy.asks = lambda *_: True
-    tops = [await plain.make(ROOT, name, DIRECTORY) for name in (b"behind", b"in step")]
-    rngs = random.Random(seed), random.Random(seed)
-    for number in range(400):
-        ours = await _random_change(holder if number % 10 or seed % 2 else rival, rngs[0], tops[0])
-        assert ours == await _random_change(plain, rngs[1], tops[1]), f"change {number}"
-    assert await _described(plain, tops[0]) == await _described(plain, tops[1])
-    assert sum(len(each.changes) for _, each in holder.link.commands if isinstance(each, r.Replay)) > 50
-
-
-@pytest.mark.parametrize("expiring", [False, True])
-@pytest.mark.parametrize("seed", range(3))
-async def test_mounts_side_by_side_with_kills_leave_a_sound_tree(
-    mount: Mount, world: Any, seed: int, expiring: bool
-) -> None:
-    """While no lease expires no journal is refused, and the quota holds."""
-    world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 2000, 40))
-    rng, clients = random.Random(seed), {}
-
-    async def work(client: Client, top: int) -> None:
-        for _ in range(15):
-            with suppress(OSError):  # a directory on its way has gone
-                await _random_change(client, rng, top)
-
-    for generation in range(1, 10, 2):
-        for session in (1, 2):
-            clients[session] = await mount(session, generation)
-            clients[session].behind._policy.asks = lambda *_: rng.random() < 0.8
-        top = queries.answer(world.engine, r.Head(1, 1, 0), r.GetTree(b"claim")).trees[0].node
-        tasks = {n: [asyncio.create_task(work(each, top)) for _ in range(3)] for n, each in clients.items()}
-        for _ in range(rng.randrange(300)):
-            await asyncio.sleep(0)
-        victim = rng.choice([1, 2])
-        clients[victim].link.up.clear()
-        for _ in range(50):
-            await asyncio.sleep(0)
-        if expiring:
-            world.wait(int(LEASE_TTL) + 1)
-            await asyncio.sleep(0.02)
-        if rng.random() < 0.5:
-            clients.pop(victim).behind.stop()
-            for task in tasks.pop(victim):
-                task.cancel()
-            await mount(victim, generation + 1, take_leases=False)
-        else:
-            clients[victim].link.up.set()
-        await asyncio.wait_for(asyncio.gather(*itertools.chain(*tasks.values())), 30)
-        for each in clients.values():
-            await each.behind.give_back()
-            each.behind.stop()
-        clients.clear()
-    partition = Partition(world.engine, 1, 0)
-    assert list(check.problems(partition)) == []
-    usage = partition.tree(top).usage
-    assert expiring or (usage.bytes <= 2000 and usage.files <= 40 and not list(world.folder.glob("mount*/lost/*")))
 
 
 def test_a_directory_that_others_want_rests_ever_longer() -> None:
