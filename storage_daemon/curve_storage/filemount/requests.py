@@ -50,7 +50,6 @@ class FileRequests(Operations):
         Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
         | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP | Init.PASSTHROUGH
     )  # fmt: skip
-    in_a_row = True
     ordinary = frozenset(errno.errorcode) - {errno.EIO}
     patience = r.LEASE_TTL + 5  # longer than any wait while the cluster works
 

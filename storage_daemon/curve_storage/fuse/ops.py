@@ -95,8 +95,6 @@ class Operations:
     wanted: int = WANTED
     ordinary: Container[int] = (errno.ENOSYS, errno.ENOENT, errno.EINTR)
     """Errors that are neither counted nor logged."""
-    in_a_row = False
-    """Most requests need no wait, and programs make one after the other: several may be run in one task."""
     handlers: Mapping[int, Callable[[Any, Request, int, memoryview], Awaitable[bytes]]] = {}
 
     async def lookup(self, request: Request, parent: int, name: bytes) -> Attributes:

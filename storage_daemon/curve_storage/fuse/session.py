@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Any, Final
 
 from curve_storage.clock import Clock
@@ -27,8 +27,6 @@ _WRITE: Final = int(abi.Opcode.WRITE)
 _OUT_OF_ORDER: Final = {int(abi.Opcode.FORGET), int(abi.Opcode.BATCH_FORGET), int(abi.Opcode.INTERRUPT)}
 _LOST_WINDOW: Final = 1 << 17  # how many numbers back a lost request is looked for
 _BATCH: Final = 32  # requests read before other work of the loop gets its turn
-_LOOKS: Final = 32  # for the next request, before the loop may sleep: waking it costs more than most requests
-_LOOK_AGAIN: Final = 16  # after looks in vain, one task in so many tries again
 _in_header: Final = abi.IN_HEADER_START.unpack_from
 _caller: Final = abi.IN_HEADER_CALLER.unpack_from
 _io_in: Final = abi.IO_IN_START.unpack_from
@@ -96,9 +94,6 @@ class Session:
         self._paused = False
         self._ended = False
         self._lost_before_next = False  # fail what a predecessor left, once the next request's number is known
-        self._looker: asyncio.Task[None] | None = None  # the task that is to do the next request itself
-        self._found: Coroutine[Any, Any, None] | None = None
-        self._in_vain = 0
         self._loop = asyncio.get_running_loop()
         self._log = logs.get("fuse")
 
@@ -165,13 +160,13 @@ class Session:
     # -- reading
 
     def _readable(self) -> None:
-        self._take_requests(_BATCH)
+        self._take_requests()
         self._ops.push()
 
-    def _take_requests(self, most: int) -> None:
+    def _take_requests(self) -> None:
         header, pool, read = self._header, self._pool, os.readv
-        now, inflight, ops = self._now, self._inflight, self._ops
-        for _ in range(most):
+        now, start_task, inflight, ops = self._now, self._loop.create_task, self._inflight, self._ops
+        for _ in range(_BATCH):
             space = pool.space()
             if space is None:
                 self._paused = True
@@ -203,7 +198,7 @@ class Session:
                     inflight[unique] = (started, opcode, small)
                 else:
                     request = self._io_request(unique)
-                    task = self._task(self._read(request, unique, node, handle, offset, size, started))
+                    task = start_task(self._read(request, unique, node, handle, offset, size, started))
                     inflight[unique] = (started, opcode, task)
             elif opcode == _WRITE:
                 handle, offset, size = _io_in(header, 40)
@@ -214,7 +209,7 @@ class Session:
                     inflight[unique] = (started, opcode, small)
                 else:
                     request = self._io_request(unique)
-                    task = self._task(self._write(request, unique, node, handle, offset, lease, started))
+                    task = start_task(self._write(request, unique, node, handle, offset, lease, started))
                     inflight[unique] = (started, opcode, task)
             else:
                 inside = length - len(header)
@@ -238,7 +233,7 @@ class Session:
         if handler is not None:
             started = self._now()
             operation = handler(self._ops, self._request(unique), node, body)
-            task = self._task(self._call(operation, unique, started))
+            task = self._loop.create_task(self._call(operation, unique, started))
             self._inflight[unique] = (started, opcode, task)
         elif opcode == abi.Opcode.INIT:
             self._init(unique, body)
@@ -281,38 +276,6 @@ class Session:
             found[2].cancel()
 
     # -- running
-
-    def _task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        if self._looker is not None:
-            self._found = work
-            return self._looker
-        return self._loop.create_task(self._in_a_row(work) if self._ops.in_a_row else work)
-
-    async def _in_a_row(self, first: Coroutine[Any, Any, None]) -> None:
-        """Goes on with the next requests while none has to wait. So a task ends soon after any answer that it gave, or
-        with the answer to the one request that has waited."""
-        turns: list[None] = []
-        self._loop.call_soon(turns.append, None)
-        await first
-        for _ in range(_BATCH):
-            if turns or (work := self._look()) is None:
-                return
-            await work
-
-    def _look(self) -> Coroutine[Any, Any, None] | None:
-        """A program that was just answered often asks again within microseconds."""
-        looks = 1 if self._in_vain % _LOOK_AGAIN > 1 else _LOOKS
-        self._looker = asyncio.current_task()
-        try:
-            while looks and self._reading and not (self._inflight or self._paused or self.withhold_errors):
-                self._take_requests(1)
-                looks -= 1
-        finally:
-            self._looker = None
-        self._ops.push()
-        work, self._found = self._found, None
-        self._in_vain = self._in_vain + (not looks) if work is None else 0
-        return work
 
     def small_done(self, small: _Small, data: Buffer, error: BaseException | None) -> None:
         lease, unique = small.lease, small.unique
