@@ -31,14 +31,19 @@ class Listed:
             for node in nodes:
                 if self._bare.get(node) == time:
                     del self._bare[node]
-        nodes = []
+        nodes, believed = [], not self._changing and asked > self._changed
         for inode in inodes:
-            if inode.xattr_names:
-                self.forget(inode.node)
-            elif not self._changing and asked > self._changed:
+            self.seen(inode)
+            if believed and not inode.xattr_names:
                 self._bare[inode.node] = asked
                 nodes.append(inode.node)
         self._pages.append((asked, nodes))
+
+    def seen(self, inode: Inode) -> None:
+        """A mode that comes with an ACL lets the whole group in without it. Listings on their way may be older."""
+        if inode.xattr_names:
+            self.forget(inode.node)
+            self._changed = self._now()
 
     def has_none(self, node: int) -> bool:
         return node in self._bare and self._now() - self._bare[node] < VALID

@@ -29,6 +29,8 @@ _DOT, _DOT_DOT = 1, 2
 _SHORT_ENTRY: Final = abi.DIRENT.size + 16
 _CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
 _NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
+_SECOND_COMMAND: Final = 1 << 61
+"""In the name of a request's second command: above the kernel's names, and below those of stages."""
 
 
 def _error(number: int) -> OSError:
@@ -62,17 +64,22 @@ class FileRequests(Operations):
         self._sizes = Sizes(filesystem.clock)
         self._listed = Listed(filesystem.clock)
 
+    def _told(self, inode: Inode) -> Inode:
+        """The kernel is about to get its attributes."""
+        self._listed.seen(inode)
+        return self._sizes.told(inode)
+
     # ---- names
 
     async def _lookup(self, request: Request, node: int, body: memoryview) -> bytes:
-        inode = self._sizes.told(await self._files.ask(node, r.Lookup(node, _names(body)[0])))
+        inode = self._told(await self._files.ask(node, r.Lookup(node, _names(body)[0])))
         return replies.entry(inode, valid=self._sizes.valid(inode))
 
     async def _make(
         self, request: Request, parent: int, name: bytes | None, mode: int, umask: int, **more: int | bytes
     ) -> Inode:
         command = r.Make(parent, name, mode, umask, request.uid, request.gid, self._files.now(), **more)  # type: ignore[arg-type]
-        return self._sizes.told(await self._files.change(parent, command, request.unique))
+        return self._told(await self._files.change(parent, command, request.unique))
 
     async def _mknod(self, request: Request, node: int, body: memoryview) -> bytes:
         mode, device, umask, _ = abi.MKNOD_IN.unpack_from(body)
@@ -100,7 +107,8 @@ class FileRequests(Operations):
             self._sizes.refused(request.pid)
             raise _error(errno.ESTALE) from None
         if inode.size and flags & os.O_TRUNC:
-            inode = await self._files.alter(0, r.SetAttributes(inode.node, self._files.now(), size=0))
+            cut = r.SetAttributes(inode.node, self._files.now(), size=0)
+            inode = await self._files.alter(request.unique | _SECOND_COMMAND, cut)
             await self._follow(inode.node)
         return await self._made_and_opened(request, inode, flags)
 
@@ -115,7 +123,7 @@ class FileRequests(Operations):
 
     async def _link(self, request: Request, node: int, body: memoryview) -> bytes:
         command = r.Link(abi.LINK_IN.unpack_from(body)[0], node, _names(body, abi.LINK_IN.size)[0], self._files.now())
-        return replies.entry(self._sizes.told(await self._files.change(node, command, request.unique)))
+        return replies.entry(self._told(await self._files.change(node, command, request.unique)))
 
     async def _unlink(self, request: Request, node: int, body: memoryview, directory: bool = False) -> bytes:
         command = r.Remove(node, _names(body)[0], directory, self._files.now())
@@ -153,7 +161,7 @@ class FileRequests(Operations):
         found = [(each.name, each.position, each.inode.node, self._files.view(each.inode)) for each in reply.entries]
         for *_, inode in found if plus else ():
             self._sizes.told(inode)
-        self._listed.learn((each.inode for each in reply.entries), asked)
+        self._listed.learn((inode for *_, inode in found), asked)
         return replies.listing([*dots, *found], size, plus=plus, valid=self._sizes.valid)
 
     async def _readdirplus(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -162,7 +170,7 @@ class FileRequests(Operations):
     # ---- attributes
 
     async def _getattr(self, request: Request, node: int, body: memoryview) -> bytes:
-        inode = self._sizes.told(await self._files.ask(node, r.GetInode(node)))
+        inode = self._told(await self._files.ask(node, r.GetInode(node)))
         return replies.attributes(inode, self._sizes.valid(inode))
 
     async def _setattr(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -181,7 +189,7 @@ class FileRequests(Operations):
         inode = await self._files.alter(request.unique, command)
         if command.size is not None:
             await self._follow(node)
-        return replies.attributes(self._sizes.told(inode))
+        return replies.attributes(self._told(inode))
 
     async def _getxattr(self, request: Request, node: int, body: memoryview) -> bytes:
         name = _xattr_name(body, abi.XATTR_SIZE.size)

@@ -1,6 +1,6 @@
 """What every store does. Names are relative to the prefix that it was opened with, with at most one slash.
 
-All methods raise Unavailable for what may pass (network, credentials, a disk's error): never NotFound for that.
+All methods raise Unavailable for what may pass (network, credentials, a disk that is away): never NotFound for that.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class ObjectStore(Protocol):
         ...
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
-        """Fewer bytes where the object ends before. Raises NotFound."""
+        """Fewer bytes where the object ends before. Raises NotFound; Corruption when just this one is unreadable."""
         ...
 
     async def delete(self, names: list[str]) -> None:

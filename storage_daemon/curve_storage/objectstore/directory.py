@@ -15,11 +15,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from curve_storage.errors import NoSpace, NotFound, Unavailable
+from curve_storage.errors import Corruption, NoSpace, NotFound, Unavailable
+from curve_storage.objectstore.api import MARK
 
 T = TypeVar("T")
 PAGE = 10_000
 """Names in a listing: for each one whole folders are read."""
+_DAMAGED = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
+"""A bad sector, and what ext4 and XFS say of their own damaged structures."""
 
 
 class DirectoryStore:
@@ -69,6 +72,17 @@ class DirectoryStore:
             except FileNotFoundError:
                 self._root.stat()
                 raise NotFound("there is no such object", where=str(self._root / name)) from None
+            except OSError as error:
+                if error.errno not in _DAMAGED or name == MARK:
+                    raise
+                with open(self._root / MARK, "rb") as mark:  # else the whole disk is away, and may come back
+                    os.posix_fadvise(mark.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                    mark.read(1)
+                raise Corruption(
+                    f"the disk cannot read an object: {error.strerror}",
+                    where=str(self._root / name),
+                    todo="Restore it in the store",
+                ) from error
 
         return await self._run(read)
 

@@ -9,6 +9,7 @@ from typing import Final
 from crc32c import crc32c
 
 from curve_storage.errors import (
+    Corruption,
     CurveError,
     DeadlineExceeded,
     InvalidArgument,
@@ -69,7 +70,7 @@ class RemoteStore:
                 with suppress(CurveError):
                     await self._renew()
                 return await self._attempt(kind, ask, payload, least)
-        except (NotFound, NoSpace, InvalidArgument, PermissionDenied):
+        except (NotFound, Corruption, NoSpace, InvalidArgument, PermissionDenied):
             raise
         except CurveError as error:
             raise Unavailable(

@@ -8,9 +8,11 @@ for its payload is taken.
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 import struct
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -148,6 +150,10 @@ class ServerConnection(FrameConnection):
         super().connection_made(transport)
         self.peer = _printable(transport.get_extra_info("peername"))
         self.opened = self.server.clock.monotonic()
+        if (sock := transport.get_extra_info("socket")) is not None:
+            with suppress(OSError):  # it has ended already
+                # Who takes no byte of its replies is dropped by the kernel: behind TLS only that sees it.
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self.server.stall_timeout * 1000))
         self.server.connected(self)
 
     def closed(self, error: Exception | None) -> None:
@@ -375,7 +381,7 @@ class Server:
         self._max_connections = max_connections
         self._hello_timeout = hello_timeout
         self._refused_timeout = refused_timeout
-        self._stall_timeout = stall_timeout
+        self.stall_timeout = stall_timeout
         self._connections: dict[ServerConnection, None] = {}  # the oldest first
         self._server: asyncio.AbstractServer | None = None
         self._sweeper: asyncio.TimerHandle | None = None
@@ -473,7 +479,7 @@ class Server:
                 connection.close()  # who has a good token connects again
             elif connection.mid_frame() and connection.received == connection.received_before:
                 connection.stalled_since = connection.stalled_since or now
-                if now - connection.stalled_since > self._stall_timeout:
+                if now - connection.stalled_since > self.stall_timeout:
                     connection.close()
             else:
                 connection.received_before = connection.received

@@ -79,6 +79,11 @@ def test_fsck_names_damaged_files_and_takes_no_outage_for_damage(files: Files, m
     assert found() == {"/in/missing": "missing", "/in/short": "short"}
     assert found("--data") == {"/in/missing": "missing", "/in/short": "short", "/in/damaged": "damaged"}
     assert sorted(mounted.objects.glob("*/*")) == before
+    objects[100_000].symlink_to("/proc/self/mem")  # EIO, as of a bad sector
+    assert found("--data")["/in/missing"] == "damaged"
+    with pytest.raises(OSError, match="Input/output"):
+        (mounted.other / "in" / "missing").read_bytes()
+    objects[100_000].unlink()
     objects[100_000].symlink_to(objects[100_000].name)  # it cannot be read
     assert not files.curve("fs", "fsck", mounted.name, status=4).stdout
 

@@ -13,7 +13,15 @@ from typing import Any
 
 import pytest
 
-from curve_storage.errors import ConfigError, InUse, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from curve_storage.errors import (
+    ConfigError,
+    Corruption,
+    InUse,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    Unavailable,
+)
 from curve_storage.objectserver.config import ObjectServerConfig
 from curve_storage.objectserver.daemon import ObjectServer
 from curve_storage.objectserver.service import ObjectService
@@ -191,3 +199,35 @@ async def test_who_does_not_read_its_replies_holds_little_memory_and_hinders_nob
             ).payload == large
         finally:
             await server.stop()
+
+
+async def test_who_does_not_read_at_all_is_dropped(rig: Rig) -> None:
+    """Else two machines that have stopped would leave all others the least that is granted, for ever."""
+    await rig.store(5).put(NAME, bytes(4 * MiB))
+    ObjectService(rig.data).register(server := Server(verifier=None, stall_timeout=0.5))
+    port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))
+    try:
+        with socket.create_connection(("127.0.0.1", port)), socket.create_connection(("127.0.0.1", port)) as slow:
+            slow.sendall(b"".join(encode(protocol.GET, ask, b"", request_id=n + 1) for n in range(8)))
+            async with asyncio.timeout(20):
+                while server.requests()[protocol.GET] < 8 or server.connections > 1:
+                    await asyncio.sleep(0.01)
+            assert [each.unsent for each in server._connections] == [0], "the idle one stays"
+    finally:
+        await server.stop()
+
+
+@pytest.mark.parametrize("served", [False, True])
+async def test_an_object_that_the_disk_cannot_read_is_damaged_unless_it_reads_nothing(rig: Rig, served: bool) -> None:
+    def spoil(name: str) -> None:
+        (rig.data / "1" / name).unlink()
+        (rig.data / "1" / name).symlink_to("/proc/self/mem")  # EIO at its start
+
+    store = rig.store(5) if served else directory.DirectoryStore(rig.data / "1")
+    spoil(NAME)
+    with pytest.raises(Corruption, match=NAME):
+        await store.get(NAME, 0, 1)
+    spoil(MARK)
+    for name in (NAME, MARK):
+        with pytest.raises(Unavailable):
+            await store.get(name, 0, 1)

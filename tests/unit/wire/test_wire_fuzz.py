@@ -40,7 +40,7 @@ class Sink:
     def set_write_buffer_limits(self, high: int) -> None: ...
 
     def get_extra_info(self, name: str) -> Any:
-        return ("192.0.2.1", 4242)
+        return ("192.0.2.1", 4242) if name == "peername" else None
 
     def is_closing(self) -> bool:
         return self.closed

@@ -16,7 +16,7 @@ from curve_storage.client.files import dumps
 from curve_storage.client.files.administration import administered, check_store
 from curve_storage.client.files.objects import checksums_of, together
 from curve_storage.client.files.partitions import Partitions
-from curve_storage.errors import NotFound
+from curve_storage.errors import Corruption, NotFound
 from curve_storage.files.model import BLOCK, CHUNK, NODE_BITS, PIECE, Record
 from curve_storage.files.requests import GetRecords
 from curve_storage.metaserver import check, keys
@@ -128,6 +128,8 @@ class _Run:
             data = await self._store.get(name, 0, length)
         except NotFound:
             return "is missing"
+        except Corruption:
+            return "is damaged"
         if len(data) != length:
             return "is too short"
         return "" if expected.startswith(checksums_of(data)) else "is damaged"
