@@ -97,7 +97,7 @@ bench-compare: tools ## Two commits alternately: make bench-compare A=main~1 B=m
 
 conformance: tools ## pjdfstest and fsx in the shared file system; needs cargo, and builds them once
 	cargo install -q --locked --root $(CURVE_CACHE)/suites pjdfstest@0.2.2 fsx@0.3.2
-	PATH=$(CURVE_CACHE)/suites/bin:$$PATH pytest tests/real/files/conformance.py
+	PATH=$(CURVE_CACHE)/suites/bin:$$PATH pytest -q -rP --show-capture=stdout tests/real/files/conformance.py
 
 bench-stalls: tools ## Longest wait of I/O when a chunkserver, an MDS or a data process dies
 	python -m bench.stalls

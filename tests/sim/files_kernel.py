@@ -264,7 +264,11 @@ class Kernel:
 
     async def chmod(self, seen: Seen, mode: int) -> None:
         async with self._locked(seen.node):
-            await self._set(seen.node, abi.SetAttr.MODE, mode=stat.S_IFMT(seen.mode) | mode)
+            try:
+                await self._set(seen.node, abi.SetAttr.MODE, mode=stat.S_IFMT(seen.mode) | mode)
+            except OSError as error:  # a file without a name has got the mode, although the kernel is to look again
+                if error.errno != errno.ESTALE or (await self.stat(seen.node)).mode & 0o777 != mode:
+                    raise
 
     async def truncate(self, node: int, size: int) -> None:
         async with self._locked(node):

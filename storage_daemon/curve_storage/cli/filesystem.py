@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
@@ -31,6 +32,7 @@ app = typer.Typer(help="Shared file systems: create, mount on any number of node
 
 T = TypeVar("T")
 HOST_TIMEOUT = 90.0
+_MOST_LINKS = 40
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Of the file system.")]
 DirectoryArgument = Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The mount point.")]
 StoreOption = Annotated[
@@ -197,6 +199,7 @@ def mount(
     host_socket: HostOption = None,
 ) -> None:
     """Mount a file system on this node; the directory is made if it is missing. Mounting twice is harmless."""
+    missing = [each for each in (directory, *directory.parents) if not os.path.lexists(each)]
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -206,7 +209,23 @@ def mount(
             todo="Choose another one; after a crash, `curve fs umount` it first",
         ) from error
     request = volumehost_pb2.MountRequest(filesystem=name, path=str(directory.resolve()), read_only=read_only)
-    print(f"{name} is mounted at {_on_host(host_socket, 'MountFilesystem', request).path}")
+    try:
+        mounted = _on_host(host_socket, "MountFilesystem", request)
+    except Exception:
+        with suppress(OSError):
+            for each in missing:
+                each.rmdir()
+        raise
+    print(f"{name} is mounted at {mounted.path}")
+
+
+def _mount_point(directory: str) -> Path:
+    """Without symbolic links. Only the way to it is resolved: a look at the mount point itself may hang."""
+    path = Path(os.path.abspath(directory))
+    with suppress(OSError):  # it is no link
+        for _ in range(_MOST_LINKS):
+            path = Path(os.path.abspath(path.parent.resolve() / path.readlink()))
+    return path.parent.resolve() / path.name
 
 
 @app.command()
@@ -219,9 +238,7 @@ def umount(
     host_socket: HostOption = None,
 ) -> None:
     """Unmount a file system, and wait until all that was written is stored."""
-    path = Path(os.path.abspath(directory))
-    # Only the way to it is resolved: a look at the mount point itself may hang.
-    request = volumehost_pb2.UnmountRequest(path=str(path.parent.resolve() / path.name), force=force)
+    request = volumehost_pb2.UnmountRequest(path=str(_mount_point(directory)), force=force)
     _on_host(host_socket, "UnmountFilesystem", request)
     print(f"{request.path} unmounted")
 
@@ -302,7 +319,7 @@ def quota(
     most: Annotated[str | None, typer.Option("--size", "-s", help="Like 10Gi; 0: no limit.")] = None,
     files: Annotated[int | None, typer.Option(min=0, max=LARGEST, help="Files and directories; 0: no limit.")] = None,
     tree: Annotated[
-        str | None, typer.Option(metavar="DIR", help="Of this directory directly below the root; made if missing.")
+        str | None, typer.Option(metavar="DIR", help="Of this directory directly below the root; a limit makes it.")
     ] = None,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
@@ -313,6 +330,8 @@ def quota(
     async def work(cluster: Cluster) -> Usage:
         if tree is None:
             return await administration.usage(cluster, name, wanted)
+        if most is None and files is None:
+            return await trees.usage(cluster, name, tree.strip("/"))
         await trees.create(cluster, name, tree.strip("/"), most_bytes=wanted.most_bytes or 0, most_files=files or 0)
         return await trees.set_quota(cluster, name, tree.strip("/"), most_bytes=wanted.most_bytes, most_files=files)
 

@@ -10,6 +10,7 @@ import errno
 import fcntl
 import os
 import stat
+from collections import deque
 from typing import Final
 
 from curve_storage.client.files.filesystem import Filesystem, may_write
@@ -27,6 +28,7 @@ from curve_storage.fuse.ops import Buffer, Operations, Request
 _DOT, _DOT_DOT = 1, 2
 """Their positions in a listing."""
 _SHORT_ENTRY: Final = abi.DIRENT.size + 16
+_MOST_SENT_BACK: Final = 1024
 _CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
 _NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
 _SECOND_COMMAND: Final = 1 << 61
@@ -62,6 +64,8 @@ class FileRequests(Operations):
         self._partitions = filesystem.partitions
         self._locking = Locking(filesystem)
         self._sizes = Sizes(filesystem.clock)
+        self._sent_back: deque[tuple[int, int]] = deque(maxlen=_MOST_SENT_BACK)
+        """Threads, each with the removed directory in which it has looked."""
         self._listed = Listed(filesystem.clock)
 
     def _told(self, inode: Inode) -> Inode:
@@ -72,7 +76,17 @@ class FileRequests(Operations):
     # ---- names
 
     async def _lookup(self, request: Request, node: int, body: memoryview) -> bytes:
-        inode = self._told(await self._files.ask(node, r.Lookup(node, _names(body)[0])))
+        """In a directory that another mount has removed, ESTALE lets the kernel walk the path anew. A thread that
+        comes again has the directory itself, not its name."""
+        try:
+            inode = self._told(await self._files.ask(node, r.Lookup(node, _names(body)[0])))
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+            if (request.pid, node) in self._sent_back:
+                raise _error(errno.ENOENT) from None
+            self._sent_back.append((request.pid, node))
+            raise
         return replies.entry(inode, valid=self._sizes.valid(inode))
 
     async def _make(
@@ -187,6 +201,7 @@ class FileRequests(Operations):
             now if valid & SetAttr.MTIME_NOW else _time(mtime, mns) if valid & SetAttr.MTIME else None,
         )
         inode = await self._files.alter(request.unique, command)
+        self._files.refuse_replaced(inode)
         if command.size is not None:
             await self._follow(node)
         return replies.attributes(self._told(inode))
@@ -208,11 +223,12 @@ class FileRequests(Operations):
         value, drop = bytes(body[len(body) - size :]), bool(more & abi.SETXATTR_ACL_KILL_SGID)
         command = r.SetXattr(node, _xattr_name(body, start), value, self._files.now(), flags, drop)
         with self._listed.changing(node):
-            await self._files.change(node, command, request.unique)
+            self._files.refuse_replaced(await self._files.change(node, command, request.unique))
         return b""
 
     async def _removexattr(self, request: Request, node: int, body: memoryview) -> bytes:
-        await self._files.change(node, r.SetXattr(node, _xattr_name(body, 0), None, self._files.now()), request.unique)
+        command = r.SetXattr(node, _xattr_name(body, 0), None, self._files.now())
+        self._files.refuse_replaced(await self._files.change(node, command, request.unique))
         return b""
 
     async def _statfs(self, request: Request, node: int, body: memoryview) -> bytes:

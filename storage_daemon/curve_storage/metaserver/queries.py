@@ -33,7 +33,8 @@ def answer_in(partition: Partition, query: r.Query) -> Reply:
 def _answer(partition: Partition, query: r.Query) -> Reply:
     match query:
         case r.Lookup():
-            partition.find(query.parent)  # for its lease
+            if not partition.inode(query.parent).links:
+                refuse(errno.ESTALE)  # its name may be another's by now
             entry = names.find(partition, query.parent, query.name) or refuse(errno.ENOENT)
             return Reply(inode=partition.inode(entry.node))
         case r.GetInode():

@@ -22,6 +22,7 @@ from curve_storage.volumehost.spare import Spare
 
 _log = logs.get("mounts")
 _RETRY = 5.0
+_MDS_TIMEOUT = 5.0
 
 
 class FileMounts:
@@ -76,6 +77,8 @@ class FileMounts:
             or self._config.root.is_relative_to(path)
         ):
             raise InvalidArgument(f"nothing can be mounted at {path!r}", todo="Choose the absolute path of a directory")
+        if not self._at(path):
+            await self._refuse_to_hide_store(filesystem, path)
         for there in self._at(path):
             async with there.lock:
                 if not any(each.target == Path(path) for each in there.mounted()):
@@ -91,6 +94,14 @@ class FileMounts:
             await mount.mount()
         _log.info("mounted", filesystem=filesystem, path=path, mount=mount.state.name)
         return mount
+
+    async def _refuse_to_hide_store(self, filesystem: str, path: str) -> None:
+        """Its data process would wait for itself, and those of its other mounts with it."""
+        known = await self._mds().filesystems.Get(filesystems_pb2.NameRequest(name=filesystem), timeout=_MDS_TIMEOUT)
+        if Path(known.store, known.prefix).is_relative_to(path):
+            raise InvalidArgument(
+                f"a mount here would hide its own store, {known.store}", where=path, todo="Choose another directory"
+            )
 
     async def unmount(self, path: str, *, force: bool) -> None:
         """Raises NotFound, and as `FileMount.unmount`."""

@@ -36,6 +36,7 @@ def run(*command: object) -> str:
 def test_pjdfstest(here: Path, tmp_path: Path) -> None:
     (tmp_path / "settings").write_text(PJDFSTEST)
     told = run("pjdfstest", "-c", tmp_path / "settings", "-p", here)
+    print("\n".join(line for line in told.splitlines() if not line.endswith(" ok")))  # what it has skipped, and why
     (summary,) = re.findall(r"Summary: (0 failed, .* [1-9]\d* passed.*)", told)
     print(f"pjdfstest: {summary}")
 

@@ -47,6 +47,18 @@ def test_from_creation_to_deletion(files: Files) -> None:
     assert not objects.exists() and "cli" not in [one["name"] for one in files.data("fs", "list")]
 
 
+@pytest.mark.turns(2, "storage_daemon/curve_storage/cli")
+def test_mistaken_commands_leave_nothing_behind(files: Files, mounted: Mounted) -> None:
+    files.curve("fs", "mount", "mistyped", files.folder / "made" / "for it", status=3)
+    assert not (files.folder / "made").exists()
+    assert "no such tree" in files.curve("fs", "quota", mounted.name, "--tree", "mistyped", status=3).stderr
+    assert os.listdir(mounted.one) == []
+    assert "would hide" in files.curve("fs", "mount", mounted.name, mounted.objects.parent, status=2).stderr
+    (link := files.folder / "link").symlink_to(mounted.one.name)
+    files.curve("fs", "umount", link)
+    assert files.mount_at(mounted.one) is None
+
+
 def test_a_quota_holds_for_all_mounts(files: Files, mounted: Mounted) -> None:
     files.curve("fs", "quota", mounted.name, "--size", "2Mi", "--files", "3")
     (mounted.one / "first").write_bytes(bytes(MiB + 1))

@@ -138,6 +138,31 @@ def test_a_file_that_was_replaced_is_the_new_one_at_once(here: Path, there: Path
         assert (there / "file").read_text() == str(number)
 
 
+def test_a_change_by_name_reaches_the_file_that_has_replaced_another(here: Path, there: Path) -> None:
+    for change in (lambda path: path.chmod(0o600), lambda path: os.setxattr(path, "user.mark", b"")):
+        (here / "file").touch()
+        (here / "new").touch()
+        (there / "file").stat()
+        (here / "new").rename(here / "file")
+        before = (here / "file").stat().st_ctime_ns
+        change(there / "file")
+        until(lambda before=before: (here / "file").stat().st_ctime_ns > before, 10)  # type: ignore[misc]
+    with opened(here / "file") as file:
+        (here / "file").unlink()
+        os.fchmod(file, 0o400)
+
+
+def test_a_directory_that_was_removed_and_made_again_is_the_new_one_at_once(here: Path, there: Path) -> None:
+    (here / "build").mkdir()
+    with opened(there / "build", os.O_DIRECTORY) as old:
+        (here / "build").rmdir()
+        (here / "build").mkdir()
+        (here / "build" / "result").write_text("new")
+        assert (there / "build" / "result").read_text() == "new"
+        with ThreadPoolExecutor(1) as another, refused(errno.ENOENT):  # what rm -rf overlooks
+            another.submit(os.unlink, "result", dir_fd=old).result()
+
+
 def test_appends_of_two_mounts_are_all_there_and_whole(here: Path, there: Path) -> None:
     def append(number: int) -> None:
         with opened((here, there)[number % 2] / "log", os.O_WRONLY | os.O_APPEND | os.O_CREAT) as file:
@@ -243,6 +268,17 @@ def test_sticky_setgid_and_setuid(here: Path, there: Path) -> None:
         assert stat.S_IMODE((here / "program").stat().st_mode) == 0o777
     with as_user(NOBODY), refused(errno.EPERM):
         (here / "program").unlink()
+
+
+@pytest.mark.parametrize("flags", [0, os.O_APPEND, os.O_DIRECT], ids=["plain", "append", "direct"])
+def test_a_write_takes_the_capabilities_of_a_program(here: Path, flags: int) -> None:
+    (here / "program").touch()
+    os.setxattr(here / "program", "security.capability", struct.pack("<5I", 0x2000001, 1 << 13, 0, 0, 0))
+    os.setxattr(here / "program", "user.other", b"")
+    with opened(here / "program", os.O_WRONLY | flags) as file:
+        os.write(file, b"changed")
+        os.write(file, b"again")
+    assert os.listxattr(here / "program") == ["user.other"]
 
 
 def acl(*entries: tuple[int, int, int]) -> bytes:

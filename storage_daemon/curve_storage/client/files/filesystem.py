@@ -35,6 +35,8 @@ T = TypeVar("T")
 _REMEMBERED: Final = 16384
 """Files of which something is known after they were closed."""
 _IN_STEP: Final = os.O_DSYNC | os.O_DIRECT
+_CAPABILITY: Final = b"security.capability"
+_NO_XATTR: Final = (errno.ENODATA,)
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 
 _log = logs.get("files")
@@ -109,10 +111,15 @@ class Filesystem:
         with self.using(command.node) as file:
             return await file.alter(unique, command)
 
+    def refuse_replaced(self, inode: Inode) -> None:
+        """ESTALE for a file that the kernel has reached by a name that it has lost: it looks that up anew."""
+        if not inode.links and inode.is_file and inode.node not in self.handles.of:
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+
     async def xattr(self, node: int, name: bytes | None) -> bytes:
         """name None: all names."""
         file = self.files.get(node)
-        if name == b"security.capability" and file and file.content.inode and not file.content.inode.xattr_names:
+        if name == _CAPABILITY and file and file.content.inode and not file.content.inode.xattr_names:
             raise OSError(errno.ENODATA, os.strerror(errno.ENODATA))  # the kernel asks before every write
         return (await self.partitions.ask(node, r.GetXattr(node, name))).data
 
@@ -121,9 +128,7 @@ class Filesystem:
     async def open(self, unique: int, node: int, flags: int, believed: int | None = None) -> tuple[int, bool]:
         """The handle, and whether the kernel may keep its pages. believed: the size that the kernel knows."""
         inode = await self.ask(node, r.GetInode(node))
-        if not inode.links and node not in self.handles.of:
-            # Another mount has replaced it: the kernel looks its name up anew.
-            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        self.refuse_replaced(inode)
         if believed is not None and believed < inode.size:
             self.kernel.invalidate_attributes(node)
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
@@ -152,6 +157,8 @@ class Filesystem:
     async def write(self, unique: int, node: int, offset: int, data: memoryview, flags: int) -> None:
         with self.using(node) as file:
             if flags & os.O_APPEND:
+                if (await file.content.known()).xattr_names:
+                    await self._drop_capabilities(node)
                 await file.append(unique, bytes(data), self.now())
                 return
             if flags & _IN_STEP:
@@ -189,6 +196,11 @@ class Filesystem:
             if kept != mode:
                 await file.alter(0, r.SetAttributes(node, self.now(), mode=kept))
                 self.kernel.invalidate_attributes(node)
+
+    async def _drop_capabilities(self, node: int) -> None:
+        """The kernel does that only before writes through its page cache."""
+        if not (await self.partitions.ask(node, r.GetXattr(node, _CAPABILITY), expected=_NO_XATTR)).errno:
+            await self.partitions.change(node, r.SetXattr(node, _CAPABILITY, None, self.now()), expected=_NO_XATTR)
 
     async def flush(self, node: int) -> None:
         if node in self.files:
