@@ -21,7 +21,8 @@ from pathlib import Path
 from curve_storage.files import dump
 from curve_storage.files import requests as r
 from curve_storage.files.model import ROOT, Inode, Objects, Record
-from curve_storage.metaserver import keys, machine
+from curve_storage.metadata import keys
+from curve_storage.metaserver import machine
 from curve_storage.metaserver.config import MetaServerConfig
 from curve_storage.metaserver.engine import shared_cache
 from curve_storage.metaserver.machine import Machine, Surroundings

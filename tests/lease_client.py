@@ -14,7 +14,7 @@ from curve_storage.client.files.lease_policy import BUSY
 from curve_storage.errors import CurveError
 from curve_storage.files import requests as r
 from curve_storage.files.model import ROOT, Record
-from curve_storage.metaserver import queries
+from curve_storage.metadata import queries
 from curve_storage.metaserver.recalls import Recalls
 
 FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755

@@ -10,8 +10,8 @@ from files_history import FileHistory, Silence
 
 from curve_storage.files.model import LARGEST, ROOT, Entry, Inode, Record
 from curve_storage.files.requests import HEAD, Head, Replay, decode_command, decode_reply
-from curve_storage.metaserver import contents, keys
-from curve_storage.metaserver.partition import Partition, decode_inode
+from curve_storage.metadata import contents, keys
+from curve_storage.metadata.partition import Partition, decode_inode
 
 _NOTED = 5.0
 """Seconds: a shorter silence excuses nothing."""

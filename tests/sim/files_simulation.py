@@ -25,7 +25,7 @@ from files_world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files import administration
 from curve_storage.fuse.abi import Opcode
-from curve_storage.metaserver import keys
+from curve_storage.metadata import keys
 from curve_storage.proto import mds_pb2 as pb
 
 EVENTS = 300

@@ -16,10 +16,10 @@ from curve_storage.client.files.lease import Lease
 from curve_storage.client.files.locking import Locking
 from curve_storage.client.files.objects import RecordObjects
 from curve_storage.errors import Unavailable
-from curve_storage.metaserver import keys, locks, partition, sessions
+from curve_storage.metadata import keys, locks, partition, sessions
+from curve_storage.metadata.partition import NOBODY, Occupied, Partition
 from curve_storage.metaserver.engine import Frozen
 from curve_storage.metaserver.machine import Machine
-from curve_storage.metaserver.partition import NOBODY, Occupied, Partition
 from curve_storage.metaserver.service import MetaService
 
 

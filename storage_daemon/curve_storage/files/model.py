@@ -75,7 +75,7 @@ class Inode(msgspec.Struct, array_like=True):
     tree: int = 0
     """The root of the tree that it was made in, and never leaves; 0: none."""
     lease: int = 0
-    """The last that it was under, see `metaserver.leases`. In replies only one that lives."""
+    """The last that it was under, see `metadata.leases`. In replies only one that lives."""
 
     @property
     def is_directory(self) -> bool:

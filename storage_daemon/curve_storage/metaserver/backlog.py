@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 from curve_storage.files.dump import Pair
 from curve_storage.files.model import LARGEST
-from curve_storage.metaserver.engine import Changes, Engine, Range
+from curve_storage.metadata.keys import Range
+from curve_storage.metaserver.engine import Changes, Engine
 
 
 class Backlog:

@@ -28,13 +28,12 @@ from rocksdict import (
 
 from curve_storage.errors import Aborted, Corruption, CurveError, StoreReadOnly
 from curve_storage.files.dump import Pair
+from curve_storage.metadata.keys import Range
 from curve_storage.replica.disk_error import disk_failed
 from curve_storage.units import KiB, MiB
 
 Changes = Mapping[bytes, bytes | None]
 """None: the key goes."""
-Range = tuple[bytes, bytes]
-"""From the first key to before the second."""
 _ROOM_TO_OPEN: Final = MiB
 
 

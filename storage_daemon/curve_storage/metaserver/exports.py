@@ -6,7 +6,7 @@ import errno
 from typing import Final
 
 from curve_storage.files.requests import Export, Head, Reply
-from curve_storage.metaserver import keys
+from curve_storage.metadata import keys
 from curve_storage.metaserver.engine import Engine, Frozen
 from curve_storage.units import KiB
 

@@ -19,11 +19,12 @@ from rocksdict import Cache
 from curve_storage.consensus.api import CheckpointPace, Membership, SnapshotSink, SnapshotSource
 from curve_storage.errors import Corruption, CurveError, NewerVersion, StoreReadOnly
 from curve_storage.files.requests import HEAD, Export, Head, Query, Reply, decode_command
-from curve_storage.metaserver import commands, keys, queries, transfer
+from curve_storage.metadata import commands, keys, queries
+from curve_storage.metadata.partition import Keys
+from curve_storage.metaserver import transfer
 from curve_storage.metaserver.backlog import Backlog
 from curve_storage.metaserver.engine import Engine
 from curve_storage.metaserver.exports import Exports
-from curve_storage.metaserver.partition import Keys
 from curve_storage.replica import exchange
 from curve_storage.replica.disk_error import data_lost
 from curve_storage.units import MiB

@@ -14,7 +14,8 @@ from curve_storage.consensus.log import SharedLog
 from curve_storage.errors import Corruption, NotFound
 from curve_storage.files.model import LARGEST
 from curve_storage.files.wal import Change
-from curve_storage.metaserver import keys, machine, transfer
+from curve_storage.metadata import keys
+from curve_storage.metaserver import machine, transfer
 from curve_storage.metaserver.engine import Engine, shared_cache
 from curve_storage.units import MiB
 from curve_storage.wire.messages import split_group

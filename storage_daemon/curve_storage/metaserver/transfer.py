@@ -19,7 +19,7 @@ from rocksdict import Cache
 from curve_storage.consensus.api import Piece
 from curve_storage.errors import Aborted, Corruption, FailedPrecondition
 from curve_storage.files import dump
-from curve_storage.metaserver import keys
+from curve_storage.metadata import keys
 from curve_storage.metaserver.engine import Engine, Frozen
 from curve_storage.replica.atomic_file import fsync_directory
 from curve_storage.replica.disk_error import disk_failed

@@ -86,7 +86,12 @@ def test_writes_beyond_the_quota_can_be_cut_off(files: Files, mounted: Mounted, 
     assert (mounted.other / "log").read_bytes() == b"x" * size
 
 
-@pytest.mark.turns(2, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/client/files")
+@pytest.mark.turns(
+    2,
+    "storage_daemon/curve_storage/metaserver",
+    "storage_daemon/curve_storage/metadata",
+    "storage_daemon/curve_storage/client/files",
+)
 def test_objects_go_with_their_files_but_not_while_those_are_open(files: Files, mounted: Mounted) -> None:
     def stored() -> list[int]:
         return sorted(path.stat().st_size for path in mounted.objects.glob("*/*"))

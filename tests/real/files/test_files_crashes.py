@@ -129,7 +129,7 @@ def test_an_upgrade_and_a_new_keeper_are_not_noticed(files: Files, mounted: Moun
         running.goes_on()
 
 
-@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver")
+@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/metadata")
 def test_a_replica_whose_database_is_lost_is_rebuilt_from_a_copy(
     files: Files, mounted: Mounted, tmp_path: Path
 ) -> None:
@@ -150,7 +150,7 @@ def test_a_replica_whose_database_is_lost_is_rebuilt_from_a_copy(
         files.make_lead("metaserver1", running.goes_on)
 
 
-@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver")
+@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/metadata")
 def test_a_new_metaserver_takes_the_place_of_one_whose_disk_is_lost(
     files: Files, mounted: Mounted, tmp_path: Path
 ) -> None:

@@ -18,7 +18,7 @@ from curve_storage.units import MiB
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 
 
-@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver")
+@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/metadata")
 def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, mounted: Mounted) -> None:
     layout, folder = files.playground.layout(), files.playground.directory / "metaserver1" / "copysets"
     log, aside = layout.logs / "metaserver1.log", folder.with_name("aside")
@@ -62,7 +62,7 @@ def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, moun
         files.curve("scheduler", "enable", "leader")
 
 
-@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver")
+@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/metadata")
 def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(files: Files, mounted: Mounted) -> None:
     layout, folder = files.playground.layout(), files.playground.directory / "metaserver1"
     log, aside = layout.logs / "metaserver1.log", folder.with_name("aside")

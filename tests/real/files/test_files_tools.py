@@ -17,7 +17,12 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(400),
-    pytest.mark.turns(2, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/cli"),
+    pytest.mark.turns(
+        2,
+        "storage_daemon/curve_storage/metaserver",
+        "storage_daemon/curve_storage/metadata",
+        "storage_daemon/curve_storage/cli",
+    ),
 ]
 
 DATA = random.Random(1).randbytes(5 * MiB)

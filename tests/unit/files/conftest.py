@@ -28,7 +28,7 @@ from curve_storage.filemount.requests import FileRequests
 from curve_storage.files import requests as r
 from curve_storage.files.model import LARGEST, ROOT, Lock
 from curve_storage.fuse.ops import Request
-from curve_storage.metaserver import commands, queries
+from curve_storage.metadata import commands, queries
 from curve_storage.metaserver.engine import Engine, shared_cache
 from curve_storage.metaserver.recalls import Recalls
 from curve_storage.objectstore.directory import DirectoryStore

@@ -23,8 +23,8 @@ from curve_storage.files.model import ROOT, Lock, Record
 from curve_storage.files.requests import LEASE_TTL
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Request
-from curve_storage.metaserver import keys, sessions
-from curve_storage.metaserver.partition import Partition
+from curve_storage.metadata import keys, sessions
+from curve_storage.metadata.partition import Partition
 
 
 async def test_changes_wait_for_nobody_and_another_mount_sees_them_all(mount: Mount) -> None:

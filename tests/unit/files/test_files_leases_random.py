@@ -15,8 +15,8 @@ from lease_client import DIRECTORY, FILE, Client, Mount
 from curve_storage.files import requests as r
 from curve_storage.files.model import ROOT, Record
 from curve_storage.files.requests import LEASE_TTL
-from curve_storage.metaserver import check, queries
-from curve_storage.metaserver.partition import Partition
+from curve_storage.metadata import check, queries
+from curve_storage.metadata.partition import Partition
 
 
 async def _random_change(client: Client, rng: random.Random, top: int) -> Any:

@@ -11,7 +11,7 @@ import pytest
 from curve_storage.client.files.extents import Extents
 from curve_storage.files import requests as r
 from curve_storage.files.model import CHUNK, INLINE, LARGEST, PIECE, ROOT, Objects, Record
-from curve_storage.metaserver import contents
+from curve_storage.metadata import contents
 
 UNIT = CHUNK // 8
 

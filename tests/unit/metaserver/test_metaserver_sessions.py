@@ -12,8 +12,8 @@ from curve_storage.errors import Aborted, Fenced, InvalidArgument
 from curve_storage.files import requests as r
 from curve_storage.files.model import LARGEST, ROOT, Lock, Record
 from curve_storage.files.requests import SESSION_TTL, Head
-from curve_storage.metaserver import sessions
-from curve_storage.metaserver.partition import Partition
+from curve_storage.metadata import sessions
+from curve_storage.metadata.partition import Partition
 
 MAKE = r.Make(ROOT, b"name", stat.S_IFREG, 0, 0, 0, 1)
 

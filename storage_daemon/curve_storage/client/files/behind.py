@@ -25,7 +25,7 @@ from curve_storage.client.stall import StallMonitor
 from curve_storage.files import requests as r
 from curve_storage.files.model import NODE_BITS, Entry, Inode
 from curve_storage.files.requests import Command, Query, Reply
-from curve_storage.metaserver.partition import decode_inode
+from curve_storage.metadata.partition import decode_inode
 from curve_storage.units import MiB
 
 MOST_LEASES: Final = 16

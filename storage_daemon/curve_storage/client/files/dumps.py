@@ -29,10 +29,10 @@ from curve_storage.errors import (
 from curve_storage.files import dump
 from curve_storage.files.model import BLOCK, NODE_BITS, ROOT
 from curve_storage.files.requests import Export, GetUsage, Load
-from curve_storage.metaserver import check, keys, loading
+from curve_storage.metadata import check, keys, loading
+from curve_storage.metadata.partition import Partition
 from curve_storage.metaserver.engine import Engine, shared_cache
 from curve_storage.metaserver.machine import FORMAT
-from curve_storage.metaserver.partition import Partition
 from curve_storage.objectstore.api import MARK, ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.replica.atomic_file import fsync_directory

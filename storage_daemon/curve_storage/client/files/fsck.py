@@ -19,9 +19,9 @@ from curve_storage.client.files.partitions import Partitions
 from curve_storage.errors import Corruption, NotFound
 from curve_storage.files.model import BLOCK, CHUNK, NODE_BITS, PIECE, Record
 from curve_storage.files.requests import GetRecords
-from curve_storage.metaserver import check, keys
+from curve_storage.metadata import check, keys
+from curve_storage.metadata.partition import Partition
 from curve_storage.metaserver.engine import Engine
-from curve_storage.metaserver.partition import Partition
 from curve_storage.objectstore.api import MARK, ObjectStore
 
 MOST_SHOWN: Final = 1000

@@ -8,7 +8,7 @@ from typing import Final
 from curve_storage.files.dump import Pair
 from curve_storage.files.model import Inode
 from curve_storage.files.requests import encode
-from curve_storage.metaserver import keys
+from curve_storage.metadata import keys
 
 _KIND: Final = slice(8, 9)
 _NODE: Final = slice(9, 17)

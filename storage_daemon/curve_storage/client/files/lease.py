@@ -1,6 +1,6 @@
 """One lease in a mount: changes of its nodes are answered here, written to its journal, and sent in batches.
 
-It ends when another wants a node of it, when it was idle for two seconds, or has grown large. See `metaserver.leases`.
+It ends when another wants a node of it, when it was idle for two seconds, or has grown large. See `metadata.leases`.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
 from curve_storage.files import requests as r
 from curve_storage.files.requests import LEASE_TTL, MOST_CHANGES, PAGE, Reply
-from curve_storage.metaserver import journaled, keys, queries
-from curve_storage.metaserver.journaled import UnderLease
-from curve_storage.metaserver.partition import State
+from curve_storage.metadata import journaled, keys, queries
+from curve_storage.metadata.journaled import UnderLease
+from curve_storage.metadata.partition import State
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB
 

@@ -1,4 +1,4 @@
-"""Requests to the partitions of one file system, repeated until answered; see `metaserver.sessions` for the numbers."""
+"""Requests to the partitions of one file system, repeated until answered; see `metadata.sessions` for the numbers."""
 
 from __future__ import annotations
 

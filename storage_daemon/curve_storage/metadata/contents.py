@@ -15,8 +15,8 @@ import msgspec
 
 from curve_storage.files.model import CHUNK, INLINE, LARGEST, PIECE, Inode, Record
 from curve_storage.files.requests import Allocate, Append, Reply, Write, encode
-from curve_storage.metaserver import keys
-from curve_storage.metaserver.partition import Partition, refuse
+from curve_storage.metadata import keys
+from curve_storage.metadata.partition import Partition, refuse
 
 STEP: Final = 512
 """Records after which a command begins no further chunk: all others wait for it."""

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from curve_storage.files.model import Lock
 from curve_storage.files.requests import CloseLocks, Reply, SetLock, encode
-from curve_storage.metaserver import keys, sessions
-from curve_storage.metaserver.partition import Partition, refuse
+from curve_storage.metadata import keys, sessions
+from curve_storage.metadata.partition import Partition, refuse
 
 MOST_LOCKS: Final = 4096
 """Of one file."""

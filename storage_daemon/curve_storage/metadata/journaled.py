@@ -9,8 +9,8 @@ from typing import assert_never
 from curve_storage.files import requests as r
 from curve_storage.files.model import Inode
 from curve_storage.files.requests import Reply
-from curve_storage.metaserver import attributes, contents, names
-from curve_storage.metaserver.partition import Keys, Partition, State, refuse
+from curve_storage.metadata import attributes, contents, names
+from curve_storage.metadata.partition import Keys, Partition, State, refuse
 
 
 class UnderLease(Partition):

@@ -14,8 +14,8 @@ import msgspec
 
 from curve_storage.errors import Aborted, CurveError, Fenced
 from curve_storage.files.requests import SESSION_TTL, Head, encode
-from curve_storage.metaserver import keys
-from curve_storage.metaserver.partition import Partition
+from curve_storage.metadata import keys
+from curve_storage.metadata.partition import Partition
 
 
 class Answer(msgspec.Struct, array_like=True):

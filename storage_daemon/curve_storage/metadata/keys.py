@@ -22,6 +22,9 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final
 
+Range = tuple[bytes, bytes]
+"""From the first key to before the second."""
+
 APPLIED: Final = bytes(8) + b"applied"
 FORMAT: Final = bytes(8) + b"format"
 

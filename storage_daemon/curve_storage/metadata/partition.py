@@ -14,7 +14,7 @@ from curve_storage.errors import InvalidArgument
 from curve_storage.files.dump import Pair
 from curve_storage.files.model import LARGEST, NODE_BITS, Inode, Tree, Usage
 from curve_storage.files.requests import LEASE_TTL, Head, Leased, Reply, encode
-from curve_storage.metaserver import keys
+from curve_storage.metadata import keys
 
 LONGEST_TICK: Final = 5000
 """Milliseconds by which one command moves the partition's clock at most."""

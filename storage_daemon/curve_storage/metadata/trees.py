@@ -8,8 +8,8 @@ import stat
 
 from curve_storage.files.model import LARGEST, ROOT, Tree, Usage
 from curve_storage.files.requests import PAGE, DeleteTree, Make, MakeTree, Reply, SetQuota
-from curve_storage.metaserver import keys, names, sweep
-from curve_storage.metaserver.partition import Partition, decode_tree, refuse
+from curve_storage.metadata import keys, names, sweep
+from curve_storage.metadata.partition import Partition, decode_tree, refuse
 
 
 def named(partition: Partition, name: bytes) -> Tree:

@@ -9,8 +9,8 @@ from typing import Final
 import msgspec
 
 from curve_storage.files.requests import Load, encode
-from curve_storage.metaserver import contents, keys, names
-from curve_storage.metaserver.partition import Partition, decode_inode, decode_state, decode_tree
+from curve_storage.metadata import contents, keys, names
+from curve_storage.metadata.partition import Partition, decode_inode, decode_state, decode_tree
 
 KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.STATE: decode_state, keys.INODE: decode_inode, keys.ENTRY: names.decode_entry, keys.POSITION: bytes,

@@ -13,8 +13,8 @@ import msgspec
 
 from curve_storage.files.model import LONGEST_NAME, LONGEST_TARGET, MOST_LINKS, ROOT, Entry, Inode
 from curve_storage.files.requests import Link, Make, Remove, Rename, Reply, encode
-from curve_storage.metaserver import attributes, keys, sweep
-from curve_storage.metaserver.partition import Partition, refuse
+from curve_storage.metadata import attributes, keys, sweep
+from curve_storage.metadata.partition import Partition, refuse
 
 DIRECTORY_SIZE: Final = 4096
 _TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)

@@ -8,9 +8,9 @@ from typing import NamedTuple, assert_never
 from curve_storage.errors import CurveError
 from curve_storage.files import requests as r
 from curve_storage.files.requests import Head, Reply, encode
-from curve_storage.metaserver import contents, journaled, keys, leases, loading, locks, names, sessions, sweep, trees
-from curve_storage.metaserver.engine import Range
-from curve_storage.metaserver.partition import (
+from curve_storage.metadata import contents, journaled, keys, leases, loading, locks, names, sessions, sweep, trees
+from curve_storage.metadata.keys import Range
+from curve_storage.metadata.partition import (
     NOBODY,
     Keys,
     Lease,

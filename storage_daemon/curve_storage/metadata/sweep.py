@@ -14,8 +14,8 @@ from typing import Final
 
 from curve_storage.files.model import Inode
 from curve_storage.files.requests import Garbage, Reply, Sweep
-from curve_storage.metaserver import contents, keys
-from curve_storage.metaserver.partition import Partition, refuse
+from curve_storage.metadata import contents, keys
+from curve_storage.metadata.partition import Partition, refuse
 
 _NODES: Final = 128
 """In one step."""

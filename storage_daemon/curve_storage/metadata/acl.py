@@ -9,7 +9,7 @@ import errno
 from struct import Struct
 from typing import Final
 
-from curve_storage.metaserver.partition import refuse
+from curve_storage.metadata.partition import refuse
 
 ACCESS: Final = b"system.posix_acl_access"
 DEFAULT: Final = b"system.posix_acl_default"

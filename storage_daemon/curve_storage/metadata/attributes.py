@@ -8,8 +8,8 @@ import stat
 
 from curve_storage.files.model import LARGEST_XATTR, LONGEST_NAME, Inode
 from curve_storage.files.requests import Reply, SetAttributes, SetXattr
-from curve_storage.metaserver import acl, contents, keys
-from curve_storage.metaserver.partition import Partition, refuse
+from curve_storage.metadata import acl, contents, keys
+from curve_storage.metadata.partition import Partition, refuse
 
 
 def set_attributes(partition: Partition, wanted: SetAttributes) -> Reply:

@@ -7,8 +7,8 @@ from typing import assert_never
 
 from curve_storage.files import requests as r
 from curve_storage.files.requests import PAGE, Head, Listed, Reply
-from curve_storage.metaserver import attributes, contents, keys, locks, names, sweep, trees
-from curve_storage.metaserver.partition import Keys, Occupied, Partition, ended_by, missing, refuse
+from curve_storage.metadata import attributes, contents, keys, locks, names, sweep, trees
+from curve_storage.metadata.partition import Keys, Occupied, Partition, ended_by, missing, refuse
 from curve_storage.units import MiB
 
 _REPLY = MiB

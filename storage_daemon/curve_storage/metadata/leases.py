@@ -19,10 +19,10 @@ from curve_storage.files import requests as r
 from curve_storage.files.dump import Pair
 from curve_storage.files.model import LARGEST, NODE_BITS, Inode
 from curve_storage.files.requests import NUMBERS, Grant, Reply
-from curve_storage.metaserver import attributes, journaled, keys
-from curve_storage.metaserver.journaled import UnderLease
-from curve_storage.metaserver.partition import Keys, Lease, Occupied, Partition, refuse
-from curve_storage.metaserver.sessions import Session
+from curve_storage.metadata import attributes, journaled, keys
+from curve_storage.metadata.journaled import UnderLease
+from curve_storage.metadata.partition import Keys, Lease, Occupied, Partition, refuse
+from curve_storage.metadata.sessions import Session
 from curve_storage.units import KiB, MiB
 
 MOST_LEASES: Final = 256

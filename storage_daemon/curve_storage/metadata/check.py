@@ -13,8 +13,8 @@ import msgspec
 
 from curve_storage.files.dump import Pair
 from curve_storage.files.model import CHUNK, NODE_BITS, ROOT, Inode, Record, Usage
-from curve_storage.metaserver import contents, keys, names
-from curve_storage.metaserver.partition import Partition, decode_inode, decode_tree
+from curve_storage.metadata import contents, keys, names
+from curve_storage.metadata.partition import Partition, decode_inode, decode_tree
 
 _PAGE: Final = 1000
 _DEEPEST_SHOWN: Final = 100
