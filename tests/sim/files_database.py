@@ -78,7 +78,7 @@ class Cursor:
 class Database:
     """Stands for rocksdict.Rdict."""
 
-    def __init__(self, path: str, options: Any) -> None:
+    def __init__(self, path: str, options: Any, families: Any, access: Any) -> None:
         self._path = SimPath(path)
         self._size = 0
         self._dirty = not (self._path / "CURRENT").exists()

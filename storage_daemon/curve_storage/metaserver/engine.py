@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from rocksdict import (
     AccessType,
+    BlockBasedIndexType,
     BlockBasedOptions,
     Cache,
     DBCompressionType,
@@ -63,11 +64,15 @@ class Engine:
             if create:
                 raise
             with _errors(path):
-                self._db = Rdict(str(path), self._options, access_type=AccessType.read_only())
+                self._db = self._database(AccessType.read_only())
+
+    def _database(self, access: AccessType) -> Any:
+        """Unless the column family is named, one that exists gets neither our cache nor our filters."""
+        return Rdict(str(self.path), self._options, {"default": self._options}, access)
 
     def _open_for_writing(self) -> None:
         with _errors(self.path):
-            opened = Rdict(str(self.path), self._options)
+            opened = self._database(AccessType.read_write())
         self.close()
         self._db, self._writable = opened, True
 
@@ -197,6 +202,9 @@ def _options(cache: Cache, create: bool) -> Options:
     table = BlockBasedOptions()
     table.set_block_cache(cache)
     table.set_bloom_filter(10, False)  # every new name is looked for first
+    # In pages: whole ones of a large file outgrow a shard of the cache, and would be read anew for every key.
+    table.set_index_type(BlockBasedIndexType.two_level_index_search())
+    table.set_partition_filters(True)
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     options = Options(raw_mode=True)
