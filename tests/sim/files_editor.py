@@ -33,7 +33,7 @@ class Editor:
         steps = [self._read, self._read, self._size]
         if self.handle.flags & os.O_RDWR:
             steps += [self._write] * 5 + [self._sync, self.rng.choice((self._truncate, self._punch))]
-        if self.rng.random() < 0.35:
+        if self.rng.random() < self.program.load.share_of_locks:
             await self._pause_and(pauses, self._read)
             span = self.rng.choice((None, None, range(10), range(5, 20), range(10, 20)))
             await self._lock(span, bool(self.handle.flags & os.O_RDWR), wait=self.rng.random() < 0.2)

@@ -246,7 +246,9 @@ class FilesLife(Life):
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
         self.history = History(world)
         self.director = Administrator(world, self.history, volumes)
-        self.faults = FileFaults(world, self.director, focus, busy)
+        if focus == "locks":
+            self.load.crowd_locks()
+        self.faults = FileFaults(world, self.director, "" if focus == "locks" else focus, busy)
 
     def clients(self) -> list[Process]:
         return [*super().clients(), *(each for node in self.world.nodes for each in (node.process, node.programs))]
@@ -325,5 +327,5 @@ class FilesLife(Life):
 
 
 def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
-    """focus: a kind of fault that comes most. Raises Violation naming the seed, with the last 100 events before it."""
+    """focus: a kind of fault that comes most, or "locks". Raises Violation with the seed and the last 100 events."""
     return cluster_simulation.lived(lambda: FilesLife(seed, events, focus), simulated_files)

@@ -45,6 +45,7 @@ class Workload:
         self.share_of_names = rng.choice((0.2, 0.6, 0.9))
         if busy:
             self.pace, self.share_of_names, self.strangers = 0.3, 0.85, rng.choice((0.03, 0.15))
+        self.share_of_locks = 0.35
         self.names = Names(world.history)
         self.files = {(home, name): SharedFile(world.history) for home in self.homes for name in (b"f", b"g")}
         self.logs = {home: Log() for home in self.homes}
@@ -55,6 +56,10 @@ class Workload:
         self.idle: set[int] = set()
         self.verified: set[int] = set()
         """Mounts."""
+
+    def crowd_locks(self) -> None:
+        """All mounts take turns at the same few files, always under a lock."""
+        self.pace, self.share_of_names, self.strangers, self.share_of_locks = 0.1, 0.05, 0.6, 1.0
 
     @property
     def ready(self) -> bool:

@@ -63,7 +63,7 @@ def pages_are_always_kept(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Filesystem, "open", open_)
 
 
-@mutation("A lock goes before what was written under it is stored", FILES)
+@mutation("A lock goes before what was written under it is stored", FILES, "locks")
 def locks_do_not_carry_data(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Locking, "_store", _nothing)
 

@@ -81,6 +81,12 @@ def test_without_a_mistake_nothing_is_found(kind: str) -> None:
     check(kind)
 
 
+@pytest.mark.turns(4)
+def test_crowded_locks_alone_are_no_mistake() -> None:
+    for seed in range(1, 5):
+        files_simulation.run(seed, focus="locks")
+
+
 def test_a_mistake_names_the_code_that_it_replaces() -> None:
     """By it a change of that code runs the mistake out of turn."""
     files = {planted.name: planted.files() for planted in all_mutations()}
