@@ -57,6 +57,7 @@ class Stage:
 
 COMPILED_PATHS = (
     *(f"tests/unit/{package}" for package in ("attach", "chunkserver", "client", "consensus", "fuse", "wire")),
+    "tests/unit/objectserver",
     "tests/unit/compiled",
     "tests/real/attach",
     "tests/real/chunkserver/test_chunkserver_processes.py",

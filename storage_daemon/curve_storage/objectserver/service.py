@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import WeakValueDictionary
 
 from crc32c import crc32c
 
@@ -54,7 +54,8 @@ class ObjectService:
         self._stores: dict[int, DirectoryStore] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._putting: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
-        self._reading: WeakKeyDictionary[ServerConnection, int] = WeakKeyDictionary()
+        self._reading: dict[ServerConnection, int] = {}
+        """Bytes. Not by weak references: one to a compiled class ends the process."""
 
     def register(self, server: Server) -> None:
         routes: dict[int, Work] = {
@@ -97,6 +98,8 @@ class ObjectService:
         if ask.name != MARK:
             _check_name(ask.name)
         connection, reading = request.connection, self._reading
+        for idle in [each for each, size in reading.items() if not size and not each.unsent]:
+            del reading[idle]
         owed = reading.setdefault(connection, 0) + connection.unsent + ask.length
         if owed > _ALWAYS_GRANTED and (
             owed > _OWED_TO_ONE or ask.length + sum(n + each.unsent for each, n in reading.items()) > _OWED_TO_ALL
@@ -109,7 +112,7 @@ class ObjectService:
             await _check_mark(store)
             raise
         finally:
-            reading[connection] -= ask.length
+            reading[connection] = reading.get(connection, 0) - ask.length  # one of no bytes does not keep it
 
 
 async def _answer(work: Work, request: Request, ask: Ask, store: DirectoryStore) -> None:
