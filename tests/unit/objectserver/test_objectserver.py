@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import shutil
 import socket
 import time
@@ -88,6 +89,15 @@ async def test_objects_are_put_read_listed_and_deleted(rig: Rig, monkeypatch: py
         await store.get(NAME, 0, 1)
     await administrator.clear()
     assert not list(rig.data.iterdir())
+
+
+async def test_connections_come_and_go(rig: Rig) -> None:
+    """In compiled form, too: a weak reference to one that had gone ended the process."""
+    for session in range(6, 26):
+        assert await rig.store(session).get(NAME, 0, 16 * 1024) == b"0123456789"
+        await rig.pools.pop().close()
+        await rig.store(5).put(NAME, b"0123456789")
+        gc.collect()
 
 
 async def test_a_token_reaches_only_what_is_its_own(rig: Rig) -> None:
