@@ -319,6 +319,20 @@ async def test_a_loss_is_told_again_when_the_process_dies_before_its_answer(moun
     await (await mount(1, 3)).behind.sync(file)
 
 
+async def test_names_that_were_only_looked_up_count_for_the_memory_of_a_lease(
+    mount: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("curve_storage.client.files.behind._MOST_NAMES", 0)  # as in a directory too large to fetch
+    one = await mount(1)
+    await one.busy_in(b"a")
+    await one.make(ROOT, b"in the root")
+    (lease,) = one.behind._leases
+    before = lease.weight
+    for number in range(100):
+        await one.behind.ask(ROOT, r.Lookup(ROOT, b"%0200d" % number), expected=(errno.ENOENT,))
+    assert lease.weight - before >= 100 * 200
+
+
 @pytest.mark.parametrize("count", [5, r.PAGE, r.PAGE + 1])
 async def test_the_names_of_a_leased_directory_are_fetched_at_once_and_count_for_its_memory(
     mount: Mount, count: int
