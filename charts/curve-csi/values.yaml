@@ -83,7 +83,7 @@ volumehost:
   podAnnotations: {}
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
   # Each mount's cache of file contents, below dataDir: size (10Gi), free (0.1, the share of that disk which stays free),
-  # passthrough (never, unwritable or always)
+  # passthrough (never, unwritable or always), passthrough_writes (false; read docs/file-system.md first)
   fileCache: {}
   # Mounts of file systems take no leases: each change and each close waits for the metaservers
   filesInStep: false

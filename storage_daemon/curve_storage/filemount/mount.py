@@ -68,9 +68,10 @@ class Mount:
         return self._partitions.calls.dead
 
     async def take_over(
-        self, folder: Path, device: int, limits: Limits, policy: Policy, *, in_step: bool = False
+        self, folder: Path, device: int, limits: Limits, policy: Policy, *, in_step: bool = False, writes: bool = False
     ) -> FileRequests:
-        """device: the descriptor of the connection. in_step: no write-behind. Raises CurveError, OSError."""
+        """device: the descriptor of the connection. in_step: no write-behind. writes: they are passed through, too.
+        Raises CurveError, OSError."""
         cache = Cache(folder / "cache", limits)
         self._filesystem = filesystem = Filesystem(self._partitions, self._objects, folder, self._cluster.clock, cache)
         filesystem.start(self._grant.keep())
@@ -79,9 +80,11 @@ class Mount:
         await self._partitions.recover(folder, take_leases=not in_step)
         if self._read_only and policy == "unwritable":
             policy = "always"
-        passthrough = Passthrough(filesystem, cache, folder / "passed", device, policy)
+        passthrough = Passthrough(filesystem, cache, folder / "passed", device, policy, limits.free if writes else None)
+        self._drafts = passthrough.drafts
         filesystem.start(cache.keep())
         filesystem.start(passthrough.keep())
+        filesystem.start(passthrough.keep_drafts())
         return FileRequests(filesystem, passthrough)
 
     def served_by(self, session: Session, on_fenced: Callable[[CurveError], None]) -> None:
@@ -89,7 +92,7 @@ class Mount:
         filesystem = self._filesystem
         assert filesystem is not None
         filesystem.kernel = session
-        self._partitions.settled = lambda: session.settled and filesystem.settled
+        self._partitions.settled = lambda: session.settled and filesystem.settled and self._drafts.settled
         self._chores.start(read_only=self._read_only)
 
     async def finish(self) -> None:

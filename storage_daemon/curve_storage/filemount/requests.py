@@ -15,7 +15,7 @@ from typing import Final
 
 from curve_storage.client.files.filesystem import Filesystem, may_write
 from curve_storage.client.files.locking import Locking, to_its_end
-from curve_storage.filemount import replies
+from curve_storage.filemount import privileges, replies
 from curve_storage.filemount.listed import Listed
 from curve_storage.filemount.passthrough import Passthrough
 from curve_storage.filemount.sizes import Sizes
@@ -60,6 +60,8 @@ class FileRequests(Operations):
     def __init__(self, filesystem: Filesystem, passthrough: Passthrough | None = None) -> None:
         self.granted = 0
         self._passthrough = passthrough
+        if passthrough is not None and passthrough.drafts.free is not None:
+            self.wanted |= Init.HANDLE_KILLPRIV_V2
         self._files = filesystem
         self._partitions = filesystem.partitions
         self._locking = Locking(filesystem)
@@ -189,6 +191,8 @@ class FileRequests(Operations):
 
     async def _setattr(self, request: Request, node: int, body: memoryview) -> bytes:
         valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
+        if self.granted & Init.HANDLE_KILLPRIV_V2.value:
+            await privileges.before_setattr(self._files, node, valid, request.uid)
         now = self._files.now()
         command = r.SetAttributes(
             node,
@@ -252,8 +256,7 @@ class FileRequests(Operations):
         return await self._answer_open(node, handle, flags, keep=keep)
 
     async def _answer_open(self, node: int, handle: int, flags: int, *, keep: bool) -> bytes:
-        granted = bool(self.granted & Init.PASSTHROUGH.value)
-        passed = self._passthrough and await self._passthrough.opened(node, handle, flags, granted=granted)
+        passed = self._passthrough and await self._passthrough.opened(node, handle, flags, granted=self.granted)
         return passed or _opened(handle, flags, keep=keep)
 
     async def _follow(self, node: int) -> None:

@@ -88,6 +88,7 @@ class Init(IntFlag):
     MAX_PAGES = 1 << 22
     CACHE_SYMLINKS = 1 << 23
     EXPLICIT_INVAL_DATA = 1 << 25
+    HANDLE_KILLPRIV_V2 = 1 << 28
     SETXATTR_EXT = 1 << 29
     INIT_EXT = 1 << 30
     DIRECT_IO_ALLOW_MMAP = 1 << 36
@@ -119,7 +120,9 @@ class SetAttr(IntFlag):
     FH = 1 << 6
     ATIME_NOW = 1 << 7
     MTIME_NOW = 1 << 8
+    LOCKOWNER = 1 << 9
     CTIME = 1 << 10
+    KILL_SUIDGID = 1 << 11
 
 
 class Fallocate(IntFlag):

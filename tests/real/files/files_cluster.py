@@ -98,6 +98,21 @@ class Files:
     def heal(self) -> None:
         asyncio.run(self.playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT))
 
+    @contextmanager
+    def configured(self, **file_cache: bool | float | str) -> Iterator[None]:
+        """The volume host."""
+
+        def restart(settings: Mapping[str, bool | float | str]) -> None:
+            self.kill("volumehost")
+            asyncio.run(self.playground.up(PlaygroundOptions(file_cache=settings), timeout=UP_TIMEOUT))
+
+        before = self.playground.layout().state.file_cache
+        restart(file_cache)
+        try:
+            yield
+        finally:
+            restart(before)
+
     def make_lead(self, name: str, change: Callable[[], Any]) -> None:
         """Of the two metaservers that run in the end, this one alone has the newest entry. change: makes one."""
         behind, last = (each for each in METASERVERS if each != name)

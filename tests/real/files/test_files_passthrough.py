@@ -15,10 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
-import yaml
 from files_cluster import Files, Mounted, until
 
 from curve_storage.proto import volumehost_pb2 as pb
@@ -265,29 +263,11 @@ def test_a_full_disk_gives_misses_and_errors_never_wrong_bytes(files: Files, cac
         subprocess.run(["umount", "--lazy", disk], check=True)
 
 
-@contextmanager
-def configured(files: Files, **file_cache: Any) -> Iterator[None]:
-    """The volume host."""
-    path = files.playground.directory / "config" / "volumehost.yaml"
-    files.kill("volumehost")
-    path.write_text(yaml.safe_dump({**yaml.safe_load(path.read_text()), "file_cache": file_cache}))
-    layout = files.playground.layout()
-    layout.host_socket.unlink()
-    files.playground.start_missing(layout)
-    until(layout.host_socket.exists)  # it has read the file, which `heal` writes anew
-    files.heal()
-    try:
-        yield
-    finally:
-        files.kill("volumehost")
-        files.heal()
-
-
 @pytest.mark.turns(2, "storage_daemon/curve_storage/filemount")
 @pytest.mark.parametrize("policy", ["never", "always"])
 def test_it_is_turned_off_or_on_for_all_files(files: Files, cached: Cached, policy: str) -> None:
     """The cache serves either way: the objects are gone."""
-    with configured(files, passthrough=policy, free=0), files.made(f"passed-{policy}") as mounted:
+    with files.configured(passthrough=policy, free=0), files.made(f"passed-{policy}") as mounted:
         made = written(files, mounted, mode=0o444 if policy == "never" else 0o644)
         for stored in mounted.objects.glob("*/*"):
             stored.unlink()

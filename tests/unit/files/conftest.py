@@ -76,6 +76,7 @@ class Mount:
         partitions._grant = SimpleNamespace(filesystem=SimpleNamespace(id=1), where="test")
         partitions._groups, partitions._sequences = {0: 1}, {0: Sequence()}
         folder, clock = world.folder / f"mount{session}", SystemClock()
+        partitions.clock = clock
         folder.mkdir(exist_ok=True)
         objects = RecordObjects(DirectoryStore(world.store), partitions, StallMonitor(clock, "test"), generation)
         cache = Cache(folder / "cache", Limits(world.cache_size, 0)) if world.cache_size else None

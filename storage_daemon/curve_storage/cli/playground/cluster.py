@@ -61,7 +61,7 @@ Progress = Callable[[str], None]
 class PlaygroundOptions:
     """None: as the playground was made, else the default. volumehost None: where root runs it. places: by name of
     process, where it lives; whoever starts the playground must reach those addresses. files: with metaservers, from
-    now on."""
+    now on. file_cache: of the volume host's configuration, from its next start on."""
 
     chunkservers: int | None = None
     pool_size: int | None = None
@@ -69,6 +69,7 @@ class PlaygroundOptions:
     volumehost: bool | None = None
     files: bool = False
     places: Mapping[str, state.Place] | None = None
+    file_cache: Mapping[str, bool | float | str] | None = None
 
 
 @dataclass(frozen=True)
@@ -210,6 +211,8 @@ class Playground:
                 known.volumehost = options.volumehost
             if options.places is not None:
                 known.places = dict(options.places)
+        if options.file_cache is not None:
+            known.file_cache = dict(options.file_cache)
         adds_files = options.files and not known.metaservers
         known.metaservers = METASERVERS if adds_files else known.metaservers
         layout = Layout(self.directory, known)

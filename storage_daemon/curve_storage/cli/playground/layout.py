@@ -251,6 +251,7 @@ class Layout:
             "node": NODE,
             "client": str(self.directory / "config" / "client.yaml"),
             "http": self.address("volumehost.http"),
+            "file_cache": self.state.file_cache,
         }
 
     def _yaml(self, name: str, data: dict[str, Any]) -> None:

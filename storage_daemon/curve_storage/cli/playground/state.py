@@ -31,7 +31,7 @@ class Place(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 class State(msgspec.Struct, forbid_unknown_fields=True):
     """`state.json`. ports: by process and purpose, e.g. "mds1.grpc"; processes: name → (pid, start time); places: by
-    process, for those that are not at home."""
+    process, for those that are not at home; file_cache: of the volume host's configuration."""
 
     version: int = 1
     mark: str = ""
@@ -43,6 +43,7 @@ class State(msgspec.Struct, forbid_unknown_fields=True):
     ports: dict[str, int] = {}
     processes: dict[str, tuple[int, int]] = {}
     places: dict[str, Place] = {}
+    file_cache: dict[str, bool | float | str] = {}
 
     def place(self, name: str) -> Place:
         return self.places.get(name, _AT_HOME)

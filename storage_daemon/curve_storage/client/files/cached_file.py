@@ -64,6 +64,15 @@ class CachedFile:
         self._sums = os.open(f"{path}{SUMS}", flags, 0o600)
         self.stamp = Stamp(*_STAMP.unpack(os.pread(self._sums, _STAMP.size, 0).ljust(_STAMP.size, b"\0")))
 
+    @classmethod
+    def around(cls, path: Path, stamp: Stamp, sums: array[int]) -> CachedFile:
+        """Of data that are there already."""
+        os.close(os.open(f"{path}{SUMS}", os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+        file = cls(path)
+        _write(file._sums, sums.tobytes(), _place(0))
+        file.become(stamp)
+        return file
+
     def __del__(self, close: Callable[[int], None] = os.close) -> None:
         for file in (self.descriptor, self._sums):
             if file >= 0:

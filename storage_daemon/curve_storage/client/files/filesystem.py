@@ -143,7 +143,7 @@ class Filesystem:
         handle = unique << 1 | (flags & os.O_ACCMODE != os.O_RDONLY)
         self.handles.opened(inode.node, handle)
         file = self._file(inode.node)
-        if not file.stages:  # else it is a view
+        if not (file.stages or file.draft):  # else it is a view
             file.content.learn(inode)
         file.kernel_has[handle] = inode.version
         return handle
@@ -288,7 +288,7 @@ class Filesystem:
 
     async def flush_all(self) -> None:
         """What is refused stays."""
-        for node in [node for node, file in self.files.items() if file.stages]:
+        for node in [node for node, file in self.files.items() if file.stages or file.draft]:
             with self.using(node) as file:
                 await self._flush_or_say(file)
 
@@ -300,7 +300,7 @@ class Filesystem:
                 await file.flush()
             except (OSError, CurveError) as error:
                 if no_room(error) and self.partitions.calls.dead is None:
-                    self.handles.lose(node, but=file.warned)
+                    self.handles.lose(node, but=frozenset() if file.draft else file.warned)  # its writes are not seen
                     self._give_up(file)
 
     def drop_refused(self, node: int) -> None:
@@ -346,7 +346,7 @@ class Filesystem:
             yield file
         finally:
             file.users -= 1
-            if not (file.users or file.stages or node in self.handles.of):
+            if not (file.users or file.stages or file.draft or node in self.handles.of):
                 del self.files[node]
 
     def _file(self, node: int) -> OpenFile:

@@ -13,6 +13,7 @@ import errno
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 from curve_storage.client.files.cache import Cache
 from curve_storage.client.files.cached_file import Read, down, up
 from curve_storage.client.files.content import Content
+from curve_storage.client.files.draft import Draft
 from curve_storage.client.files.objects import RecordObjects, all_or_undone
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.files.staging import Stage
@@ -42,7 +44,8 @@ class OpenFile:
     """users: requests in hand. since: monotonic seconds of the oldest write that is staged. refused: the last flush has
     failed. kernel_has: by handle, the version of which the kernel's pages were when it was opened, or made since.
     releasing: held while a handle goes, so that one of them knows itself the last, and no new lock overtakes that.
-    warned: handles whose fsync has failed since the last write.
+    warned: handles whose fsync has failed since the last write. draft: while the kernel writes it by itself; it has no
+    stages then.
     on_changed: told of each inode that this mount's changes result in."""
 
     def __init__(
@@ -57,6 +60,7 @@ class OpenFile:
         self.node = node
         self.content = Content(node, partitions, objects)
         self.stages: list[Stage] = []
+        self.draft: Draft | None = None
         self.users = 0
         self.since = 0.0
         self.refused = False
@@ -78,11 +82,24 @@ class OpenFile:
         """With what is staged."""
         inode = self.content.learn(inode)
         if not self.stages:
-            return inode
+            return inode if self.draft is None else self.draft.view(inode)
         time = self.stages[-1].time or inode.mtime
         size = max(inode.size, *(stage.extents.end for stage in self.stages))
         stored = inode.stored + sum(stage.size for stage in self.stages)
         return replace(inode, size=size, stored=stored, mtime=time, ctime=max(inode.ctime, time))
+
+    def back(self, path: Path, memory: asyncio.Semaphore, *, new: bool) -> Draft:
+        """See `Draft`. Raises OSError."""
+        empty, changed = self.content.inode if new else None, partial(self._changed, by_the_kernel=False)
+        self.draft = Draft(path, empty, self.content, self._partitions, self._objects, changed, memory)
+        return self.draft
+
+    async def follow(self) -> None:
+        """Its draft has what `content` knows."""
+        if self.draft is not None and self.draft.behind:
+            async with self.flushing:
+                if self.draft is not None:
+                    await self.draft.follow()
 
     @property
     def fullness(self) -> float:
@@ -116,8 +133,13 @@ class OpenFile:
     def stop(self) -> None:
         for task in self._uploads.values():
             task.cancel()
+        if self.draft is not None:
+            self.draft.stop()
 
     async def read(self, offset: int, size: int) -> bytes | bytearray:
+        if (draft := self.draft) is not None:
+            await self.follow()
+            return await draft.read(offset, size)
         # What is staged first: a flush that ends meanwhile takes it away, after the content has got it.
         staged = [part for stage in self.stages for part in stage.parts(offset, offset + size)]
         end = min(offset + size, max((stage.extents.end for stage in self.stages), default=0))
@@ -157,6 +179,12 @@ class OpenFile:
     async def _flush(self) -> None:
         self._growing, self.refused = None, False
         await self._store_all(list(self.stages))
+        if self.draft is not None:
+            try:
+                await self.draft.flush()
+            except Exception:
+                self.refused = True
+                raise
 
     async def _store_all(self, stages: list[Stage]) -> None:
         try:
@@ -259,6 +287,8 @@ class OpenFile:
                 size = command.size if isinstance(command, SetAttributes) else None
                 if not no_room(error) or size is None or any(s.extents.within(0, size) for s in self.stages):
                     raise
+                if self.draft is not None and size > self.draft.unstored:
+                    raise
                 # All that has no room is cut off anyway. A successor that still finds it has to cut again.
                 cut_off, unique = True, 0
             while True:
@@ -285,6 +315,9 @@ class OpenFile:
         self.kernel_has.clear()
         while self.stages:
             self.stages.pop().remove()
+        if self.draft is not None:
+            self.draft.discard()
+            self.refused = False
 
 
 def no_room(error: Exception) -> bool:
