@@ -25,6 +25,7 @@ from bench.peers import files as peers
 from bench.rig import Rig, progress, require, rig, workspace
 from curve_storage.cli.connect import volume_host
 from curve_storage.cli.playground import PlaygroundOptions
+from curve_storage.cli.playground.processes import kill
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import GiB, KiB, MiB
 
@@ -103,6 +104,25 @@ class Bench:
             ours.append(jobs.writes(self._ours / f"written{turn}", size))
         yield Row("1 MiB writes, close", "the store", "MiB/s", sorted(ours)[1], sorted(theirs)[1], 0.6)
 
+    def small(self) -> Iterator[Row]:
+        self._configure(passthrough_writes=True, free=0.01)
+        passed = self._mount("passed")
+        self._configure()
+        for place, how, size, goal in ((passed, "passed through", 256, 0.85), (self._ours, "not passed", 64, 0.08)):
+            ours, theirs = [], []
+            for turn in range(5):
+                for folder, rates in ((self._local, theirs), (place, ours)):
+                    os.sync()
+                    rates.append(jobs.small_writes(folder / f"small{turn}", self._scaled(size)))
+                    (folder / f"small{turn}").unlink()
+            yield Row(f"4 KiB writes, new file, {how}", "page cache", "MiB/s", median(ours), median(theirs), goal)
+
+    def _configure(self, **file_cache: bool | float) -> None:
+        """The volume host; data processes stay as they are."""
+        playground = self._cluster.playground
+        kill([host] if (host := playground.identity("volumehost")) else [])
+        asyncio.run(playground.up(PlaygroundOptions(file_cache=file_cache)))
+
     def reads(self) -> Iterator[Row]:
         paths = self._ours / "read", self._local / "read"
         for path in paths:
@@ -166,7 +186,7 @@ class Bench:
         return int(next(each.pid for each in listed.mounts if each.path == str(path)))
 
 
-ROWS = ("creates", "waited", "listing", "writes", "reads", "git", "tar", "pip", "takeover", "memory")
+ROWS = ("creates", "waited", "listing", "writes", "small", "reads", "git", "tar", "pip", "takeover", "memory")
 
 
 def main() -> None:

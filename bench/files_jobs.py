@@ -111,6 +111,18 @@ def writes(path: Path, mebibytes: int) -> float:
     return rate(mebibytes, write)
 
 
+def small_writes(path: Path, mebibytes: int) -> float:
+    """MiB in writes of 4 KiB to a new file, without the close."""
+    data = os.urandom(4 * KiB)
+
+    def write() -> None:
+        for _ in range(mebibytes * MiB // len(data)):
+            file.write(data)
+
+    with path.open("xb", buffering=0) as file:
+        return rate(mebibytes, write)
+
+
 def puts(folder: Path, mebibytes: int) -> float:
     """MiB into a store, in objects as a mount makes them."""
     store, block = DirectoryStore(folder), os.urandom(BLOCK)

@@ -113,10 +113,12 @@ def test_writes_go_to_the_store_unasked_and_end_in_the_cache(new: New) -> None:
         os.pwrite(file, b"far", 2 * MiB)
     new.ended()
     assert (new.folder / "cache" / str(node)).stat().st_ino == backing
-    for stored in new.mounted.objects.glob(f"*/{node}_*"):
-        stored.unlink()
+    objects = {path: path.read_bytes() for path in new.mounted.objects.glob(f"*/{node}_*")}
+    for path in objects:
+        path.write_bytes(b"damaged")
     assert new.here.read_bytes() == DATA.ljust(2 * MiB, b"\0") + b"far"
-    new.here.unlink()
+    for path, data in objects.items():
+        path.write_bytes(data)
 
 
 def test_other_opens_and_changes_in_the_same_mount(new: New, tmp_path: Path) -> None:
@@ -282,19 +284,20 @@ def test_a_quota_is_told_at_fsync_and_close(files: Files, new: New) -> None:
 
 
 @only_passed
-def test_a_full_disk_refuses_writes_and_loses_none(new: New) -> None:
+def test_a_full_disk_refuses_writes_and_loses_none(files: Files, new: New) -> None:
     disk = new.folder / "passed"
     new.ended()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "passed", disk], check=True)
     try:
         with new.writer() as file:
-            os.write(file, DATA[:5000])
-            os.fsync(file)  # the baseline's page is used up
-            written = 5000
+            written, baseline = 0, disk / f"{os.fstat(file).st_ino}.baseline"
             with refused(errno.ENOSPC):
                 while True:
                     written += os.write(file, (DATA * 5)[written : written + 100_000])
-            os.fsync(file)
+            while baseline.stat().st_size:  # until that has no room either
+                os.pwrite(file, os.urandom(5), 0)
+                os.fsync(file)
+            files.kill(files.data_process(new.mounted.one))
             new.here.with_suffix(".staged").write_bytes(DATA)
             os.pwrite(file, b"still", 0)
         assert 3 * MiB < written and new.there.read_bytes() == b"still" + (DATA * 5)[5:written]
