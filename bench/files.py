@@ -109,7 +109,8 @@ class Bench:
         passed = self._mount("passed")
         self._configure()
         for place, how, size, goal in ((passed, "passed through", 256, 0.85), (self._ours, "not passed", 64, 0.08)):
-            ours, theirs = [], []
+            ours: list[float] = []
+            theirs: list[float] = []
             for turn in range(5):
                 for folder, rates in ((self._local, theirs), (place, ours)):
                     os.sync()
