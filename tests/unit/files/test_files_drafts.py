@@ -159,6 +159,21 @@ async def test_no_flipped_bit_of_the_baseline_loses_a_write(world: Any) -> None:
         await other.files.alter(0, r.SetAttributes(world.node, 1, size=6))
 
 
+async def test_damage_of_the_backing_file_is_stored_only_with_a_write(world: Any) -> None:
+    writer, other = await Writer(world).begin(), world.mount(2)
+    writer.write(b"whole")
+    await writer.flush()
+    file = writer.drafts.of(world.node).file
+    mtime = file.stat().st_mtime_ns
+    writer.write(b"?")
+    file.mark(mtime)
+    await writer.flush()
+    assert await other.read(os.O_DIRECT) == b"whole"
+    writer.write(b"!", 5)
+    await writer.flush()
+    assert await other.read(os.O_DIRECT) == b"?hole!"
+
+
 async def test_refused_writes_that_are_discarded_never_land(world: Any) -> None:
     writer, other = await Writer(world).begin(), world.mount(2)
     writer.write(b"a" * PIECE)
