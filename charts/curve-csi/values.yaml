@@ -74,6 +74,7 @@ node:
 volumehost:
   httpPort: 9100
   # Without a memory limit on purpose: the kernel writes dirty pages through these processes when memory is short.
+  # On a busy node the request of cpu is all that its I/O gets, and decides how long that pauses when this pod is replaced.
   resources:
     requests: {cpu: 100m, memory: 256Mi}
   nodeSelector: {}

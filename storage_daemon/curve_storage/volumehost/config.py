@@ -35,7 +35,9 @@ class VolumeHostConfig(ConfigModel):
     http: str = Field(default="0.0.0.0:9809", description="host:port of /metrics, /healthz and /readyz")
     log_level: str = "info"
     watchdog: float = Field(
-        default=5.0, gt=0, description="Seconds without an answer after which a data process is replaced"
+        default=5.0,
+        gt=0,
+        description="Seconds without an answer until a data process is replaced; waits for a processor do not count",
     )
     files_in_step: bool = Field(
         default=False, description="Mounts take no leases: each change and each close waits for the metaservers"

@@ -21,6 +21,7 @@ from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import packet
 from curve_storage.volumehost.packet_client import request
+from curve_storage.volumehost.silence import Silence
 from curve_storage.volumehost.spare import Spare, child_environment
 
 _log = logs.get("data_process")
@@ -82,17 +83,21 @@ class DataProcess:
     async def find(cls, control: Path, clock: Clock, timeout: float) -> DataProcess | None:
         """The process that answers on this socket; None when there is none, or one that had to be killed because it
         does not answer."""
-        if listener(control) is None:
+        if (pid := listener(control)) is None:
             control.unlink(missing_ok=True)
             return None
-        try:
-            reply, _ = await request(control, {"op": "ping"}, timeout=timeout)
-        except Unavailable:
-            control.unlink(missing_ok=True)
-            return None
-        except DeadlineExceeded:
-            await _end_silent(control, clock)
-            return None
+        silence = Silence(pid, clock)
+        while True:
+            try:
+                reply, _ = await request(control, {"op": "ping"}, timeout=timeout)
+                break
+            except Unavailable:
+                control.unlink(missing_ok=True)
+                return None
+            except DeadlineExceeded:
+                if silence.seconds() >= timeout:
+                    await _end_silent(control, clock)
+                    return None
         try:
             process = cls(int(reply["pid"]), control, clock)
         except ProcessLookupError:
@@ -173,16 +178,17 @@ class DataProcess:
                 await asyncio.wait([self.exited], timeout=_POLL)  # its socket is not there yet
 
     async def watch(self, interval: float, patience: float, observe: Callable[[dict[str, Any]], None]) -> None:
-        """Ping until it ends; `observe` each report. One that does not answer for `patience` seconds is killed."""
-        answered = self._clock.monotonic()
+        """Ping until it ends; `observe` each report. One that does not answer for `patience` seconds is killed;
+        see `Silence`."""
+        silence = Silence(self.pid, self._clock)
         allowed = max(_START, patience)
         while self.alive:
             try:
                 self.report = await self.ask("ping", timeout=patience)
-                answered, allowed = self._clock.monotonic(), patience
+                silence, allowed = Silence(self.pid, self._clock), patience
                 observe(self.report)
             except CurveError as error:
-                if self._clock.monotonic() - answered >= allowed and self.alive:
+                if silence.seconds() >= allowed and self.alive:
                     _log.error("a data process does not answer and is replaced", pid=self.pid, reason=str(error))
                     self.kill()
                     await asyncio.wait([self.exited], timeout=patience)

@@ -51,6 +51,7 @@ class VolumeHost:
             config, StateStore(config.volumes), keeper, clock, Spare(config.root), machine.identity(config.root)
         )
         self.mounts = FileMounts(config, keeper, clock, self._client)
+        self._node.spare.others_load = self.mounts.spare.others_load = self._loading
         self._mds: MdsClient | None = None
         self._keeper_check: asyncio.Task[None] | None = None
         self._running: set[asyncio.Task[Any]] = set()
@@ -85,6 +86,12 @@ class VolumeHost:
         self.problems += await self.mounts.start()
         self._node.spare.start()
         self._keeper_check = asyncio.get_running_loop().create_task(self._watch_keeper())
+
+    def _served(self) -> list[Served]:
+        return [*self.attachments.values(), *self.mounts.all.values()]
+
+    def _loading(self) -> bool:
+        return any(each.loading for each in self._served())
 
     async def _resume(self, attachment: Attachment) -> None:
         self.attachments[attachment.volume_id] = attachment
@@ -123,7 +130,7 @@ class VolumeHost:
             try:
                 names = await self._node.keeper.names()
                 self.keeper_problem = None
-                for served in [*self.attachments.values(), *self.mounts.all.values()]:
+                for served in self._served():
                     if not served.lock.locked():
                         await served.ensure_kept(names)
             except (CurveError, OSError) as error:

@@ -104,6 +104,11 @@ class Served(ABC):
         """The last answer of the present data process."""
         return self.process.report if self.process is not None else {}
 
+    @property
+    def loading(self) -> bool:
+        """A data process is wanted, and none serves yet."""
+        return self.report.get("stage", "opening") == "opening" and self._wanted()
+
     def condition(self) -> tuple[Condition, str]:
         """With a sentence for people, empty when healthy."""
         report, process = self.report, self.process

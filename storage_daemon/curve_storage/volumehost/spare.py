@@ -10,7 +10,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from curve_storage.telemetry import logs
@@ -18,6 +18,8 @@ from curve_storage.volumehost import packet
 
 _log = logs.get("spare")
 _REFILL = 2.0  # seconds after a use: the process that takes over comes first
+_LOOK_AGAIN = 0.5
+_MOST_LOOKS = 120
 _HOST = "CURVE_HOST_PID"
 
 
@@ -32,20 +34,28 @@ def orphaned() -> bool:
 
 
 class Spare:
-    """One spare of a program for the whole host. root: only to tell hosts apart in a list of processes."""
+    """One spare of a program for the whole host. root: only to tell hosts apart in a list of processes. others_load:
+    whether a data process is still starting. I/O waits for that one, and on a busy node all of them share what
+    little processor time the host's container gets: so the spare waits, for a minute at most."""
 
     def __init__(self, root: Path, program: str = "curve_storage.volumehost.volume_process") -> None:
         self.program = program
+        self.others_load: Callable[[], bool] = lambda: False
         self._root = root
         self._child: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
         self._refill: asyncio.TimerHandle | None = None
         self._closed = False
 
-    def start(self) -> None:
+    def start(self, looks: int = _MOST_LOOKS) -> None:
         """Have one from now on."""
+        if self._refill is not None:
+            self._refill.cancel()
         self._refill = None
         if self._closed or self._child is not None:
+            return
+        if looks and self.others_load():
+            self._refill = asyncio.get_running_loop().call_later(_LOOK_AGAIN, self.start, looks - 1)
             return
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:

@@ -1,0 +1,93 @@
+"""A node whose processors others keep busy: what little the host's container gets goes to who has to serve."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from curve_storage.clock import SystemClock
+from curve_storage.volumehost.config import VolumeHostConfig
+from curve_storage.volumehost.data_process import DataProcess
+from curve_storage.volumehost.host import VolumeHost
+from curve_storage.volumehost.mount_state import MountState
+
+PATIENCE = 0.3
+# Its second answer takes so many seconds of a processor, at the lowest priority if they are few.
+ANSWERS = """
+import asyncio, os, pathlib, sys, time
+from curve_storage.volumehost.control_server import ControlServer
+pings, work = [], float(sys.argv[2])
+async def handle(message):
+    pings.append(message)
+    if len(pings) == 2:
+        os.nice(19 if work < 1 else 0)
+        end = time.process_time() + work
+        while time.process_time() < end: pass
+        os.sched_setaffinity(0, range(os.cpu_count()))
+    return {"pid": os.getpid()}, []
+async def main():
+    ControlServer(pathlib.Path(sys.argv[1]), handle).start()
+    print(flush=True)
+    await asyncio.Event().wait()
+asyncio.run(main())
+"""
+
+
+@contextmanager
+def on_one_processor(program: str, *arguments: object) -> Iterator[subprocess.Popen[bytes]]:
+    """From the first line that it prints."""
+    with subprocess.Popen([sys.executable, "-c", program, *map(str, arguments)], stdout=subprocess.PIPE) as child:
+        try:
+            assert child.stdout is not None and child.stdout.readline()
+            os.sched_setaffinity(child.pid, [min(os.sched_getaffinity(0))])
+            yield child
+        finally:
+            child.kill()
+
+
+@pytest.mark.parametrize("by", ["watch", "find"])
+@pytest.mark.parametrize(("work", "spared"), [(0.025, True), (1000, False)], ids=["starved", "spinning"])
+async def test_a_process_that_gets_no_processor_is_not_taken_for_hung(
+    tmp_path: Path, by: str, work: float, spared: bool
+) -> None:
+    control, clock = tmp_path / "control", SystemClock()
+    with on_one_processor(ANSWERS, control, work) as child, on_one_processor("print(flush=True)\nwhile True: pass"):
+        process, answers = DataProcess(child.pid, control, clock), []
+
+        def observe(report: object) -> None:
+            answers.append(report)
+            if len(answers) == 2:
+                process.kill()
+
+        if by == "watch":
+            await process.watch(0.01, PATIENCE, observe)
+            assert (len(answers) >= 2) == spared
+        else:
+            await process.ask("ping", timeout=30)
+            assert (await DataProcess.find(control, clock, PATIENCE) is not None) == spared
+            await process.end(0)
+
+
+async def test_no_spare_is_loaded_before_the_data_processes_serve(tmp_path: Path) -> None:
+    host = VolumeHost(VolumeHostConfig(root=tmp_path, node="node"), SystemClock())
+    mount, spares = host.mounts._add(MountState(1, "shared", "/mnt")), (host.mounts.spare, host._node.spare)
+    mount.process = DataProcess(os.getpid(), tmp_path / "control", SystemClock())
+    try:
+        for mount.process.report in ({}, {"stage": "opening"}):
+            for spare in spares:
+                spare.start()
+                assert spare._child is None
+        mount.process.report = {"stage": "serving"}
+        async with asyncio.timeout(10):
+            while any(spare._child is None for spare in spares):
+                await asyncio.sleep(0.05)
+    finally:
+        for spare in spares:
+            spare.close()
