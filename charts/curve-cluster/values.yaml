@@ -35,7 +35,8 @@ filesystem:
   spec: {}
   storageClass:
     enabled: true
-    name: curve-fs
+    # Empty: curve-fs; or, when storageClasses are given and none is called curve-block, the first one's name with "-fs".
+    name: ""
     default: false
     reclaimPolicy: Delete
     volumeBindingMode: Immediate

@@ -51,7 +51,7 @@ def cluster_chart() -> dict[str, Any]:
                         "enabled": {"type": "boolean"},
                         "name": NAME,
                         "spec": _strict(structural(FilesystemSpec)),
-                        "storageClass": _closed({"enabled": {"type": "boolean"}, **CLASS}),
+                        "storageClass": _closed({"enabled": {"type": "boolean"}, **CLASS, "name": STRING}),
                     }
                 ),
                 "networkPolicy": _closed({"enabled": {"type": "boolean"}}),

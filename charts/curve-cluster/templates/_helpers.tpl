@@ -5,18 +5,53 @@ app.kubernetes.io/part-of: curve
 
 {{- /* The value `filesystem` as YAML. Its defaults are here too: `--reuse-values` of an earlier release has none. */}}
 {{- define "curve-cluster.filesystem" -}}
-{{- $class := dict "enabled" true "name" "curve-fs" }}
+{{- $class := dict "enabled" true }}
 {{- $all := dict "enabled" true "name" "shared" "spec" dict "storageClass" $class }}
 {{- range $key, $value := .Values.filesystem }}
 {{- if eq $key "storageClass" }}
 {{- range $inner, $given := $value }}{{ $_ := set $class $inner $given }}{{ end }}
 {{- else }}{{ $_ := set $all $key $value }}{{ end }}
 {{- end }}
+{{- /* Classes are of the whole Kubernetes cluster: a second release has renamed curve-block, and its others follow. */}}
+{{- $names := list }}
+{{- range .Values.storageClasses }}{{ $names = append $names .name }}{{ end }}
+{{- $default := "curve-fs" }}
+{{- if and $names (not (has "curve-block" $names)) }}
+{{- $default = printf "%s-fs" (first $names) }}
+{{- $_ := set $all "storeClass" (first $names) }}
+{{- end }}
+{{- $_ := set $class "name" ($class.name | default $default) }}
 {{- toYaml $all }}
 {{- end }}
 
-{{- /* Of a dict with root, class, driver and binding (its default mode). */}}
+{{- /* Of an object that exists: the release that has made it, as NAMESPACE/NAME. */}}
+{{- define "curve-cluster.owner" -}}
+{{- with dig "metadata" "annotations" "meta.helm.sh/release-name" "" . }}
+{{- printf "%s/%s" (get $.metadata.annotations "meta.helm.sh/release-namespace") . }}
+{{- end }}
+{{- end }}
+
+{{- /* Of a dict with root, class, value (where its name is set), driver and binding (its default mode). What Kubernetes
+would refuse is refused here, before anything has changed. */}}
 {{- define "curve-cluster.storageClass" -}}
+{{- $text := include "curve-cluster.wantedClass" . }}
+{{- with $found := lookup "storage.k8s.io/v1" "StorageClass" "" .class.name }}
+{{- $owner := include "curve-cluster.owner" $found }}
+{{- if eq $owner (printf "%s/%s" $.root.Release.Namespace $.root.Release.Name) }}
+{{- $wanted := fromYaml $text }}
+{{- range list "provisioner" "parameters" "reclaimPolicy" "volumeBindingMode" }}
+{{- if ne (get $found . | toJson) (get $wanted . | toJson) }}
+{{- fail (printf "%s of the StorageClass %s cannot change from %s. Set it back, or delete the class first: its claims keep what they have" . $.class.name (get $found . | toJson)) }}
+{{- end }}
+{{- end }}
+{{- else if $owner }}
+{{- fail (printf "the StorageClass %s belongs to the release %s. Choose another name with the value %s" $.class.name $owner $.value) }}
+{{- end }}
+{{- end }}
+{{- $text }}
+{{- end }}
+
+{{- define "curve-cluster.wantedClass" -}}
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:

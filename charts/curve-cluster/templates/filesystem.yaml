@@ -1,10 +1,19 @@
 {{- $filesystem := include "curve-cluster.filesystem" . | fromYaml }}
 {{- if $filesystem.enabled }}
 {{- $spec := set $filesystem.spec "clusterName" .Values.name }}
-{{- $classes := list }}
-{{- range .Values.storageClasses }}{{ $classes = append $classes .name }}{{ end }}
-{{- if and (not $spec.s3) $classes (not (has "curve-block" $classes)) }}
-{{- $_ := set $spec "objectServer" (merge ($spec.objectServer | default dict) (dict "storageClassName" (first $classes))) }}
+{{- if .Capabilities.APIVersions.Has "operator.curve.io/v1/CurveFilesystem" }}
+{{- range (lookup "operator.curve.io/v1" "CurveFilesystem" .Release.Namespace "").items }}
+{{- $owner := include "curve-cluster.owner" . }}
+{{- $own := eq $owner (printf "%s/%s" $.Release.Namespace $.Release.Name) }}
+{{- if and $own (ne .metadata.name $filesystem.name) (not .metadata.deletionTimestamp) }}
+{{- fail (printf "filesystem.name cannot change from %s: a file system cannot be renamed, and this one would be deleted. Set it back. To replace it, delete the CurveFilesystem and its StorageClass first" .metadata.name) }}
+{{- else if and $owner (not $own) (eq .metadata.name $filesystem.name) }}
+{{- fail (printf "the CurveFilesystem %s belongs to the release %s. Choose another name with the value filesystem.name" .metadata.name $owner) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if and (not $spec.s3) $filesystem.storeClass }}
+{{- $_ := set $spec "objectServer" (merge ($spec.objectServer | default dict) (dict "storageClassName" $filesystem.storeClass)) }}
 {{- end }}
 apiVersion: operator.curve.io/v1
 kind: CurveFilesystem
@@ -20,7 +29,7 @@ spec: {{- toYaml $spec | nindent 2 }}
 {{- $_ := set . "parameters" (merge (.parameters | default dict) (dict "filesystem" $filesystem.name)) }}
 {{- $driver := printf "fs.%s" (trimPrefix "block." $.Values.driverName) }}
 ---
-{{ include "curve-cluster.storageClass" (dict "root" $ "class" . "driver" $driver "binding" "Immediate") }}
+{{ include "curve-cluster.storageClass" (dict "root" $ "class" . "value" "filesystem.storageClass.name" "driver" $driver "binding" "Immediate") }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,4 +1,4 @@
 {{- range .Values.storageClasses }}
 ---
-{{ include "curve-cluster.storageClass" (dict "root" $ "class" . "driver" $.Values.driverName "binding" "WaitForFirstConsumer") }}
+{{ include "curve-cluster.storageClass" (dict "root" $ "class" . "value" "storageClasses" "driver" $.Values.driverName "binding" "WaitForFirstConsumer") }}
 {{- end }}

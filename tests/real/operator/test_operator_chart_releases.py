@@ -1,0 +1,57 @@
+"""Releases of the chart curve-cluster on a real API server: a second one, and upgrades that cannot work."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from control_plane import ControlPlane, program
+
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.turns(3, "charts/curve-cluster")]
+CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-cluster"
+
+
+@pytest.fixture
+def install(kubernetes: ControlPlane) -> Iterator[Callable[..., str]]:
+    """Installs or upgrades the release of this name; why that has failed, or nothing."""
+    helm, made = [program("helm"), f"--kubeconfig={kubernetes.kubeconfig}"], set()
+
+    def one(name: str, *settings: str) -> str:
+        made.add(name)
+        command = [*helm, "upgrade", "--install", name, CHART, *(f"--set={each}" for each in settings)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+        return done.stderr if done.returncode else ""
+
+    yield one
+    subprocess.run([*helm, "uninstall", "--ignore-not-found", *made], check=True, capture_output=True)
+
+
+def names(kubernetes: ControlPlane, kind: str) -> set[str]:
+    query = ("--selector=app.kubernetes.io/managed-by=Helm", "--output=jsonpath={.items[*].metadata.name}")
+    return set(kubernetes.kubectl("get", kind, *query).stdout.split())
+
+
+def test_a_second_release_needs_no_name_for_its_class_of_files(
+    kubernetes: ControlPlane, install: Callable[..., str]
+) -> None:
+    assert install("first") == ""
+    second = ("second", "name=second", "storageClasses[0].name=fast")
+    assert "Choose another name with the value filesystem.name" in install(*second)
+    assert "with the value storageClasses" in install("second", "name=second", "filesystem.enabled=false")
+    assert install(*second, "filesystem.name=other") == ""
+    assert names(kubernetes, "storageclasses") == {"curve-block", "curve-fs", "fast", "fast-fs"}
+
+
+def test_what_cannot_change_is_refused_before_anything_has(
+    kubernetes: ControlPlane, install: Callable[..., str]
+) -> None:
+    assert install("first") == install("first", "filesystem.storageClass.mountOptions={noexec}") == ""
+    for more in ((), ("filesystem.storageClass.enabled=false",)):
+        assert "filesystem.name cannot change from shared" in install("first", "filesystem.name=renamed", *more)
+    refusal = install("first", "filesystem.storageClass.reclaimPolicy=Retain")
+    assert "reclaimPolicy of the StorageClass curve-fs cannot change" in refusal
+    assert names(kubernetes, "curvefilesystems") == {"shared"}
+    kubernetes.kubectl("delete", "curvefilesystem/shared", "storageclass/curve-fs")
+    assert install("first", "filesystem.name=renamed") == ""
