@@ -15,6 +15,13 @@ from curve_storage.errors import NotFound, Unavailable
 
 _SAID = 400
 """Characters of the library's message that are passed on."""
+_NO_CREDENTIALS = {
+    "/latest/api/token": "none were given, and no role of this machine could be fetched",
+    "/latest/meta-data/iam/": "none were given, and this machine has no role",
+    "Missing AccessKeyId": "the secret key was given without its id",
+    "Missing SecretAccessKey": "the id of a key was given without its secret",
+}
+"""By words of the library, which asks the cloud's metadata service when it has no key."""
 
 
 class S3Store:
@@ -87,6 +94,13 @@ class S3Store:
             yield
         except (BaseError, OSError) as error:
             said = " ".join(str(error).partition("Debug source:")[0].split())[:_SAID]
+            if lack := next((why for words, why in _NO_CREDENTIALS.items() if words in said), None):
+                raise Unavailable(
+                    f"there are no credentials for the store: {lack}",
+                    where=self.where,
+                    todo="Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; for a CurveFilesystem, name a Secret with "
+                    "them in spec.s3.secretRef",
+                ) from error
             raise Unavailable(
                 f"the store cannot be used: {said}",
                 where=self.where,

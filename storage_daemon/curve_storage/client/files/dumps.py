@@ -70,6 +70,15 @@ def scratch() -> Iterator[Engine]:
 
 async def save(cluster: Cluster, name: str, path: Path) -> int:
     """The number of pairs. The file is durable, and whole or as it was. Raises CurveError, OSError."""
+    try:
+        return await _save(cluster, name, path)
+    except OSError as error:
+        if error.filename is not None and Path(error.filename).resolve().parent == path.parent.resolve():
+            raise OSError(error.errno, error.strerror, str(path)) from error  # not the name of a temporary file
+        raise
+
+
+async def _save(cluster: Cluster, name: str, path: Path) -> int:
     with tempfile.TemporaryFile(dir=path.parent) as spool:
         count = 1
         spool.write(dump.encode([(keys.FORMAT, bytes((FORMAT,)))]))
@@ -78,7 +87,7 @@ async def save(cluster: Cluster, name: str, path: Path) -> int:
                 count += len(page)
                 spool.write(dump.encode(page))
         spool.seek(0)
-        writer, (descriptor, fresh) = dump.Writer(), tempfile.mkstemp(dir=path.parent, prefix=f"{path.name}.")
+        writer, (descriptor, fresh) = dump.Writer(), tempfile.mkstemp(dir=path.parent, prefix=".curvefs-")
         try:
             with open(descriptor, "wb") as file:
                 file.write(writer.begin(count))
