@@ -59,8 +59,8 @@ class NodeOs(SimOs):
         time = self._times.get(file, 0)
         return SimpleNamespace(st_size=file.size, st_blocks=8 * len(file.pages), st_mtime_ns=time, st_mtime=time / 1e9)
 
-    def utime(self, fd: int, times: tuple[float, float]) -> None:
-        self._times[self._file(fd)] = int(times[1] * 1e9)
+    def utime(self, fd: int, times: tuple[float, float] | None = None, ns: tuple[int, int] = (0, 0)) -> None:
+        self._times[self._file(fd)] = ns[1] if times is None else int(times[1] * 1e9)
 
     def ftruncate(self, fd: int, size: int) -> None:
         file = self._file(fd)

@@ -66,9 +66,58 @@ async def test_writes_without_room_are_read_until_they_are_cut_off_and_never_aft
     assert seen == [b"newer"] and await mount.read() == await world.mount(2).read() == b""
 
 
+async def die_in_a_cut(world: Any, size: int, when: str) -> Any:
+    """The successor. when: "before" or "after" the metaservers have got it."""
+    mount = world.mount(1)
+    await mount.open()
+    await mount.write(b"staged", 20)
+
+    async def dies(command: r.Command) -> None:
+        if isinstance(command, r.SetAttributes):
+            raise asyncio.CancelledError
+
+    setattr(mount.calls, when, dies)
+    await asyncio.gather(cut(mount, world.node, size), return_exceptions=True)
+    return world.mount(1, generation=2)
+
+
+@pytest.mark.parametrize("flushed", [False, True], ids=["repeated at once", "flushed first"])
+@pytest.mark.parametrize(("when", "left"), [("before", b""), ("after", b"newer")])
+async def test_a_truncation_that_cuts_off_writes_without_room_is_done_once(
+    world: Any, when: str, left: bytes, flushed: bool
+) -> None:
+    other = world.mount(2)
+    await other.write(b"old", flags=os.O_DSYNC)
+    quota(world, 3)
+    successor = await die_in_a_cut(world, 0, when)
+    quota(world, 0)
+    await other.write(b"newer", flags=os.O_DSYNC)
+    if flushed:
+        await asyncio.create_task(successor.flush())
+        await successor.files.partitions.change(world.node, r.Renew())  # the metaservers forget their answer
+    await cut(successor, world.node, 0)
+    await successor.flush()
+    assert await other.read(os.O_DIRECT) == await successor.read(os.O_DIRECT) == left
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+async def test_a_truncation_that_fails_in_a_successor_takes_no_writes_away(world: Any, when: str) -> None:
+    other = world.mount(2)
+    for offset in (0, 1):
+        await other.write(b"a" * 10, offset, os.O_DSYNC)
+    quota(world, 11)
+    successor = await die_in_a_cut(world, 20, when)
+    with pytest.raises(OSError, match="No space"):
+        await cut(successor, world.node, 20)
+    quota(world, 0)
+    await world.mount(1, generation=3).flush()
+    assert await other.read(os.O_DIRECT) == b"a" * 11 + bytes(9) + b"staged"
+
+
+@pytest.mark.parametrize("killed", [False, True])
 @pytest.mark.parametrize("by", ["quota", "store"])
 async def test_the_stored_part_of_a_refused_flush_is_not_stored_again(
-    world: Any, monkeypatch: pytest.MonkeyPatch, by: str
+    world: Any, monkeypatch: pytest.MonkeyPatch, by: str, killed: bool
 ) -> None:
     monkeypatch.setattr(open_file, "MOST_RECORDS", 1)
     mount, other = world.mount(1), world.mount(2)
@@ -92,16 +141,17 @@ async def test_the_stored_part_of_a_refused_flush_is_not_stored_again(
     await other.write(b"other", INLINE, os.O_DSYNC)
     store.put = put
     quota(world, 0)
-    await mount.flush()
-    assert (
-        await other.files.read(world.node, INLINE, MiB, os.O_DIRECT) == b"other".ljust(MiB - INLINE, b"\0") + b"x" * 100
-    )
+    with mount.files.using(world.node) as file:  # as one that was on its way during the refusal
+        file.write(INLINE - 5, memoryview(b"later"), 1)
+    await mount.files.partitions.change(world.node, r.Renew())
+    await (world.mount(1, generation=2) if killed else mount).flush()
+    found = await other.files.read(world.node, INLINE - 5, MiB, os.O_DIRECT)
+    assert found == b"later" + b"other".ljust(MiB - INLINE, b"\0") + b"x" * 100
 
 
 async def test_a_successor_stores_all_of_a_flush_whose_second_attempt_was_cut_short(
     world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It does not know what the first has stored, so its commands are others."""
     monkeypatch.setattr(open_file, "MOST_RECORDS", 1)
     mount = world.mount(1)
     await mount.open()

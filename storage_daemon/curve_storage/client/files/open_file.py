@@ -28,7 +28,7 @@ from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.files.staging import Stage
 from curve_storage.errors import CurveError, NoSpace
 from curve_storage.files.model import CHUNK, INLINE, Inode, Record
-from curve_storage.files.requests import MOST_RECORDS, Allocate, Append, SetAttributes, Write
+from curve_storage.files.requests import MOST_RECORDS, Allocate, Append, Command, SetAttributes, Write
 from curve_storage.units import MiB
 
 FLUSH_AT: Final = 16 * MiB
@@ -77,6 +77,8 @@ class OpenFile:
         self._uploads: dict[Stage, asyncio.Task[list[Record]]] = {}
         """Of the first batch of full stages. There are none after a refusal."""
         self._moved = asyncio.Event()
+        self._cut_by = 0
+        """The request whose cut `_finish_cut` has last brought to its end."""
 
     def view(self, inode: Inode) -> Inode:
         """With what is staged."""
@@ -174,9 +176,11 @@ class OpenFile:
             if up_to is None:
                 await self._flush()
             elif up_to in self._uploads:
+                await self._finish_cut()
                 await self._store_all(self.stages[: self.stages.index(up_to) + 1])
 
     async def _flush(self) -> None:
+        await self._finish_cut()
         self._growing, self.refused = None, False
         await self._store_all(list(self.stages))
         if self.draft is not None:
@@ -201,7 +205,8 @@ class OpenFile:
     async def _store(self, stage: Stage) -> None:
         if not stage.extents:
             list(stage.check())  # it may be empty because its first write is damaged
-        for batch, ranges in enumerate(list(_batches(stage))):
+        batches = list(_batches(stage))
+        for batch, ranges in enumerate(batches):
             begun = stage in self._uploads
             records = await (self._uploaded(stage) if begun else self._upload(stage, ranges, check=not batch))
             try:
@@ -209,7 +214,8 @@ class OpenFile:
             except OSError:
                 stage.refuse()
                 raise
-            stage.extents.forget(ranges[-1][1])  # should the rest be refused, this is not stored with every attempt
+            if batch + 1 < len(batches):  # should the rest be refused, this is not stored with every attempt
+                stage.note_stored(ranges[-1][1])
         stage.remove()
         self.stages.remove(stage)
 
@@ -280,25 +286,52 @@ class OpenFile:
 
     async def alter(self, unique: int, command: SetAttributes | Allocate) -> Inode:
         async with self.flushing:
-            cut_off = False
             try:
                 await self._flush()
             except (OSError, NoSpace) as error:
                 size = command.size if isinstance(command, SetAttributes) else None
                 if not no_room(error) or size is None or any(s.extents.within(0, size) for s in self.stages):
                     raise
-                if self.draft is not None and size > self.draft.unstored:
-                    raise
-                # All that has no room is cut off anyway. A successor that still finds it has to cut again.
-                cut_off, unique = True, 0
-            while True:
-                reply = await self._partitions.change(self.node, command, unique, expected=(errno.EINPROGRESS,))
-                if not reply.errno:
-                    if cut_off:
-                        self.discard()
-                        self.refused = False
-                    content = isinstance(command, Allocate) or command.size is not None
-                    return self._changed(reply.inode, by_the_kernel=content)
+                if self.draft is not None:
+                    if size > self.draft.unstored:
+                        raise
+                    inode = await self._in_steps(0, command)  # a successor that finds the draft has to cut again
+                    self.discard()
+                    return self._changed(inode, by_the_kernel=True)
+                last, self._growing = self.stages[-1], None  # all that has no room is cut off anyway
+                last.note_cut(unique, command)
+                # Without the note a successor would store it, and so has to cut again.
+                return await self._cut_off(last, unique if last.cut else 0, command)
+            if unique and unique == self._cut_by:
+                return self.view(await self.content.known())
+            content = isinstance(command, Allocate) or command.size is not None
+            return self._changed(await self._in_steps(unique, command), by_the_kernel=content)
+
+    async def _in_steps(self, unique: int, command: Command) -> Inode | None:
+        while (reply := await self._partitions.change(self.node, command, unique, expected=(errno.EINPROGRESS,))).errno:
+            pass
+        return reply.inode
+
+    async def _cut_off(self, last: Stage, unique: int, command: Command) -> Inode:
+        """The stages up to this one go if it succeeds."""
+        try:
+            inode = await self._in_steps(unique, command)
+        except OSError:
+            last.cut_failed()
+            raise
+        self.refused = False
+        self.kernel_has.clear()
+        while last in self.stages:
+            self.stages.pop(0).remove()  # the one with the note goes last
+        return self._changed(inode, by_the_kernel=True)
+
+    async def _finish_cut(self) -> None:
+        """That of a process before this one; the metaservers know whether it has taken effect."""
+        for stage in list(self.stages):
+            if (cut := stage.cut) is not None:
+                with suppress(OSError):  # the request is repeated, and meets that itself
+                    await self._cut_off(stage, *cut)
+                    self._cut_by = cut[0]
 
     def _changed(self, inode: Inode | None, *, by_the_kernel: bool) -> Inode:
         """by_the_kernel: the kernel's pages have this change, which has made a new version."""

@@ -3,6 +3,9 @@
 `<node>.<number>` is a sequence of writes: offset u64, length u32, time i64, CRC32C of the data, CRC32C of all that
 (little-endian), the data. Nothing is synced: close and fsync go through to the store, and what a machine that has
 stopped left here is never read.
+
+Two offsets stand for notes to a successor. `_STORED`: the writes so far are in the store below the offset (u64) in its
+data. `_CUT`: they are being cut off by the request in its data, the kernel's name (u64) and the command.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import errno
 import hashlib
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from struct import Struct
 from typing import Final
@@ -18,15 +22,18 @@ from typing import Final
 from crc32c import crc32c
 
 from curve_storage.client.files.extents import Extents
+from curve_storage.files.requests import Command, decode_command, encode
 
 _FIELDS: Final = Struct("<QIqI")
 _HEAD: Final = _FIELDS.size + 4
+_STORED: Final = (1 << 64) - 1
+_CUT: Final = _STORED - 1
 
 
 class Stage:
     """extents: of the file, each with what has to be added to an offset in it to find its data here. size: bytes of
-    this, written: of its data; time: of the last write; answered: the metaservers have refused it, or it is gone. All
-    methods raise OSError."""
+    this, written: of its data; time: of the last write; answered: the metaservers have refused it, or it is gone.
+    cut: see `note_cut`. All methods raise OSError."""
 
     def __init__(self, folder: Path, node: int, number: int) -> None:
         """What is there already is read; a write that was cut short was never answered, and goes."""
@@ -34,6 +41,8 @@ class Stage:
         self.extents: Extents[int] = Extents()
         self.size = self.written = self.time = 0
         self.answered = False
+        self.cut: tuple[int, Command] | None = None
+        self._before_cut = 0
         self._path = folder / f"{node}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         there = os.fstat(self._file).st_size
@@ -43,6 +52,9 @@ class Stage:
                 self.size = there  # `check` meets it, too
             elif self.size + _HEAD + fields[1] > there:
                 break
+            elif fields[0] >= _CUT:
+                data = os.pread(self._file, fields[1], self.size + _HEAD)
+                self._take_note(fields[0] if crc32c(data) == fields[3] else 0, data)
             else:
                 self._note(*fields[:3])
         if self.size != there:
@@ -65,13 +77,48 @@ class Stage:
 
     def write(self, offset: int, data: memoryview, time: int) -> None:
         """All of it or nothing."""
+        self._append(offset, data, time)
+        self._note(offset, len(data), time)
+
+    def _append(self, offset: int, data: memoryview, time: int) -> None:
         written = os.pwritev(
             self._file, (_sealed(_FIELDS.pack(offset, len(data), time, crc32c(data))), data), self.size
         )
         if written != _HEAD + len(data):
             os.ftruncate(self._file, self.size)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
-        self._note(offset, len(data), time)
+
+    def note_stored(self, end: int) -> None:
+        """What was written before this offset is not stored again. Only this process knows that if the disk is full."""
+        self.extents.forget(end)
+        self._leave_note(_STORED, end.to_bytes(8, "little"))
+
+    def note_cut(self, unique: int, command: Command) -> None:
+        """This and all stages before it go if that command succeeds, and must not be stored before that is known.
+        `cut` stays None if the disk is full."""
+        self._leave_note(_CUT, unique.to_bytes(8, "little") + encode(command))
+
+    def cut_failed(self) -> None:
+        if self.cut is not None:
+            time = os.fstat(self._file).st_mtime_ns
+            os.ftruncate(self._file, self._before_cut)
+            os.utime(self._file, ns=(time, time))
+            self.size, self.cut = self._before_cut, None
+
+    def _leave_note(self, kind: int, data: bytes) -> None:
+        time = os.fstat(self._file).st_mtime_ns
+        with suppress(OSError):
+            self._append(kind, memoryview(data), 0)
+            self._take_note(kind, data)
+        os.utime(self._file, ns=(time, time))  # it keeps its names
+
+    def _take_note(self, kind: int, data: bytes) -> None:
+        number = int.from_bytes(data[:8], "little")
+        if kind == _STORED:
+            self.extents.forget(number)
+        elif kind == _CUT:
+            self.cut, self._before_cut = (number, decode_command(data[8:])), self.size
+        self.size += _HEAD + len(data)
 
     def _note(self, offset: int, length: int, time: int) -> None:
         self.extents.cover(offset, offset + length, self.size + _HEAD - offset)
@@ -101,7 +148,7 @@ class Stage:
 
     def name(self, ranges: list[tuple[int, int]]) -> int:
         """For the command that commits this part of it: the same in a successor, and far above the kernel's names."""
-        facts = f"{self._path.name} {self.time} {self.size} {os.fstat(self._file).st_mtime_ns} {ranges}"
+        facts = f"{self._path.name} {self.time} {self.written} {os.fstat(self._file).st_mtime_ns} {ranges}"
         return 1 << 62 | int.from_bytes(hashlib.blake2b(facts.encode(), digest_size=8).digest()) >> 2
 
     def refuse(self) -> None:
