@@ -222,6 +222,12 @@ def test_raw_block_and_single_pod(box: Box, work: Workload) -> None:
     box.apply(claim("raw", mode="ReadWriteOncePod", block=True), pod("raw", "raw", script, block=True))
     try:
         await_word(box, work, "raw", "same", 180)
+        work.delete("pod/raw")
+        # A read-only bind does not protect a device: the kubelet's rule for the container does.
+        reader = pod("raw", "raw", "od -N1 /dev/data; ! dd if=/dev/zero of=/dev/data count=1", block=True)
+        reader["spec"]["volumes"][0]["persistentVolumeClaim"]["readOnly"] = True
+        box.apply(reader)
+        assert "not permitted" in work.finish("raw")
     finally:
         work.delete("pod/raw", "pvc/raw")
 
