@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 
 import pytest
 from files_cluster import Files, Mounted, until
@@ -18,17 +20,40 @@ from curve_storage.units import MiB
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 
 
-@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/metadata")
-def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, mounted: Mounted) -> None:
-    layout, folder = files.playground.layout(), files.playground.directory / "metaserver1" / "copysets"
-    log, aside = layout.logs / "metaserver1.log", folder.with_name("aside")
-    files.curve("scheduler", "disable", "leader")
+@contextmanager
+def on_a_small_disk(files: Files, folder: Path) -> Iterator[None]:
+    """This folder of the first metaserver, which is killed before and after."""
+    aside = folder.with_name("aside")
     files.kill("metaserver1")
     folder.rename(aside)
     folder.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "small", folder], check=True)
     try:
         shutil.copytree(aside, folder, dirs_exist_ok=True)
+        yield
+    finally:
+        files.kill("metaserver1")
+        shutil.rmtree(aside)
+        shutil.copytree(folder, aside, ignore=shutil.ignore_patterns("filler"))
+        subprocess.run(["umount", "--lazy", folder], check=True)
+        folder.rmdir()
+        aside.rename(folder)
+
+
+def fill(folder: Path) -> None:
+    with suppress(OSError), open(folder / "filler", "wb", buffering=0) as filler:
+        while True:
+            filler.write(bytes(MiB))
+
+
+@pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/metadata")
+def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, mounted: Mounted) -> None:
+    layout, folder = files.playground.layout(), files.playground.directory / "metaserver1" / "copysets"
+    log = layout.logs / "metaserver1.log"
+    files.curve("scheduler", "disable", "leader")
+    with ExitStack() as undo:
+        undo.callback(files.curve, "scheduler", "enable", "leader")
+        undo.enter_context(on_a_small_disk(files, folder))
         files.heal()
         process, values = files.playground.identity("metaserver1"), []
 
@@ -40,9 +65,7 @@ def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, moun
 
         files.make_lead("metaserver1", set_one)
         files.heal()
-        with suppress(OSError), open(folder / "filler", "wb", buffering=0) as filler:
-            while True:
-                filler.write(bytes(MiB))
+        fill(folder)
         until(lambda: any(set_one() for _ in range(50)))
         for _ in range(20):
             set_one()
@@ -52,31 +75,16 @@ def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, moun
         assert "asked to lead" in log.read_text()
         files.make_lead("metaserver1", set_one)
         assert [os.getxattr(mounted.other, f"user.{number}") for number in range(len(values))] == values
-    finally:
-        files.kill("metaserver1")
-        shutil.rmtree(aside)
-        shutil.copytree(folder, aside, ignore=shutil.ignore_patterns("filler"))
-        subprocess.run(["umount", "--lazy", folder], check=True)
-        folder.rmdir()
-        aside.rename(folder)
-        files.curve("scheduler", "enable", "leader")
 
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/metadata")
 def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(files: Files, mounted: Mounted) -> None:
     layout, folder = files.playground.layout(), files.playground.directory / "metaserver1"
-    log, aside = layout.logs / "metaserver1.log", folder.with_name("aside")
+    log = layout.logs / "metaserver1.log"
     os.setxattr(mounted.one, "user.before", b"1")
     settle(mounted.one)
-    files.kill("metaserver1")
-    folder.rename(aside)
-    folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "small", folder], check=True)
-    try:
-        shutil.copytree(aside, folder, dirs_exist_ok=True)
-        with suppress(OSError), open(folder / "filler", "wb", buffering=0) as filler:
-            while True:
-                filler.write(bytes(MiB))
+    with on_a_small_disk(files, folder):
+        fill(folder)
         start = log.stat().st_size
 
         def said(words: str) -> bool:
@@ -94,10 +102,3 @@ def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(file
         files.make_lead("metaserver1", lambda: (os.setxattr(mounted.one, "user.after", b"3"), settle(mounted.one)))
         found = [os.getxattr(mounted.other, f"user.{name}") for name in ("before", "meanwhile", "after")]
         assert found == [b"1", b"2", b"3"] and not said("replica damaged")
-    finally:
-        files.kill("metaserver1")
-        shutil.rmtree(aside)
-        shutil.copytree(folder, aside, ignore=shutil.ignore_patterns("filler"))
-        subprocess.run(["umount", "--lazy", folder], check=True)
-        folder.rmdir()
-        aside.rename(folder)

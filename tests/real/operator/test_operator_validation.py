@@ -9,31 +9,11 @@ from typing import Any
 import pytest
 from cluster_edits import BASE, EDITS
 from control_plane import ControlPlane, resource
+from upstream_samples import ONE_HOST
 
 from curve_operator import names
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
-
-ONE_HOST = """
-curveVersion: {image: "curve2operator/curvebs:monitor-v1.2.6", imagePullPolicy: IfNotPresent}
-nodes: [curve-operator-node1]
-hostDataDir: /curvebs
-etcd: {peerPort: 23800, clientPort: 23790}
-mds: {port: 6700, dummyPort: 7700}
-storage:
-  useSelectedNodes: false
-  nodes: [curve-operator-node1]
-  port: 8200
-  copySets: 100
-  devices:
-  - {name: /dev/vdc, mountPath: /data/chunkserver0, percentage: 30}
-  - {name: /dev/vdd, mountPath: /data/chunkserver1, percentage: 30}
-snapShotClone:
-  enable: false
-  port: 5555
-  s3Config: {ak: "<>", sk: "<>", nosAddress: "<>", bucketName: "<>"}
-monitor: {enable: false, monitorHost: curve-operator-node1, prometheus: {listenPort: 9090, retentionTime: 7d}}
-"""
 
 
 def test_an_upstream_sample_applies_unchanged(kubernetes: ControlPlane) -> None:
