@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -229,6 +229,17 @@ def test_writes_go_on_without_a_data_process_and_its_successor_stores_them(files
 
 
 @only_passed
+@pytest.mark.turns(2, "storage_daemon/curve_storage/filemount")
+def test_an_upgrade_is_not_noticed(files: Files, new: New) -> None:
+    before = files.data_process(new.mounted.one)
+    with new.writer() as file:
+        os.write(file, DATA)
+        assert {one["error"] for one in files.data("fs", "upgrade")} == {""}
+        os.write(file, DATA)
+    assert files.data_process(new.mounted.one) != before and new.there.read_bytes() == DATA + DATA
+
+
+@only_passed
 @pytest.mark.turns(2, "storage_daemon/curve_storage/filemount", "storage_daemon/curve_storage/client/files")
 def test_kill_9_at_any_moment_is_not_noticed(files: Files, new: New) -> None:
     def replace_data_processes() -> None:
@@ -244,7 +255,7 @@ def test_kill_9_at_any_moment_is_not_noticed(files: Files, new: New) -> None:
         try:
             while not killing.done():
                 model, path = bytearray(), new.here.with_suffix(f".{len(closed)}")
-                with opened(path, NEW) as file:
+                with replace(new, here=path).writer() as file:
                     for _ in range(12):
                         at = rng.randrange(6 * PIECE)
                         data = rng.choice((rng.randbytes, bytes))(rng.choice((1, 5000, 200_000)))
