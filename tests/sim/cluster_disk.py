@@ -127,6 +127,13 @@ class Disk:
         last = max((at for at, entry in enumerate(self._journal) if any(c[0] is directory for c in entry)), default=-1)
         self._commit(last + 1)
 
+    def age(self, rng: random.Random) -> None:
+        """As a kernel does unasked: all changes of names but the last few are durable, and some files."""
+        self._commit(max(0, len(self._journal) - rng.choice((0, 0, 1, 3, 10))))
+        for _, file in sorted(self.files(self.root), key=lambda pair: pair[0]):
+            if rng.random() < 0.5:
+                file.sync()
+
     def _commit(self, count: int) -> None:
         for entry in self._journal[:count]:
             for directory, name, item in entry:

@@ -9,7 +9,7 @@ import msgspec
 from files_history import FileHistory, Silence
 
 from curve_storage.files.model import LARGEST, ROOT, Entry, Inode, Record
-from curve_storage.files.requests import HEAD, Head, Replay, decode_command, decode_reply
+from curve_storage.files.requests import HEAD, Head, LateWrite, Replay, decode_command, decode_reply
 from curve_storage.metadata import contents, keys
 from curve_storage.metadata.partition import Partition, decode_inode
 
@@ -52,6 +52,8 @@ class Ledger:
             if isinstance(command := decode_command(payload), Replay):
                 self.world.counts["changes behind"] += len(command.changes)
                 self.world.counts["journals refused"] += bool(decode_reply(result).errno)
+            elif isinstance(command, LateWrite):
+                self.world.counts["late writes refused" if decode_reply(result).errno else "late writes"] += 1
         if (records := partition.below(keys.RECORD)) != self._records:
             self._records = records
             self.named = {name for key, value in records for name in _objects(key, contents.decode_record(value))}

@@ -139,4 +139,4 @@ def simulated_files(world: Any) -> Iterator[None]:
 
 def _inside(simulated: Any, other: Any) -> Any:
     """Python itself needs some of them, for instance to show a traceback."""
-    return lambda *given: (other if RUNNING.process is None else simulated)(*given)
+    return lambda *given, **named: (other if RUNNING.process is None else simulated)(*given, **named)

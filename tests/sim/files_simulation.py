@@ -288,6 +288,7 @@ class FilesLife(Life):
         self._end_faults()
         world.calm = True
         self._until(lambda: director.idle and self._all_mounts(load.idle), _WITHIN, "calls do not end")
+        self._until(lambda: not any(node.unsaved for node in world.nodes), _WITHIN, "a lost mount is not saved")
         world.counts["verify"] = 1
         self._until(lambda: director.verified and self._all_mounts(load.verified), _WITHIN, "not all can be looked at")
         if load.patient:

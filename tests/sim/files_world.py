@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +19,9 @@ from files_store import Store
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
+from curve_storage.client.files import shelf
 from curve_storage.client.files.cache import Limits
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, NotFound
 from curve_storage.filemount.mount import Mount
 from curve_storage.fuse.handshake import SessionFacts
 from curve_storage.fuse.session import Session
@@ -68,7 +70,8 @@ class MetaMachine(StorageMachine):
 
 class FileNode:
     """process: the data process; it does what `curve-fs` does, and this what the volume host does. programs: all
-    others, which end only with the node; `work` runs in each of their lives, when the file system is mounted."""
+    others, which end only with the node; `work` runs in each of their lives, when the file system is mounted. unsaved:
+    the last generation of each lost mount whose folder is still to be saved; here the data process does that, too."""
 
     def __init__(self, world: FilesWorld, name: str, work: Callable[[FileNode], Coroutine[Any, Any, None]]) -> None:
         self.world = world
@@ -77,6 +80,7 @@ class FileNode:
         self.disk = Disk(self.process)
         self.mount = 0
         self.mounted = self.unmounted = False
+        self.unsaved: dict[int, int] = {}
         self._work = work
         self._cache = Limits(world.rng.choice((0, 300 * KiB, 256 * MiB)), 0.1)
         self._in_step = world.rng.random() < 0.1
@@ -96,35 +100,62 @@ class FileNode:
         self.programs.start()
 
     def lose(self) -> None:
-        """Its power."""
+        """Its power, or only its keeper and data process."""
         world, history = self.world, self.world.history
         history.lost[self.mount] = now = history.now()
         history.silences.append(Silence(self.mount, now, NEVER, NEVER))
+        if world.rng.random() < 0.8:  # else it is as if it never came back
+            self.unsaved[self.mount] = self._generation
         self.programs.kill()
         self.process.kill()
-        world.fell(self.process, power=True, silent=3.0)
+        if world.rng.random() < 0.7:
+            self.disk.age(world.rng)
+        world.fell(self.process, power=world.rng.random() < 0.7, silent=3.0)
 
     async def _run(self, process: Process) -> None:
         await self.kernel.begin()
         self.mounted = True
         await self._work(self)
 
-    async def _serve(self, process: Process) -> None:
-        self._generation += 1
-        self._session = None
-        takeover, wish = self._facts is not None, pb.Mount(id=self.mount, node=process.name, path="/mnt")
-        cluster = Cluster(ClientConfig(mds=list(MDS)), clock=process, deadline=5.0)
+    def _folder(self, mount: int) -> SimPath:
+        folder = SimPath(f"/{self.process.name}/mounts/{mount}")
+        folder.mkdir(parents=True, exist_ok=True)
+        return folder
+
+    async def _open(self, cluster: Cluster, mount: int, generation: int, *, again: bool) -> Mount:
+        wish = pb.Mount(id=mount, node=self.process.name, path="/mnt")
         while True:
             try:
-                self._served = mount = await Mount.open(cluster, FILESYSTEM, wish, self._generation, again=takeover)
-                break
+                return await Mount.open(cluster, FILESYSTEM, wish, generation, again=again)
             except CurveError as error:
                 if not error.retryable:
                     raise
             await asyncio.sleep(0.5)
-        folder = SimPath(f"/{process.name}/mounts/{self.mount}")
-        folder.mkdir(parents=True, exist_ok=True)
-        requests = await mount.take_over(folder, self._descriptor, self._cache, "never", in_step=self._in_step)
+
+    async def _salvage(self, cluster: Cluster, lost: int) -> None:
+        self.unsaved[lost] += 1
+        with suppress(NotFound):  # it was lost before the MDS knew of it
+            mount = await self._open(cluster, lost, self.unsaved[lost], again=True)
+            await mount.salvage(self._folder(lost))
+            await mount.close()
+        self.world.note(self.process.name, f"has saved what mount {lost} had left")
+        self.world.counts["mounts saved"] += 1
+        del self.unsaved[lost]
+
+    async def _serve(self, process: Process) -> None:
+        cluster = Cluster(ClientConfig(mds=list(MDS)), clock=process, deadline=5.0)
+        caches = SimPath(f"/{process.name}/caches")
+        for lost in self.unsaved:
+            shelf.put(caches, self._folder(lost) / shelf.CACHE, lost, process.wall())
+        salvages = [asyncio.create_task(self._salvage(cluster, lost)) for lost in self.unsaved]
+        await asyncio.gather(self._serve_mount(process, cluster, caches), *salvages)
+
+    async def _serve_mount(self, process: Process, cluster: Cluster, caches: SimPath) -> None:
+        self._generation += 1
+        self._session = None
+        self._served = mount = await self._open(cluster, self.mount, self._generation, again=self._facts is not None)
+        folder = self._folder(self.mount)
+        requests = await mount.take_over(folder, caches, self._descriptor, self._cache, "never", in_step=self._in_step)
         ended = asyncio.Event()
 
         def negotiated(facts: SessionFacts) -> None:

@@ -25,7 +25,7 @@ from curve_storage.metaserver.engine import Engine, shared_cache
 KINDS = (
     "crash", "crash in the middle", "power", "partition", "reset", "duplicates", "disks lost", "MDS away", "store away",
     "requests repeated", "hand-over", "node lost", "node cut off", "objects deleted", "reads of pages",
-    "dumps installed", "changes behind",
+    "dumps installed", "changes behind", "mounts saved",
 )  # fmt: skip
 TOP = 1
 

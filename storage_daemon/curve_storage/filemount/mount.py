@@ -11,18 +11,20 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage.client.cluster import Cluster
+from curve_storage.client.files import salvage, shelf
 from curve_storage.client.files.administration import check_store
 from curve_storage.client.files.behind import WriteBehind
 from curve_storage.client.files.cache import Cache, Limits
+from curve_storage.client.files.cached_file import Owner
 from curve_storage.client.files.chores import Chores
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.grant import FileGrant
 from curve_storage.client.files.objects import RecordObjects
 from curve_storage.client.stall import StallMonitor
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, Fenced
 from curve_storage.filemount.passthrough import Passthrough, Policy
 from curve_storage.filemount.requests import FileRequests
-from curve_storage.files.requests import Leave
+from curve_storage.files.requests import Leave, Renew
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Operations
 from curve_storage.fuse.session import Session
@@ -68,11 +70,14 @@ class Mount:
         return self._partitions.calls.dead
 
     async def take_over(
-        self, folder: Path, device: int, limits: Limits, policy: Policy, *, in_step: bool = False, writes: bool = False
-    ) -> FileRequests:
-        """device: the descriptor of the connection. in_step: no write-behind. writes: they are passed through, too.
-        Raises CurveError, OSError."""
-        cache = Cache(folder / "cache", limits)
+        self, folder: Path, caches: Path, device: int, limits: Limits, policy: Policy,
+        *, in_step: bool = False, writes: bool = False,
+    ) -> FileRequests:  # fmt: skip
+        """caches: the node's `shelf`. device: the descriptor of the connection. in_step: no write-behind. writes: they
+        are passed through, too. Raises CurveError, OSError."""
+        owner = Owner(shelf.identity(self._grant.filesystem), self._partitions.session)
+        shelf.take(caches, owner.filesystem, folder / shelf.CACHE)
+        cache = Cache(folder / shelf.CACHE, limits, owner)
         self._filesystem = filesystem = Filesystem(self._partitions, self._objects, folder, self._cluster.clock, cache)
         filesystem.start(self._grant.keep())
         self._chores = Chores(filesystem)
@@ -111,6 +116,23 @@ class Mount:
                 return
             except CurveError:
                 await asyncio.sleep(_RETRY)
+
+    async def salvage(self, folder: Path) -> None:
+        """In the place of `take_over`, when the connection is lost: journals and staged writes are taken or refused,
+        and the locks go. Waits for the cluster as long as that takes, but not beyond the mount's release. Raises
+        CurveError, OSError; it may be repeated by another process."""
+        partitions, keeping = self._partitions, asyncio.create_task(self._grant.keep())
+        try:
+            for first in partitions.firsts:
+                await partitions.change(first, Renew())
+            await partitions.recover(folder, take_leases=False)
+            await salvage.staged_writes(folder / "staged", partitions, self._objects)
+            for first in partitions.firsts:
+                await partitions.change(first, Leave())
+        except Fenced:
+            pass  # it has ended before, or was released
+        finally:
+            keeping.cancel()
 
     async def give_back(self) -> None:
         """Before this process ends: no other mount has to wait for its successor. Gives up soon."""

@@ -76,6 +76,9 @@ class Inode(msgspec.Struct, array_like=True):
     """The root of the tree that it was made in, and never leaves; 0: none."""
     lease: int = 0
     """The last that it was under, see `metadata.leases`. In replies only one that lives."""
+    origin: int = 0
+    """The lease under which `version` was given; 0: none. The versions of a journal that is lost are given again, so
+    only the two together name a content."""
 
     @property
     def is_directory(self) -> bool:

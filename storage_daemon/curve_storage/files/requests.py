@@ -200,6 +200,15 @@ class Write(Request, tag=12):
     unchanged_since: tuple[Number, Number] | None = None
 
 
+class LateWrite(Request, tag=25):
+    """A `Write` of a mount whose programs are gone, for the content of this version and origin only: ESTALE for
+    another. EBUSY: another mount has a lock of the file."""
+
+    write: Write
+    version: Number
+    origin: Number
+
+
 class Append(Request, tag=13):
     """The records go to where the file ends, one behind the other, whatever their offsets say. ERANGE: they do not fit
     there, for one is inline or would reach into the next chunk; the reply's inode says where that is."""
@@ -444,7 +453,7 @@ class Reply(msgspec.Struct, omit_defaults=True):
 Administration = Format | Drop | SetQuota | MakeTree | DeleteTree | Load
 Command = (
     Administration | Renew | Leave | Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | Append
-    | Allocate | SetLock | CloseLocks | Sweep | Acquire | Replay | Disown | GiveBack
+    | Allocate | SetLock | CloseLocks | Sweep | Acquire | Replay | Disown | GiveBack | LateWrite
 )  # fmt: skip
 Query = (
     Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores | GetTree | ListTrees

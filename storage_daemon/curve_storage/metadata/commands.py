@@ -103,6 +103,9 @@ def _change(stored: Keys, partition: Partition, session: sessions.Session, numbe
             return journaled.change(partition, command)
         case r.Append():
             return contents.append(partition, command)
+        case r.LateWrite():
+            locks.refuse_late(partition, command.write.node, number)
+            return contents.late_write(partition, command)
         case r.Replay():
             return leases.replay(stored, partition, session, command)
         case r.Acquire():

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.files.model import CHUNK, INLINE, LARGEST, PIECE, Inode, Record
-from curve_storage.files.requests import Allocate, Append, Reply, Write, encode
+from curve_storage.files.requests import Allocate, Append, LateWrite, Reply, Write, encode
 from curve_storage.metadata import keys
 from curve_storage.metadata.partition import Partition, refuse
 
@@ -54,6 +54,13 @@ def _changed_since(partition: Partition, inode: Inode, records: list[Record], or
         if not left or any(old.offset < new.end and new.offset < old.end for old in newer for new in records):
             return True
     return False
+
+
+def late_write(partition: Partition, wanted: LateWrite) -> Reply:
+    inode = partition.inode(wanted.write.node)
+    if (inode.version, inode.origin) != (wanted.version, wanted.origin):
+        refuse(errno.ESTALE)
+    return write(partition, wanted.write)
 
 
 def append(partition: Partition, wanted: Append) -> Reply:
@@ -96,6 +103,7 @@ def _changing(partition: Partition, inode: Inode) -> Iterator[None]:
     before = inode.used
     partition.changed(inode)
     inode.version += 1
+    inode.origin = partition.lease
     yield
     if inode.links:
         partition.count(inode, inode.used - before)

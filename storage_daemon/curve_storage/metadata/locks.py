@@ -63,6 +63,13 @@ def refuse_loser(partition: Partition, node: int, session: int) -> None:
         refuse(errno.EIO)
 
 
+def refuse_late(partition: Partition, node: int, session: int) -> None:
+    """As `refuse_loser`. EBUSY while another has a lock: this session may have given up its own, and the write too."""
+    refuse_loser(partition, node, session)
+    if any(lock.session != session and sessions.alive(partition, lock.session) for lock in _load(partition, node).held):
+        refuse(errno.EBUSY)
+
+
 def set_lock(partition: Partition, wanted: SetLock, session: int) -> Reply:
     inode, lock = partition.inode(wanted.node), replace(wanted.lock, session=session)
     if lock.start > lock.last:

@@ -14,8 +14,11 @@ from curve_storage.units import GiB
 
 class FileCacheConfig(ConfigModel):
     size: Size = Field(
-        default=10 * GiB, ge=0, description="Bytes of file contents that each mount keeps below `root`; 0: none"
+        default=10 * GiB,
+        ge=0,
+        description="Bytes of file contents that each mount keeps below `root`, and all ended ones together; 0: none",
     )
+    keep: float = Field(default=7 * 86400.0, ge=0, description="Seconds that the cache of an ended mount is kept")
     free: float = Field(default=0.1, ge=0, le=1, description="Share of that disk which the caches leave free")
     passthrough: Literal["never", "unwritable", "always"] = Field(
         default="unwritable",
@@ -65,3 +68,11 @@ class VolumeHostConfig(ConfigModel):
     @property
     def mounts(self) -> Path:
         return self.root / "mounts"
+
+    @property
+    def salvage(self) -> Path:
+        return self.root / "salvage"
+
+    @property
+    def caches(self) -> Path:
+        return self.root / "caches"

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from curve_storage.client.files import shelf
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DeadlineExceeded, InUse, NotFound
 from curve_storage.fuse import mount
@@ -24,6 +25,7 @@ from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.mount_state import FINISHED, UNRELEASED, MountState
 from curve_storage.volumehost.packet_client import KeeperClient
 from curve_storage.volumehost.probe import probe
+from curve_storage.volumehost.salvages import Salvages
 from curve_storage.volumehost.served import CLOSE, PROBE, STOP, Condition, Served
 from curve_storage.volumehost.spare import Spare
 from curve_storage.volumehost.state import write_whole
@@ -37,7 +39,7 @@ class FileMount(Served):
 
     def __init__(
         self, config: VolumeHostConfig, keeper: KeeperClient, clock: Clock, spare: Spare, state: MountState,
-        on_gone: Callable[[FileMount], None],
+        salvages: Salvages, on_gone: Callable[[FileMount], None],
     ) -> None:  # fmt: skip
         super().__init__(
             config, keeper, clock, spare, folder=config.mounts / state.name, mount_point=Path(state.path),
@@ -45,12 +47,18 @@ class FileMount(Served):
         )  # fmt: skip
         self.state = state
         self.released = False
+        self._salvages = salvages
         self._on_gone = on_gone
         self._gone = asyncio.Event()
 
     def mounted(self) -> list[Mount]:
         """Wherever it is mounted, also by binds and below other mounts."""
         return [each for each in mounts() if (each.filesystem, each.source) == (mount.SHARED_TYPE, self._source)]
+
+    @property
+    def ending(self) -> bool:
+        """Nothing is mounted and nobody serves it, as after a reboot."""
+        return self.process is None and self.state.served and not self.mounted()
 
     @property
     def _source(self) -> str:
@@ -121,7 +129,7 @@ class FileMount(Served):
         state, cache = self.state, self._config.file_cache
         arguments = [
             f"--filesystem={state.filesystem}", f"--mount={state.id}", f"--path={state.path}",
-            f"--folder={self._folder}", f"--generation={state.generation}",
+            f"--folder={self._folder}", f"--generation={state.generation}", f"--caches={self._config.caches}",
             f"--cache-size={cache.size}", f"--cache-free={cache.free}", f"--passthrough={cache.passthrough}",
             *["--passthrough-writes"] * cache.passthrough_writes,
         ]  # fmt: skip
@@ -136,6 +144,11 @@ class FileMount(Served):
         return super()._wanted() and not (self._folder / FINISHED).exists()
 
     async def _connection_lost(self) -> None:
+        for process in await self._find_processes():
+            process.kill()
+            await process.end(STOP)
+        with suppress(OSError):  # again at its end
+            self._leave_behind(staged=True)
         self._failure = "the mount is lost: the node was restarted, or data process and keeper ended together"
 
     async def _keep_served(self) -> None:
@@ -162,6 +175,10 @@ class FileMount(Served):
                 process.kill()
             await process.end(CLOSE)
         await self._keeper.delete(self._kept)
+        try:
+            self._leave_behind(staged=self._failure is not None)
+        except OSError as error:  # a full disk must not keep the mount
+            self._log.error("what a mount has not sent cannot be saved, and is lost", reason=str(error))
         if visible(self._mount_point, mounts()) in found:
             with suppress(NotFound):
                 await probe("unmount-lazy", self._mount_point, deadline=PROBE)
@@ -172,6 +189,13 @@ class FileMount(Served):
         self.process = None
         self._gone.set()
         self._on_gone(self)
+
+    def _leave_behind(self, *, staged: bool) -> None:
+        """What outlives it, when no data process does. staged: also what was neither closed nor synced. Raises
+        OSError."""
+        shelf.put(self._config.caches, self._folder / shelf.CACHE, self.state.id, self._clock.wall())
+        if not self.released:
+            self._salvages.take(self._folder, self.state, ("journals", "staged") if staged else ("journals",))
 
     def _save(self, **changes: Any) -> None:
         self.state = msgspec.structs.replace(self.state, **changes)

@@ -16,13 +16,17 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost import mount_state
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.file_mount import FileMount
+from curve_storage.volumehost.left_caches import LeftCaches
 from curve_storage.volumehost.mount_state import UNRELEASED, MountState
 from curve_storage.volumehost.packet_client import KeeperClient
+from curve_storage.volumehost.salvages import Salvages
 from curve_storage.volumehost.spare import Spare
 
 _log = logs.get("mounts")
 _RETRY = 5.0
 _MDS_TIMEOUT = 5.0
+_PREDECESSORS = 10.0
+"""Seconds that a new mount waits for what lost mounts of its file system have left."""
 
 
 class FileMounts:
@@ -39,10 +43,13 @@ class FileMounts:
         self._clock = clock
         self._mds = mds
         self._releases: set[asyncio.Task[None]] = set()
+        self._salvages = Salvages(config)
+        self._trimming: asyncio.Task[None] | None = None
 
     async def start(self) -> list[str]:
         """Every mount gets its data process back; a sentence for each that cannot."""
-        problems = []
+        problems = self._salvages.start()
+        self._trimming = asyncio.create_task(LeftCaches(self._config.caches, self._config.file_cache).keep(self._clock))
         for note in self._config.mounts.glob("[0-9a-f]" * 16 + UNRELEASED):
             self._release_beside(int(note.stem, 16))
         for folder in sorted(self._config.mounts.glob("[0-9a-f]" * 16)):
@@ -66,8 +73,11 @@ class FileMounts:
         self.spare.close()
         for task in self._releases:
             task.cancel()
+        if self._trimming is not None:
+            self._trimming.cancel()
         for mount in list(self.all.values()):
             await mount.release()
+        await self._salvages.stop()
 
     async def mount(self, filesystem: str, path: str, *, read_only: bool) -> FileMount:
         """Idempotent. Raises FailedPrecondition when another one is there, or the opening's own error."""
@@ -79,6 +89,8 @@ class FileMounts:
             raise InvalidArgument(f"nothing can be mounted at {path!r}", todo="Choose the absolute path of a directory")
         if not self._at(path):
             await self._refuse_to_hide_store(filesystem, path)
+        if not any(there.mounted() for there in self._at(path)):
+            await self._wait_for_predecessors(filesystem)
         for there in self._at(path):
             async with there.lock:
                 if not any(each.target == Path(path) for each in there.mounted()):
@@ -94,6 +106,16 @@ class FileMounts:
             await mount.mount()
         _log.info("mounted", filesystem=filesystem, path=path, mount=mount.state.name)
         return mount
+
+    async def _wait_for_predecessors(self, filesystem: str) -> None:
+        """Programs that start again are to find what they have written, and would have it refused by changing the
+        same."""
+        until = self._clock.monotonic() + _PREDECESSORS
+        while self._clock.monotonic() < until and (
+            any(each.filesystem == filesystem for each in self._salvages.pending.values())
+            or any(each.state.filesystem == filesystem and each.ending for each in self.all.values())
+        ):
+            await asyncio.sleep(0.05)
 
     async def _refuse_to_hide_store(self, filesystem: str, path: str) -> None:
         """Its data process would wait for itself, and those of its other mounts with it."""
@@ -116,7 +138,9 @@ class FileMounts:
         return [each for each in self.all.values() if each.state.path == path]
 
     def _add(self, state: MountState) -> FileMount:
-        mount = self.all[state.id] = FileMount(self._config, self._keeper, self._clock, self.spare, state, self._gone)
+        mount = self.all[state.id] = FileMount(
+            self._config, self._keeper, self._clock, self.spare, state, self._salvages, self._gone
+        )
         return mount
 
     def _gone(self, mount: FileMount) -> None:
@@ -132,6 +156,7 @@ class FileMounts:
 
     async def _release(self, number: int) -> None:
         """No data process has told the MDS."""
+        await self._salvages.ended(number)
         while True:
             try:
                 await self._mds().filesystems.ReleaseMount(filesystems_pb2.ReleaseRequest(mount_id=number))

@@ -67,6 +67,7 @@ class FilesystemProcess(Serving):
             try:
                 self._requests = await self._mount.take_over(
                     given.folder,
+                    given.caches,
                     given.descriptor,
                     limits,
                     given.passthrough,
@@ -143,6 +144,7 @@ def main() -> None:
     parser.add_argument("--mount", type=int, required=True, help="id of the mount")
     parser.add_argument("--path", required=True, help="where it is mounted")
     parser.add_argument("--folder", type=Path, required=True, help="for what a successor has to find")
+    parser.add_argument("--caches", type=Path, required=True, help="where mounts that have ended have left theirs")
     parser.add_argument("--in-step", action="store_true", help="every change waits for the metaservers")
     parser.add_argument("--generation", type=int, required=True, help="higher than that of every process before")
     parser.add_argument("--cache-size", type=int, default=0, help="bytes of contents that are kept in the folder")

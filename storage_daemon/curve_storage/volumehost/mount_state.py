@@ -2,7 +2,7 @@
 
 Layout of a mount's folder, `mounts/<id, 16 hex>`: `state.json` and its copy, `control.<generation>`, `process.log`, and
 what its data processes keep there (`client.files`). `mounts/<id>.unreleased` is there from the end of a
-mount until the MDS knows of it.
+mount until the MDS knows of it. `salvage/<id>` has a state, too, see `salvages`.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -145,6 +146,7 @@ def test_data_in_s3(files: Files, s3: str, tmp_path: Path) -> None:
         assert f"{stored[1].name} is missing" in said and said.endswith("2 files, 3 objects, 1 problems\n")
         assert "belong to no file" not in said
         files.curve("fs", "umount", mounted.one)  # its cache has the file
+        shutil.rmtree(files.playground.layout().host_root / "caches", ignore_errors=True)
         files.curve("fs", "mount", "ins3", mounted.one)
         with pytest.raises(OSError, match="Input/output"):
             (mounted.one / "file").read_bytes()

@@ -37,7 +37,10 @@ WRITERS: dict[str, set[str]] = {
     "curve_storage/client/files/backing_file.py": {"backing file of writes"},
     "curve_storage/client/files/baseline.py": {"baseline of a backing file"},
     "curve_storage/client/files/dumps.py": {"dump of a file system"},
-    "curve_storage/client/files/cached_file.py": {"cached content of a file"},
+    "curve_storage/client/files/cached_file.py": {
+        "cached content of a file",
+        "cached content that an earlier mount has left",
+    },
     "curve_storage/objectstore/directory.py": {"object of a file"},
     "curve_storage/metaserver/engine.py": {"database of a metaserver's replica"},
     "curve_operator/disk.py": {"`.curve-cluster`, the operator's marker on a disk"},

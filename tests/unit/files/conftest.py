@@ -17,6 +17,7 @@ from lease_client import Client, Link
 from curve_storage.client.files import partitions
 from curve_storage.client.files.behind import WriteBehind
 from curve_storage.client.files.cache import Cache, Limits
+from curve_storage.client.files.cached_file import Owner
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.objects import RecordObjects
 from curve_storage.client.files.partitions import Partitions
@@ -79,7 +80,9 @@ class Mount:
         partitions.clock = clock
         folder.mkdir(exist_ok=True)
         objects = RecordObjects(DirectoryStore(world.store), partitions, StallMonitor(clock, "test"), generation)
-        cache = Cache(folder / "cache", Limits(world.cache_size, 0)) if world.cache_size else None
+        cache = (
+            Cache(folder / "cache", Limits(world.cache_size, 0), Owner("one", session)) if world.cache_size else None
+        )
         self.files = Filesystem(partitions, objects, folder, clock, cache)
         self.files.kernel = SimpleNamespace(invalidate_attributes=lambda _: None, invalidate_pages=lambda _: None)
         self.requests = FileRequests(self.files)

@@ -15,7 +15,7 @@ import pytest
 
 from curve_storage.client.files import cache, cached_file, objects, open_file
 from curve_storage.client.files.cache import Cache, Limits
-from curve_storage.client.files.cached_file import CachedFile, Stamp
+from curve_storage.client.files.cached_file import CachedFile, Owner, Stamp
 from curve_storage.client.files.mirror import Mirror
 from curve_storage.errors import NoSpace, Unavailable
 from curve_storage.files import requests as r
@@ -166,7 +166,7 @@ def cached(folder: Path) -> list[int]:
 
 
 async def test_the_longest_unused_make_room_but_not_what_the_kernel_reads(tmp_path: Path) -> None:
-    small = Cache(tmp_path / "cache", Limits(450 * KiB, 0))
+    small = Cache(tmp_path / "cache", Limits(450 * KiB, 0), Owner())
     inodes = [await put(small, node) for node in (1, 2, 3, 4)]
     assert small.pin(1, Stamp.of(inodes[0]))
     for node in (5, 6, 7, 8):
@@ -179,7 +179,7 @@ async def test_the_longest_unused_make_room_but_not_what_the_kernel_reads(tmp_pa
 
 async def test_the_number_of_files_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache, "MOST_FILES", 2)
-    large = Cache(tmp_path / "cache", Limits(64 * MiB, 0))
+    large = Cache(tmp_path / "cache", Limits(64 * MiB, 0), Owner())
     for node in (1, 2, 3):
         await put(large, node)
     assert cached(tmp_path / "cache") == [2, 3]
@@ -187,10 +187,10 @@ async def test_the_number_of_files_is_bounded(tmp_path: Path, monkeypatch: pytes
 
 @pytest.mark.parametrize(("limits", "left"), [(Limits(250 * KiB, 0), 2), (Limits(MiB, 1.0), 0), (Limits(0, 0), 0)])
 async def test_a_successor_keeps_what_it_finds_within_its_limits(tmp_path: Path, limits: Limits, left: int) -> None:
-    first = Cache(tmp_path / "cache", Limits(MiB, 0))
+    first = Cache(tmp_path / "cache", Limits(MiB, 0), Owner())
     for node in range(1, 6):
         await put(first, node)
-    second = Cache(tmp_path / "cache", limits)
+    second = Cache(tmp_path / "cache", limits, Owner())
     keeping = asyncio.create_task(second.keep())
     await until(lambda: len(cached(tmp_path / "cache")) <= left)
     keeping.cancel()

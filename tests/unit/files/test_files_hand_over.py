@@ -19,6 +19,7 @@ from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.file_mount import FileMount
 from curve_storage.volumehost.filesystem_process import FilesystemProcess
 from curve_storage.volumehost.mount_state import MountState
+from curve_storage.volumehost.salvages import Salvages
 from curve_storage.volumehost.serving import Stage
 
 
@@ -35,7 +36,7 @@ def process(folder: Path, *, descriptor: int = -1, standby: bool = False) -> Any
     arguments: Any = SimpleNamespace(
         filesystem="shared", path="/mnt", facts="", control=folder / "control", folder=folder, descriptor=descriptor,
         standby=standby, takeover=standby, in_step=False, cache_size=0, cache_free=0, passthrough="never",
-        passthrough_writes=False,
+        passthrough_writes=False, caches=folder / "caches",
     )  # fmt: skip
     return FilesystemProcess(arguments)
 
@@ -61,7 +62,7 @@ async def test_the_next_host_goes_on_with_who_serves_not_with_a_successor_that_i
         for each in (process(tmp_path, standby=True), serving)
     ]
     config, state = VolumeHostConfig(root=tmp_path, node="node"), MountState(1, "shared", "/mnt", served=True)
-    mount: Any = FileMount(config, AsyncMock(), SystemClock(), Mock(), state, Mock())
+    mount: Any = FileMount(config, AsyncMock(), SystemClock(), Mock(), state, Salvages(config), Mock())
     mount._find_processes, mount._supervise = AsyncMock(return_value=[new, old]), Mock()
     await mount.resume()
     assert mount.process is old and new.kill.called and not old.kill.called

@@ -1,7 +1,8 @@
 """Contents of files on the node's disk, of each the version last seen; those longest unused make room.
 
 It only has what the store has, so that whatever goes wrong with it is a miss. One thread makes all changes, in the
-order in which they were asked for.
+order in which they were asked for. A file that an earlier mount has left is adopted when exactly its content is asked
+for, and dropped when another is.
 """
 
 from __future__ import annotations
@@ -17,11 +18,12 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
-from curve_storage.client.files.cached_file import SUMS, CachedFile, Read, Stamp
+from curve_storage.client.files.cached_file import SUMS, CachedFile, Owner, Read, Stamp
 from curve_storage.files.model import INLINE, Inode
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
@@ -32,6 +34,7 @@ _KEPT_OPEN: Final = 32
 _BACKLOG: Final = 16 * MiB
 """Of what was read and waits to be written here. A disk that is slower than the store misses the rest."""
 _SCANNED_AT_ONCE: Final = 500
+_CHECKED_AT_ONCE: Final = 4 * MiB
 
 _log = logs.get("cache")
 
@@ -45,13 +48,15 @@ class Limits:
 
 
 class Cache:
-    """folder: of one mount; what its earlier processes have left there counts. used: bytes."""
+    """folder: of one mount; what earlier processes and mounts have left there counts. used: bytes."""
 
-    def __init__(self, folder: Path, limits: Limits) -> None:
+    def __init__(self, folder: Path, limits: Limits, owner: Owner) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
         self.used = 0
         self._folder = folder
         self._limits = limits
+        self._owner = owner
+        self._checks: dict[int, asyncio.Task[None]] = {}
         self._sizes: OrderedDict[int, int] = OrderedDict()
         """By node; the longest unused first."""
         self._open: WeakValueDictionary[int, CachedFile] = WeakValueDictionary()
@@ -72,7 +77,10 @@ class Cache:
         stamp = Stamp.of(inode)
         with suppress(OSError):
             if (file := self.find(inode.node)) is not None and file.stamp == stamp and file.has(start, end):
-                return await asyncio.to_thread(file.read, start, end)
+                if file.foreign:
+                    await self._beside(lambda: self._own(inode.node, stamp))
+                if not file.foreign:
+                    return await asyncio.to_thread(file.read, start, end)
         return None
 
     def fill(self, inode: Inode, offset: int, data: bytes | bytearray) -> None:
@@ -80,12 +88,13 @@ class Cache:
         node, stamp, size = inode.node, Stamp.of(inode), len(data)
 
         def put() -> None:
-            file = self.find(node)
+            file = self._own(node, stamp)
             if (file is None or file.stamp.version <= stamp.version) and self._make_room(size, node):
                 if file is None or file.stamp != stamp:
                     file = self._new(node, stamp)
                 if file is not None:
                     file.put(offset, data)
+                    file.seal()
                     self._count(node, file)
 
         def done(_: object) -> None:
@@ -100,7 +109,7 @@ class Cache:
         node, stamp = after.node, Stamp.of(after)
 
         def advance() -> None:
-            file = self.find(node)
+            file = self._own(node, None if before is None else Stamp.of(before))
             if file is not None and file.stamp.version >= stamp.version:
                 return
             # One long stream of writes is not to push out everything else.
@@ -127,7 +136,8 @@ class Cache:
             if sums is not None and fits and self._drop(node):
                 with self._lock:
                     path.rename(self._folder / str(node))
-                    file = self._open[node] = CachedFile.around(self._folder / str(node), Stamp.of(inode), sums())
+                    file = CachedFile.around(self._folder / str(node), self._owner, Stamp.of(inode), sums())
+                    self._open[node] = file
                     self._recent.append(file)
                 self._count(node, file)
                 if not self._make_room(0, node):
@@ -165,13 +175,26 @@ class Cache:
 
     def pin(self, node: int, stamp: Stamp | None) -> CachedFile | None:
         """If it is there whole as this content; without a stamp, however it is. It stays, and only `change` changes
-        it."""
+        it. One that an earlier mount has written is read once before: that begins now."""
         with self._lock, suppress(OSError):
             file = self.find(node)
             if file is not None and (stamp is None or (file.stamp == stamp and file.whole)):
-                self._pinned.add(node)
-                return file
+                if file.checked:
+                    self._pinned.add(node)
+                    return file
+                if stamp is not None and node not in self._checks:
+                    self._checks[node] = asyncio.ensure_future(self._check(node, file, stamp))
         return None
+
+    async def _check(self, node: int, file: CachedFile, stamp: Stamp) -> None:
+        try:
+            with suppress(OSError):
+                at = 0
+                if await self._beside(partial(self._own, node, stamp)) is file:
+                    while not file.checked:
+                        await self._beside(partial(file.check, at, at := at + _CHECKED_AT_ONCE))
+        finally:
+            del self._checks[node]
 
     def unpin(self, node: int) -> None:
         with self._lock:
@@ -197,7 +220,7 @@ class Cache:
             file = self._open.get(node)
             if file is None:
                 try:
-                    file = self._open[node] = CachedFile(self._folder / str(node))
+                    file = self._open[node] = CachedFile(self._folder / str(node), self._owner)
                 except FileNotFoundError:
                     return None
                 self._recent.append(file)
@@ -223,11 +246,19 @@ class Cache:
             with suppress(OSError):
                 self._drop(node)
 
+    def _own(self, node: int, stamp: Stamp | None) -> CachedFile | None:
+        """stamp: one that the metaservers or this mount's journal have given."""
+        file = self.find(node)
+        if file is not None and file.foreign and (stamp is None or not file.adopt(stamp)):
+            self._drop(node)
+            return None
+        return file
+
     def _new(self, node: int, stamp: Stamp) -> CachedFile | None:
         """Never the old file again: a program may still have that mapped."""
         if not self._drop(node):
             return None
-        file = CachedFile(self._folder / str(node), new=True)
+        file = CachedFile(self._folder / str(node), self._owner, new=True)
         file.become(stamp)
         with self._lock:
             self._open[node] = file

@@ -1,7 +1,8 @@
 """The changes that a mount has made under one lease, in a file named by the lease: there they outlive its data process.
 
 Each line: length u32, CRC32C u32 (little-endian), a `Line` as MessagePack. It is written before the kernel is answered.
-Nothing is synced: fsync waits for the metaservers, and what a machine that has stopped left here is never read.
+Nothing is synced: fsync waits for the metaservers. Of what a machine that has stopped left here, the lines up to the
+first damage count. A checksum begins with mount, lease and place, so that no line counts anywhere else.
 """
 
 from __future__ import annotations
@@ -36,19 +37,23 @@ _decode: Final = msgspec.msgpack.Decoder(Line).decode
 
 
 class Journal:
-    """size: bytes. Methods raise OSError."""
+    """path: `<mount>/journals/<name>`. size: bytes. Methods raise OSError."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.size = 0
         self._file = -1
+        self._seed: int = crc32c("/".join(path.parts[-3:]).encode())
+
+    def _checksum(self, body: bytes | memoryview, at: int) -> int:
+        return int(crc32c(body, (self._seed + at) & 0xFFFFFFFF))
 
     def append(self, line: Line) -> None:
         """All of it or nothing: the next one overwrites a part."""
         if self._file < 0:
             self._file = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         body = encode(line)
-        data = _HEAD.pack(len(body), crc32c(body)) + body
+        data = _HEAD.pack(len(body), self._checksum(body, self.size)) + body
         if os.pwrite(self._file, data, self.size) != len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.path))
         self.size += len(data)
@@ -59,7 +64,7 @@ class Journal:
         while at + _HEAD.size <= len(data):
             length, checksum = _HEAD.unpack_from(data, at)
             body = data[at + _HEAD.size : at + _HEAD.size + length]
-            if not length or len(body) < length or crc32c(body) != checksum:
+            if not length or len(body) < length or self._checksum(body, at) != checksum:
                 _log.warning(
                     "a journal ends in a line that is cut short or damaged; what is left of it is not sent",
                     path=str(self.path), lines=len(lines), bytes_left=len(data) - at,

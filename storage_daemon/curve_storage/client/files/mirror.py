@@ -54,4 +54,4 @@ class Mirror:
                 if len(data) < size or self.ended:
                     return  # fewer: it was cut meanwhile, and there is a newer version to go for
                 await change(size, partial(file.put, at, data))
-        await change(0, partial(file.become, stamp))
+        await change(0, partial(file.become, stamp, exactly=content.learn(None).version == stamp.version))

@@ -19,13 +19,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from curve_storage.client.files.basis import Basis
 from curve_storage.client.files.cache import Cache
 from curve_storage.client.files.cached_file import Read, down, up
 from curve_storage.client.files.content import Content
 from curve_storage.client.files.draft import Draft
 from curve_storage.client.files.objects import RecordObjects, all_or_undone
 from curve_storage.client.files.partitions import Partitions
-from curve_storage.client.files.staging import Stage
+from curve_storage.client.files.staging import Stage, forget_for_good
 from curve_storage.errors import CurveError, NoSpace
 from curve_storage.files.model import CHUNK, INLINE, Inode, Record
 from curve_storage.files.requests import MOST_RECORDS, Allocate, Append, Command, SetAttributes, Write
@@ -113,9 +114,24 @@ class OpenFile:
         """Raises OSError of the node's own disk."""
         if self._growing is None:
             self._growing = Stage(self._folder, self.node, self.stages[-1].number + 1 if self.stages else 1)
+            self._growing.basis = self._basis(self._growing.number, time)
             self.stages.append(self._growing)
         self._growing.write(offset, data, time)
         self.warned.clear()
+
+    def _basis(self, number: int, time: int) -> Basis:
+        basis = Basis(self._partitions.session, self.node, number, time)
+        if not self.stages:
+            return basis.on(self.content.inode)
+        last = self.stages[-1]
+        return basis if last.basis is None else basis._replace(follows=last.basis.tag(last.written))
+
+    def _pass_basis(self, stored: Stage, commands: int) -> None:
+        """To the stage behind this one, unless another mount has written meanwhile."""
+        inode = self.content.inode
+        for stage in self.stages[1:2]:
+            if stage.basis and stored.basis and inode and stored.basis.gives(inode, commands):
+                stage.note_basis(stage.basis.on(inode))
 
     def seal(self) -> Stage | None:
         """When the newest stage is full: its upload begins, and it is returned for `flush`."""
@@ -123,7 +139,7 @@ class OpenFile:
         if stage is None or self.refused or self.fullness < 1:
             return None
         self._growing = None
-        self._uploads[stage] = asyncio.ensure_future(self._upload(stage, next(_batches(stage)), check=True))
+        self._uploads[stage] = asyncio.ensure_future(self._upload(stage, next(batches_of(stage)), check=True))
         return stage
 
     async def room(self) -> None:
@@ -205,7 +221,7 @@ class OpenFile:
     async def _store(self, stage: Stage) -> None:
         if not stage.extents:
             list(stage.check())  # it may be empty because its first write is damaged
-        batches = list(_batches(stage))
+        batches = list(batches_of(stage))
         for batch, ranges in enumerate(batches):
             begun = stage in self._uploads
             records = await (self._uploaded(stage) if begun else self._upload(stage, ranges, check=not batch))
@@ -216,6 +232,7 @@ class OpenFile:
                 raise
             if batch + 1 < len(batches):  # should the rest be refused, this is not stored with every attempt
                 stage.note_stored(ranges[-1][1])
+        self._pass_basis(stage, len(batches))
         stage.remove()
         self.stages.remove(stage)
 
@@ -348,6 +365,7 @@ class OpenFile:
         self.kernel_has.clear()
         while self.stages:
             self.stages.pop().remove()
+        forget_for_good(self._folder)
         if self.draft is not None:
             self.draft.discard()
             self.refused = False
@@ -362,7 +380,7 @@ def _by_chunks(start: int, end: int) -> list[tuple[int, int]]:
     return list(itertools.pairwise([start, *range((start // CHUNK + 1) * CHUNK, end, CHUNK), end]))
 
 
-def _batches(stage: Stage) -> Iterator[list[tuple[int, int]]]:
+def batches_of(stage: Stage) -> Iterator[list[tuple[int, int]]]:
     """The ranges of its records, for one command after the other."""
     batch: list[tuple[int, int]] = []
     size = 0

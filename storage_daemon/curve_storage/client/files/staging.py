@@ -1,11 +1,12 @@
 """Writes that the store does not have yet, in files of the mount's folder: there they outlive their data process.
 
 `<node>.<number>` is a sequence of writes: offset u64, length u32, time i64, CRC32C of the data, CRC32C of all that
-(little-endian), the data. Nothing is synced: close and fsync go through to the store, and what a machine that has
-stopped left here is never read.
+(little-endian), the data. The second checksum begins with the place and the first record's, so that no write counts
+anywhere else. Nothing is synced: close and fsync go through to the store. For a machine that has stopped see `salvage`.
 
-Two offsets stand for notes to a successor. `_STORED`: the writes so far are in the store below the offset (u64) in its
-data. `_CUT`: they are being cut off by the request in its data, the kernel's name (u64) and the command.
+Three offsets stand for notes to a successor. `_STORED`: the writes so far are in the store below the offset (u64) in
+its data. `_CUT`: they are being cut off by the request in its data, the kernel's name (u64) and the command. `_BASIS`:
+a `Basis`; that is the first record, and the last such counts.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Final
 
 from crc32c import crc32c
 
+from curve_storage.client.files.basis import Basis
 from curve_storage.client.files.extents import Extents
 from curve_storage.files.requests import Command, decode_command, encode
 
@@ -28,12 +30,14 @@ _FIELDS: Final = Struct("<QIqI")
 _HEAD: Final = _FIELDS.size + 4
 _STORED: Final = (1 << 64) - 1
 _CUT: Final = _STORED - 1
+_BASIS: Final = _STORED - 2
 
 
 class Stage:
     """extents: of the file, each with what has to be added to an offset in it to find its data here. size: bytes of
     this, written: of its data; time: of the last write; answered: the metaservers have refused it, or it is gone.
-    cut: see `note_cut`. All methods raise OSError."""
+    cut: see `note_cut`. stored_in_part: see `note_stored`. basis: set before the first write.
+    All methods raise OSError."""
 
     def __init__(self, folder: Path, node: int, number: int) -> None:
         """What is there already is read; a write that was cut short was never answered, and goes."""
@@ -42,17 +46,21 @@ class Stage:
         self.size = self.written = self.time = 0
         self.answered = False
         self.cut: tuple[int, Command] | None = None
-        self._before_cut = 0
+        self.basis: Basis | None = None
+        self.stored_in_part = False
+        self._before_cut = self._seed = 0
         self._path = folder / f"{node}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         there = os.fstat(self._file).st_size
         while self.size + _HEAD <= there:
             fields = self._fields(self.size)
+            if fields is not None and not self.size:
+                self._seed = fields[3]
             if fields is None:
                 self.size = there  # `check` meets it, too
             elif self.size + _HEAD + fields[1] > there:
                 break
-            elif fields[0] >= _CUT:
+            elif fields[0] >= _BASIS:
                 data = os.pread(self._file, fields[1], self.size + _HEAD)
                 self._take_note(fields[0] if crc32c(data) == fields[3] else 0, data)
             else:
@@ -63,7 +71,11 @@ class Stage:
     def _fields(self, at: int) -> tuple[int, ...] | None:
         """None: damaged."""
         head = os.pread(self._file, _HEAD, at)
-        return _FIELDS.unpack_from(head) if len(head) == _HEAD and _sealed(head[: _FIELDS.size]) == head else None
+        sealed = len(head) == _HEAD and self._sealed(head[: _FIELDS.size], at) == head
+        return _FIELDS.unpack_from(head) if sealed else None
+
+    def _sealed(self, fields: bytes, at: int) -> bytes:
+        return fields + int(crc32c(fields, at and (self._seed + at) & 0xFFFFFFFF)).to_bytes(4, "little")
 
     def check(self) -> Iterator[int]:
         """Compares one write after the other with its checksums: how many bytes that was. EIO for a damaged one."""
@@ -77,13 +89,18 @@ class Stage:
 
     def write(self, offset: int, data: memoryview, time: int) -> None:
         """All of it or nothing."""
+        if not self.size and self.basis is not None:
+            self._append(_BASIS, memoryview(note := self.basis.pack()), 0)
+            self.size += _HEAD + len(note)
         self._append(offset, data, time)
         self._note(offset, len(data), time)
 
     def _append(self, offset: int, data: memoryview, time: int) -> None:
-        written = os.pwritev(
-            self._file, (_sealed(_FIELDS.pack(offset, len(data), time, crc32c(data))), data), self.size
-        )
+        checksum = crc32c(data)
+        if not self.size:
+            self._seed = checksum
+        head = self._sealed(_FIELDS.pack(offset, len(data), time, checksum), self.size)
+        written = os.pwritev(self._file, (head, data), self.size)
         if written != _HEAD + len(data):
             os.ftruncate(self._file, self.size)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
@@ -92,6 +109,10 @@ class Stage:
         """What was written before this offset is not stored again. Only this process knows that if the disk is full."""
         self.extents.forget(end)
         self._leave_note(_STORED, end.to_bytes(8, "little"))
+
+    def note_basis(self, basis: Basis) -> None:
+        """When the stage before it is stored."""
+        self._leave_note(_BASIS, basis.pack())
 
     def note_cut(self, unique: int, command: Command) -> None:
         """This and all stages before it go if that command succeeds, and must not be stored before that is known.
@@ -116,6 +137,9 @@ class Stage:
         number = int.from_bytes(data[:8], "little")
         if kind == _STORED:
             self.extents.forget(number)
+            self.stored_in_part = True
+        elif kind == _BASIS:
+            self.basis = Basis.unpack(data)
         elif kind == _CUT:
             self.cut, self._before_cut = (number, decode_command(data[8:])), self.size
         self.size += _HEAD + len(data)
@@ -168,8 +192,14 @@ class Stage:
             os.close(file)
 
 
-def _sealed(fields: bytes) -> bytes:
-    return fields + int(crc32c(fields)).to_bytes(4, "little")
+def forget_for_good(folder: Path) -> None:
+    """After stages were removed that must never be stored: no loss of power brings them back."""
+    with suppress(OSError):
+        directory = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
 
 
 def left_in(folder: Path) -> dict[int, list[Stage]]:
