@@ -170,6 +170,12 @@ def delete(
     async def work(cluster: Cluster) -> None:
         known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
         if not yes and known.status == pb.FILESYSTEM_STATUS_READY:
+            if leave_metadata:
+                raise FailedPrecondition(
+                    "only its metaservers know whether it holds files",
+                    where=name,
+                    todo="To delete it anyway, add --yes",
+                )
             _refuse_unless_empty(await administration.usage(cluster, name), name)
         await administration.delete(cluster, name, leave_objects=leave_objects, leave_metadata=leave_metadata)
 

@@ -201,12 +201,15 @@ class Write(Request, tag=12):
 
 
 class LateWrite(Request, tag=25):
-    """A `Write` of a mount whose programs are gone, for the content of this version and origin only: ESTALE for
-    another. EBUSY: another mount has a lock of the file."""
+    """A `Write` of a mount whose programs are gone, for a file of this version, origin, mode and owner only, and
+    without capabilities, which the kernel takes before a write: else ESTALE. EBUSY: another mount has a lock of it."""
 
     write: Write
     version: Number
     origin: Number
+    mode: Word
+    uid: Word
+    gid: Word
 
 
 class Append(Request, tag=13):

@@ -58,7 +58,11 @@ def _changed_since(partition: Partition, inode: Inode, records: list[Record], or
 
 def late_write(partition: Partition, wanted: LateWrite) -> Reply:
     inode = partition.inode(wanted.write.node)
-    if (inode.version, inode.origin) != (wanted.version, wanted.origin):
+    if (
+        (inode.version, inode.origin) != (wanted.version, wanted.origin)
+        or (inode.mode, inode.uid, inode.gid) != (wanted.mode, wanted.uid, wanted.gid)
+        or partition.get(keys.key(keys.XATTR, inode.node) + b"security.capability") is not None
+    ):
         refuse(errno.ESTALE)
     return write(partition, wanted.write)
 

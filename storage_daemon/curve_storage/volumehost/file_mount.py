@@ -148,7 +148,7 @@ class FileMount(Served):
             process.kill()
             await process.end(STOP)
         with suppress(OSError):  # again at its end
-            self._leave_behind(staged=True)
+            self._leave_behind(staged=True, last=False)
         self._failure = "the mount is lost: the node was restarted, or data process and keeper ended together"
 
     async def _keep_served(self) -> None:
@@ -166,7 +166,8 @@ class FileMount(Served):
     async def _tear_down(self) -> None:
         """Remove all there is, in an order in which nothing waits for a process that is gone."""
         if self.state.served and not self.released:
-            self._save(served=False)  # no host starts a successor from here on
+            with suppress(OSError):  # a full disk must not keep the mount
+                self._save(served=False)  # no host starts a successor from here on
         found = self.mounted()
         if found:
             abort.abort(found[0].device[1])
@@ -176,7 +177,7 @@ class FileMount(Served):
             await process.end(CLOSE)
         await self._keeper.delete(self._kept)
         try:
-            self._leave_behind(staged=self._failure is not None)
+            self._leave_behind(staged=self._failure is not None, last=True)
         except OSError as error:  # a full disk must not keep the mount
             self._log.error("what a mount has not sent cannot be saved, and is lost", reason=str(error))
         if visible(self._mount_point, mounts()) in found:
@@ -190,12 +191,18 @@ class FileMount(Served):
         self._gone.set()
         self._on_gone(self)
 
-    def _leave_behind(self, *, staged: bool) -> None:
-        """What outlives it, when no data process does. staged: also what was neither closed nor synced. Raises
-        OSError."""
+    def _leave_behind(self, *, staged: bool, last: bool) -> None:
+        """What outlives it, when no data process does. staged: also what was neither closed nor synced. last: its
+        folder is not needed any more. Raises OSError."""
         shelf.put(self._config.caches, self._folder / shelf.CACHE, self.state.id, self._clock.wall())
-        if not self.released:
-            self._salvages.take(self._folder, self.state, ("journals", "staged") if staged else ("journals",))
+        parts = ("journals", "staged") if staged else ("journals",)
+        try:
+            if not self.released:
+                self._salvages.take(self._folder, self.state, parts)
+        except OSError:
+            if not last:
+                raise
+            self._salvages.take_with_folder(self._folder, self.state, parts)
 
     def _save(self, **changes: Any) -> None:
         self.state = msgspec.structs.replace(self.state, **changes)

@@ -156,6 +156,8 @@ class FileMounts:
 
     async def _release(self, number: int) -> None:
         """No data process has told the MDS."""
+        if number in self._salvages.unreadable:
+            return  # the next host may be able to save it
         await self._salvages.ended(number)
         while True:
             try:

@@ -34,16 +34,19 @@ _log = logs.get("salvage")
 
 
 class Salvages:
-    """pending: by the mount's id."""
+    """pending, unreadable: by the mount's id."""
 
     def __init__(self, config: VolumeHostConfig) -> None:
         self.pending: dict[int, MountState] = {}
+        self.unreadable: set[int] = set()
         self._config = config
         self._tasks: dict[int, asyncio.Task[None]] = {}
 
     def start(self) -> list[str]:
         """Goes on with those of a host before this one; a sentence for each that cannot be read."""
         problems = []
+        with suppress(OSError):  # while there is room
+            self._config.salvage.mkdir(mode=0o700, exist_ok=True)
         for folder in sorted(self._config.salvage.glob("[0-9a-f]" * 16)):
             try:
                 if (state := mount_state.load(folder)) is None:
@@ -51,6 +54,7 @@ class Salvages:
                 else:
                     self._begin(state)
             except (CurveError, OSError) as error:
+                self.unreadable.add(int(folder.name, 16))
                 problems.append(f"what the mount {folder.name} has left: {error}")
                 _log.error("what a lost mount has left cannot be saved", folder=str(folder), reason=str(error))
         return problems
@@ -67,6 +71,17 @@ class Salvages:
         for part in left:
             (folder / part).rename(gathered / part)
         gathered.rename(self._config.salvage / state.name)
+        self._begin(state)
+
+    def take_with_folder(self, folder: Path, state: MountState, parts: Sequence[str]) -> None:
+        """When `take` has failed and the mount's folder is to go: that has a state already, so this needs no room."""
+        for each in folder.iterdir():
+            if each.is_dir() and each.name not in (*parts, _GATHERED):
+                shutil.rmtree(each, ignore_errors=True)
+        for part in parts:
+            with suppress(FileNotFoundError):
+                (folder / _GATHERED / part).rename(folder / part)
+        folder.rename(self._config.salvage / state.name)
         self._begin(state)
 
     async def ended(self, mount: int) -> None:

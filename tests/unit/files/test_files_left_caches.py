@@ -136,6 +136,17 @@ async def test_a_version_of_a_lost_journal_is_not_taken_for_that_of_another_moun
     assert await cache.read(theirs, PIECE, 2 * PIECE) is None
 
 
+@pytest.mark.parametrize("knows_before", [False, True])
+async def test_nor_does_its_own_mount_write_on_top_of_it(tmp_path: Path, knows_before: bool) -> None:
+    """A successor has found the journal damaged."""
+    lost, real, after = version(1, len(DATA)), version(1, len(DATA)), version(2, len(DATA))
+    lost.origin = 5
+    await Cache(tmp_path, LIMITS, Owner("one", 1)).written(None, lost, [(0, len(DATA))], lambda a, n: DATA[a : a + n])
+    cache = Cache(tmp_path, LIMITS, Owner("one", 1))
+    await cache.written(real if knows_before else None, after, [(0, 4)], lambda *_: b"more")
+    assert await cache.read(after, PIECE, 2 * PIECE) is None
+
+
 async def test_a_mirror_that_has_parts_of_a_later_version_is_not_inherited(world: Any) -> None:
     world.cache_size = LIMITS.size
     reader, writer = world.mount(1), world.mount(2)

@@ -248,3 +248,30 @@ def test_a_line_of_a_journal_counts_only_in_its_own_place(tmp_path: Path) -> Non
     for rest in (data[2 * size :], data[:size], *others):
         journal.path.write_bytes(data[:size] + rest)
         assert len(journal.read()) == 1
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"mode": 0o4755}, {"mode": 0o444}, {"uid": 7}, {"gid": 7}, {"name": b"security.capability", "value": b"all"}],
+)
+async def test_nothing_lands_in_a_file_that_has_got_other_rights_since(world: Any, change: Any) -> None:
+    await three_stages(world)
+    await world.mount(2).files.change(
+        world.node, (r.SetXattr if "name" in change else r.SetAttributes)(world.node, time=1, **change), 0
+    )
+    assert len(await save(world)) == 3 and await content(world) == part(0)
+
+
+async def test_writes_do_not_outlive_the_chmod_before_them(world: Any, mount: Any) -> None:
+    """That may have hidden the file, or taken setuid from it."""
+    lost = await mount(3)
+    world.node = await lost.make(await lost.busy_in(b"busy"), b"file")
+    await lost.behind.sync(ROOT)
+    lost.link.up.clear()
+    inode = (await lost.do(world.node, r.SetAttributes(world.node, 1, mode=0o600))).inode
+    lost.behind.stop()
+    files = world.mount(1).files
+    files.opened(1, inode, os.O_RDWR)
+    await files.write(2, world.node, 0, memoryview(b"secret"), 0)
+    world.wait(20)
+    assert len(await save(world)) == 1 and await content(world) == b""

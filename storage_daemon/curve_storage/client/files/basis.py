@@ -8,13 +8,14 @@ from typing import Final, NamedTuple
 
 from curve_storage.files.model import Inode
 
-_FORM: Final = Struct("<QQQqqQQ")
+_FORM: Final = Struct("<QQQqqQQIII")
 _UNKNOWN: Final = -1
 
 
 class Basis(NamedTuple):
-    """session, node, number, time (of its first write): which stage. version, origin: of the content before it, as in
-    `Inode`, when that is known. follows: the `tag` of the stage that was before it when it began; 0: none."""
+    """session, node, number, time (of its first write): which stage. version, origin, mode, uid, gid: of the file
+    before it, as in `Inode`, when that is known. follows: the `tag` of the stage that was before it when it began; 0:
+    none."""
 
     session: int
     node: int
@@ -23,13 +24,18 @@ class Basis(NamedTuple):
     version: int = _UNKNOWN
     origin: int = 0
     follows: int = 0
+    mode: int = 0
+    uid: int = 0
+    gid: int = 0
 
     @property
     def known(self) -> bool:
         return self.version != _UNKNOWN
 
     def on(self, inode: Inode | None) -> Basis:
-        return self if inode is None else self._replace(version=inode.version, origin=inode.origin)
+        if inode is None:
+            return self
+        return self._replace(version=inode.version, origin=inode.origin, mode=inode.mode, uid=inode.uid, gid=inode.gid)
 
     def gives(self, inode: Inode, commands: int) -> bool:
         """Whether that content is this one after so many commands of the mount, with nobody else's between."""

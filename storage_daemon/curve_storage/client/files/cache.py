@@ -109,7 +109,10 @@ class Cache:
         node, stamp = after.node, Stamp.of(after)
 
         def advance() -> None:
-            file = self._own(node, None if before is None else Stamp.of(before))
+            known = None if before is None else Stamp.of(before)
+            file = self._own(node, known)
+            if file is not None and file.stamp != known and file.stamp.origin not in (0, stamp.origin):
+                file = None  # it may be of a journal that was lost
             if file is not None and file.stamp.version >= stamp.version:
                 return
             # One long stream of writes is not to push out everything else.

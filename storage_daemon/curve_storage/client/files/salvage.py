@@ -104,7 +104,8 @@ class _File:
             raise _Refused("writes before them are missing, or it is not known what they were written on")
         for ranges in batches_of(stage):
             records = await all_or_undone((self._record(stage, *each) for each in ranges), self._undo)
-            command = LateWrite(Write(self._node, records, stage.time), basis.version, basis.origin)
+            write = Write(self._node, records, stage.time)
+            command = LateWrite(write, basis.version, basis.origin, basis.mode, basis.uid, basis.gid)
             try:
                 inode = (await self._partitions.change(self._node, command, stage.name(ranges))).inode
             except OSError as error:

@@ -1,0 +1,74 @@
+"""What a lost mount has left is not given up for a fault of the node that may pass."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+from curve_storage.clock import SystemClock
+from curve_storage.errors import Unavailable
+from curve_storage.volumehost import mount_state
+from curve_storage.volumehost.config import VolumeHostConfig
+from curve_storage.volumehost.file_mounts import FileMounts
+from curve_storage.volumehost.mount_state import STATE, UNRELEASED, MountState
+from curve_storage.volumehost.packet_client import KeeperClient
+
+LOST = MountState(1, "shared", "/no/such/place", served=True, generation=1)
+
+
+@asynccontextmanager
+async def started(config: VolumeHostConfig, asked: list[None]) -> AsyncIterator[FileMounts]:
+    """asked: grows with each call for the MDS."""
+
+    def mds() -> NoReturn:
+        asked.append(None)
+        raise Unavailable("there is no MDS")
+
+    mounts = FileMounts(config, KeeperClient(config.keeper), SystemClock(), mds)
+    mounts.spare.close()
+    try:
+        await mounts.start()
+        yield mounts
+    finally:
+        await mounts.stop()
+
+
+async def test_a_full_disk_loses_nothing(tmp_path: Path) -> None:
+    config, asked = VolumeHostConfig(root=tmp_path, node="node"), list[None]()
+    mount_state.save(folder := config.mounts / LOST.name, LOST)
+    for part in ("journals", "staged"):
+        (folder / part).mkdir()
+        (folder / part / "0.1").write_text(part)
+    for each in (folder, folder / "salvage"):
+        each.mkdir(exist_ok=True)
+        (each / f"{STATE}.new").symlink_to("/dev/full")
+    keeper = [sys.executable, "-m", "curve_storage.volumehost.keeper", "--socket", str(config.keeper)]
+    with subprocess.Popen(keeper) as process:
+        try:
+            async with asyncio.timeout(30), started(config, asked) as mounts:
+                while mounts.all:
+                    await asyncio.sleep(0.01)
+        finally:
+            process.kill()
+    left = config.salvage / LOST.name
+    assert [each.read_text() for each in sorted(left.glob("*/0.1"))] == ["journals", "staged"]
+    assert mount_state.load(left) == LOST and not asked
+
+
+@pytest.mark.parametrize("left", [False, True])
+async def test_a_mount_is_not_released_while_what_it_has_left_cannot_be_read(tmp_path: Path, left: bool) -> None:
+    config, asked = VolumeHostConfig(root=tmp_path, node="node"), list[None]()
+    config.mounts.mkdir()
+    (config.mounts / (LOST.name + UNRELEASED)).touch()
+    if left:
+        mount_state.save(config.salvage / LOST.name, MountState(1, "shared", "/mnt", version=2))
+    async with started(config, asked):
+        await asyncio.sleep(0)
+        assert bool(asked) != left
