@@ -1,7 +1,7 @@
 """The shared file system beside the machine's own: `python -m bench.files [--rows creates,reads] [--scale 0.1]`.
 
 Each job runs on what it is compared with, and in a mount of a playground whose store is a directory of the same disk.
-Only the ratios mean something. The goals are meant for scale 1.
+The daemons run in compiled form, as in the image. Only the ratios mean something. The goals are meant for scale 1.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ import asyncio
 import json
 import os
 import signal
+import subprocess
 import sys
-from collections.abc import Iterator
+import tempfile
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -22,6 +24,7 @@ from bench import files_jobs as jobs
 from bench import output
 from bench.history import ROOT
 from bench.peers import files as peers
+from bench.peers import libfuse
 from bench.rig import Rig, progress, require, rig, workspace
 from curve_storage.cli.connect import volume_host
 from curve_storage.cli.playground import PlaygroundOptions
@@ -161,6 +164,30 @@ class Bench:
         for what, theirs in peers.rates(system, self._commands, self._directory).items():
             yield Row(what, system, "1/min", self._rates[what], theirs, 3)
 
+    def ceiling(self) -> Iterator[Row]:
+        """What is left of the goals for any FUSE file system: see `libfuse`. With the programs that have run so far."""
+        count = min(self._scaled(20_000), libfuse.MOST_FILES)
+
+        def creates(at_once: int, place: Path) -> float:
+            return jobs.creates(place / "creates", count, at_once, "never")
+
+        def listing(place: Path) -> float:
+            jobs.make(place / "listed", count)
+            return jobs.listing(place / "listed", count)
+
+        works: list[tuple[str, Callable[[Path], float], str, float]] = [
+            *((f"creates by {n}", partial(creates, n), "files/s", 0.4) for n in (1, 4)),
+            ("ls -l, cold", listing, "files/s", 0.3),
+            *((what, partial(jobs.program, command), "1/min", 0.4) for what, command in self._commands.items()),
+        ]
+        for what, work, unit, goal in works:
+            ours, theirs = [], []
+            for _ in range(3):
+                with libfuse.mounted(self._directory) as mount:
+                    ours.append(work(mount))
+                theirs.append(work(Path(tempfile.mkdtemp(dir=self._local))))
+            yield Row(f"not Curve, FUSE in C and memory: {what}", "local", unit, median(ours), median(theirs), goal)
+
     def takeover(self) -> Iterator[Row]:
         device, file = self._cluster.attach("fuse", 1), self._ours / "taken over"
         file.touch()
@@ -190,7 +217,20 @@ class Bench:
         return int(next(each.pid for each in listed.mounts if each.path == str(path)))
 
 
-ROWS = ("creates", "waited", "listing", "writes", "small", "reads", "git", "tar", "pip", "takeover", "memory")
+ROWS = (
+    "creates",
+    "waited",
+    "listing",
+    "writes",
+    "small",
+    "reads",
+    "git",
+    "tar",
+    "pip",
+    "ceiling",
+    "takeover",
+    "memory",
+)
 
 
 def main() -> None:
@@ -201,12 +241,16 @@ def main() -> None:
     parser.add_argument(
         "--peers", type=output.some_of(peers.PACKAGES), default=[], help="gluster,cephfs: git, tar and pip there, too"
     )
+    parser.add_argument("--pure", action="store_true", help="the daemons as pure Python")
     parser.add_argument("--dir", type=Path, help="on the disk to be measured; default: that of temporary files")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "files.json")
     options = parser.parse_args()
     require("git", "tar")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.chdir(ROOT)  # `-m bench…` in a peer's sandbox finds its modules here
+    if not options.pure:
+        subprocess.run(["make", "-s", "compiled"], check=True)
+        os.environ["PYTHONPATH"] = str(ROOT / "build" / "compiled")
     say, rows = progress(), []
     with workspace(options.dir, say) as directory, rig(directory, say, pool_size=2 * GiB) as cluster:
         bench = Bench(cluster, directory, options)
@@ -221,7 +265,7 @@ def main() -> None:
         goal = f"{'≤' if row.less_is_better else '≥'} {row.goal:g}"
         figures = f"{row.ours:,.1f}", f"{row.theirs:,.1f}", row.unit, f"{row.ratio:.2f}", goal
         table.add_row(row.what, row.beside, *figures, "met" if row.met else "missed")
-    output.console(130).print(table)
+    output.console(150).print(table)
 
 
 if __name__ == "__main__":

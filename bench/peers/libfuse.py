@@ -1,0 +1,51 @@
+"""What FUSE itself allows on this machine: libfuse's example in C, on files in memory. It keeps nothing and tells
+nobody, so no file system that answers the same requests of the kernel is much faster."""
+
+from __future__ import annotations
+
+import os
+import resource
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from bench.files_jobs import run
+from bench.peers.installation import install
+from bench.peers.sandbox import die_with_parent
+
+MOST_FILES = 15_000
+"""It keeps a descriptor of each."""
+_SOURCE = Path("/usr/share/doc/libfuse3-dev/examples/passthrough_ll.c")
+_START = 10.0
+
+
+def _start() -> None:
+    die_with_parent()
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
+@contextmanager
+def mounted(directory: Path) -> Iterator[Path]:
+    """A new one below this directory. Raises RuntimeError, CalledProcessError."""
+    program = directory / "passthrough_ll"
+    if not program.exists():
+        install({"libfuse3-dev", "gcc"})
+        run("gcc", "-O2", "-I/usr/include/fuse3", _SOURCE, "-lfuse3", "-o", program)
+    memory, mount = (Path(tempfile.mkdtemp(dir=directory)) for _ in range(2))
+    with ExitStack() as stack:
+        run("mount", "-t", "tmpfs", "none", memory)
+        stack.callback(run, "umount", memory)
+        options = f"source={memory},default_permissions,xattr"
+        server = subprocess.Popen([program, "-f", "-s", "-o", options, mount], preexec_fn=_start)
+        stack.callback(server.wait)
+        stack.callback(server.terminate)
+        deadline = time.monotonic() + _START
+        while not os.path.ismount(mount):
+            if server.poll() is not None or time.monotonic() > deadline:
+                raise RuntimeError(f"{program} has mounted nothing, see above")
+            time.sleep(0.01)
+        yield mount
