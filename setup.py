@@ -13,14 +13,19 @@ import sys
 from setuptools import setup
 
 HOT = {
+    "": "errand",
     "attach": "device nbd_protocol nbd_server volume_file",
     "chunkserver": "chunk_directory chunk_file commands copyset joined_checksum reading service statistics writers",
     "client": "datapath group_caller health ordering segments sequence throttle vectors volume",
+    "client.files": "behind cargo content extents filesystem handles held lease lease_policy locking open_file"
+    " partitions staging",
     "consensus": "api codec disk disk_wait engine entry group host host_state log log_copies log_end log_group"
     " log_record log_scan log_segment log_sync peers raft raft_clock raft_election raft_follower raft_hibernation"
     " raft_leadership raft_log raft_membership raft_messages raft_outbox raft_output raft_pace raft_progress"
     " raft_quorum raft_reads raft_replication raft_transfer",
-    "fuse": "abi dispatch session statistics",
+    "filemount": "listed passthrough privileges replies requests sizes",
+    "fuse": "abi buffers dispatch request session statistics",
+    "metadata": "attributes contents journaled keys leases names partition queries",
     "telemetry": "latencies",
     "wire": "channel frame messages receiver server",
 }
@@ -31,7 +36,7 @@ if os.environ.get("CURVE_COMPILE") == "1" and {"bdist_wheel", "build_ext"} & set
     from mypyc.build import mypycify
 
     sources = [
-        f"storage_daemon/curve_storage/{package}/{module}.py"
+        os.path.join("storage_daemon/curve_storage", *package.split("."), f"{module}.py")
         for package, modules in HOT.items()
         for module in modules.split()
     ]

@@ -59,6 +59,7 @@ COMPILED_PATHS = (
     *(f"tests/unit/{package}" for package in ("attach", "chunkserver", "client", "consensus", "fuse", "wire")),
     "tests/unit/objectserver",
     "tests/unit/compiled",
+    "tests/unit/test_errand.py",
     "tests/real/attach",
     "tests/real/chunkserver/test_chunkserver_processes.py",
     "tests/real/fuse",
@@ -85,7 +86,7 @@ STAGES = (
     ),
     Stage("services", "etcd, MDS, chunkservers, FUSE, csi-sanity", SERVICES, 1500, 2, whole=True, again=True),
     Stage("real", "playgrounds, volumes on loop devices, chaos", PLAYGROUNDS, 3000, again=True),
-    Stage("files", "the shared file system, in two mounts", ("tests/real/files",), 1500, again=True),
+    Stage("files", "the shared file system, in two mounts", ("tests/real/files",), 1500, compiled=True, again=True),
     Stage("box", "a real Kubernetes of three nodes", ("e2e/tests",), 2400, again=True),
 )
 

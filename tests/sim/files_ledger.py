@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 from files_history import FileHistory, Silence
 
-from curve_storage.files.model import LARGEST, ROOT, Entry, Inode, Record
-from curve_storage.files.requests import HEAD, Head, LateWrite, Replay, decode_command, decode_reply
+from curve_storage.files.model import INLINE, LARGEST, ROOT, Entry, Inode, Record
+from curve_storage.files.requests import HEAD, Head, LateWrite, Replay, Write, decode_command, decode_reply
 from curve_storage.metadata import contents, keys
 from curve_storage.metadata.partition import Partition, decode_inode
 
@@ -51,6 +51,8 @@ class Ledger:
             self._hear(head.session, partition.state.clock)
             if isinstance(command := decode_command(payload), Replay):
                 self.world.counts["changes behind"] += len(command.changes)
+                written = [one for each in command.changes if isinstance(each, Write) for one in each.records]
+                self.world.counts["cargo kept"] += sum(bool(one.data) and one.end > INLINE for one in written)
                 self.world.counts["journals refused"] += bool(decode_reply(result).errno)
             elif isinstance(command, LateWrite):
                 self.world.counts["late writes refused" if decode_reply(result).errno else "late writes"] += 1

@@ -24,7 +24,7 @@ from curve_storage.fuse.abi import RENAME_EXCHANGE, RENAME_NOREPLACE
 KEEP = 20
 """Seconds for which files without a name stay."""
 _FILES, _DIRECTORIES = (b"a", b"b", b"c"), (b"x", b"y")
-_SIZES = (64, 64, 5000, 20000)
+_SIZES = (64, 5000, 20000, 20000)
 """Of what is written at once: the last makes an object."""
 _MADE_WITH = (0o644, 0o755, 0o777)
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from mutations import FILES, mutation
 
+from curve_storage import errand
 from curve_storage.client.files import staging
 from curve_storage.client.files.behind import WriteBehind
 from curve_storage.client.files.chores import Chores
@@ -14,8 +15,9 @@ from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.journal import Journal
 from curve_storage.client.files.lease import Lease
 from curve_storage.client.files.locking import Locking
-from curve_storage.client.files.objects import RecordObjects
+from curve_storage.client.files.objects import RecordObjects, checksums_of
 from curve_storage.errors import Unavailable
+from curve_storage.files.model import Objects, Record
 from curve_storage.metadata import keys, locks, partition, sessions
 from curve_storage.metadata.partition import NOBODY, Occupied, Partition
 from curve_storage.metaserver.engine import Frozen
@@ -73,7 +75,7 @@ def objects_are_stored_on_trust(patch: pytest.MonkeyPatch) -> None:
     original = RecordObjects._patiently
 
     async def patiently(self: Any, attempt: Any) -> Any:
-        if "put" not in attempt.__code__.co_names:
+        if "_put" not in attempt.__code__.co_names:
             return await original(self, attempt)
         try:
             return await attempt()
@@ -201,6 +203,18 @@ def leases_are_trusted_for_ever(patch: pytest.MonkeyPatch) -> None:
 @mutation("A lease ends after a moment, although its mount is heard", FILES)
 def leases_end_early(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(partition, "LEASE_TTL", 0.3)
+
+
+@mutation("A journal names the object of a closed file before the store has it", FILES)
+def cargo_is_unloaded_on_trust(patch: pytest.MonkeyPatch) -> None:
+    original = RecordObjects.store_data
+
+    async def store_data(self: Any, node: int, record: Record) -> Record:
+        objects = Objects(self._session, self._count + 1, checksums_of(record.data))
+        errand.begin(original(self, node, record))
+        return Record(record.offset, record.length, objects)
+
+    patch.setattr(RecordObjects, "store_data", store_data)
 
 
 @mutation("A journal that was refused is lost without a word", FILES, "node cut off")

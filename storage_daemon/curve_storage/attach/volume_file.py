@@ -22,8 +22,8 @@ from curve_storage.fuse.ops import (
     FilesystemSpace,
     Opened,
     Operations,
-    Request,
 )
+from curve_storage.fuse.request import Request
 from curve_storage.units import BLOCK_SIZE
 
 FILE_NAME: Final = "volume"

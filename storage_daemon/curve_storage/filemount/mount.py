@@ -16,6 +16,7 @@ from curve_storage.client.files.administration import check_store
 from curve_storage.client.files.behind import WriteBehind
 from curve_storage.client.files.cache import Cache, Limits
 from curve_storage.client.files.cached_file import Owner
+from curve_storage.client.files.cargo import Cargo
 from curve_storage.client.files.chores import Chores
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.grant import FileGrant
@@ -23,7 +24,7 @@ from curve_storage.client.files.objects import RecordObjects
 from curve_storage.client.stall import StallMonitor
 from curve_storage.errors import CurveError, Fenced
 from curve_storage.filemount.passthrough import Passthrough, Policy
-from curve_storage.filemount.requests import FileRequests
+from curve_storage.filemount.requests import HANDLERS, FileRequests
 from curve_storage.files.requests import Leave, Renew
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Operations
@@ -82,7 +83,7 @@ class Mount:
         filesystem.start(self._grant.keep())
         self._chores = Chores(filesystem)
         await self._chores.begin()
-        await self._partitions.recover(folder, take_leases=not in_step)
+        await self._partitions.recover(folder, Cargo(self._objects, self._cluster.clock), take_leases=not in_step)
         if self._read_only and policy == "unwritable":
             policy = "always"
         passthrough = Passthrough(filesystem, cache, folder / "passed", device, policy, limits.free if writes else None)
@@ -125,7 +126,7 @@ class Mount:
         try:
             for first in partitions.firsts:
                 await partitions.change(first, Renew())
-            await partitions.recover(folder, take_leases=False)
+            await partitions.recover(folder, Cargo(self._objects, self._cluster.clock), take_leases=False)
             await salvage.staged_writes(folder / "staged", partitions, self._objects)
             for first in partitions.firsts:
                 await partitions.change(first, Leave())
@@ -159,5 +160,5 @@ class LostMount(Operations):
     """For a mount that has no file system any more: its users must get errors, not silence."""
 
     ordinary = (errno.ESTALE,)
-    handlers = dict.fromkeys({*FileRequests.handlers, abi.Opcode.FSYNC, abi.Opcode.FALLOCATE}, _stale)
+    handlers = dict.fromkeys({*HANDLERS, abi.Opcode.FSYNC, abi.Opcode.FALLOCATE}, _stale)
     read = write = _stale  # type: ignore[assignment]

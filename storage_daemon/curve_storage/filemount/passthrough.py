@@ -40,6 +40,8 @@ LEAST: Final = MiB
 """Bytes of a file. Smaller ones are read sooner than a backing file is set up."""
 BUSY_AFTER: Final = 2.0
 """Seconds that an open for reading and writing waits."""
+_PASSTHROUGH: Final = int(abi.Init.PASSTHROUGH)
+_KILLPRIV: Final = int(abi.Init.HANDLE_KILLPRIV_V2)
 _LOOK_EVERY: Final = 2.0
 _NEVER: Final = (errno.EPERM, errno.ELOOP, errno.ENOTTY, errno.EOPNOTSUPP)
 _NOT_PLAIN: Final = os.O_ACCMODE | os.O_DIRECT | os.O_APPEND
@@ -96,10 +98,10 @@ class Passthrough:
         try:
             while (passed := self._passed.get(node)) is not None and flags & os.O_ACCMODE == os.O_RDWR:
                 await self._wait_out(node, handle, passed)
-            if passed is None and granted & abi.Init.PASSTHROUGH.value:
+            if passed is None and granted & _PASSTHROUGH:
                 if not flags & _NOT_PLAIN:
                     passed = self._begin(node)
-                elif granted & abi.Init.HANDLE_KILLPRIV_V2.value:  # else each write would ask for capabilities
+                elif granted & _KILLPRIV and self.drafts.free is not None:  # else each write would ask for capabilities
                     passed = self._begin_draft(node, flags)
             if passed is None:
                 return None

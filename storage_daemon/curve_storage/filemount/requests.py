@@ -11,7 +11,8 @@ import fcntl
 import os
 import stat
 from collections import deque
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
 
 from curve_storage.client.files.filesystem import Filesystem, may_write
 from curve_storage.client.files.locking import Locking, to_its_end
@@ -23,7 +24,8 @@ from curve_storage.files import requests as r
 from curve_storage.files.model import LARGEST, Inode, Lock
 from curve_storage.fuse import abi, handshake
 from curve_storage.fuse.abi import Init, Opcode, SetAttr
-from curve_storage.fuse.ops import Buffer, Operations, Request
+from curve_storage.fuse.ops import Buffer, Operations
+from curve_storage.fuse.request import Request
 
 _DOT, _DOT_DOT = 1, 2
 """Their positions in a listing."""
@@ -33,6 +35,21 @@ _CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
 _NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
 _SECOND_COMMAND: Final = 1 << 61
 """In the name of a request's second command: above the kernel's names, and below those of stages."""
+_LABEL: Final = b"security.selinux"
+"""A mount has one label for all, as with every FUSE. Told that there are none, `ls -l` does not ask each file."""
+_MISSING: Final = (errno.ENOENT, errno.ESTALE)
+# Plain numbers: each operation on a member of a flag makes a new one.
+_MODE: Final = int(SetAttr.MODE)
+_UID: Final = int(SetAttr.UID)
+_GID: Final = int(SetAttr.GID)
+_SIZE: Final = int(SetAttr.SIZE)
+_ATIME: Final = int(SetAttr.ATIME)
+_MTIME: Final = int(SetAttr.MTIME)
+_ATIME_NOW: Final = int(SetAttr.ATIME_NOW)
+_MTIME_NOW: Final = int(SetAttr.MTIME_NOW)
+_KILLPRIV: Final = int(Init.HANDLE_KILLPRIV_V2)
+_KEEP_CACHE: Final = int(abi.Open.KEEP_CACHE)
+_DIRECT_IO: Final = int(abi.Open.DIRECT_IO)
 
 
 def _error(number: int) -> OSError:
@@ -53,15 +70,16 @@ class FileRequests(Operations):
     wanted = (handshake.WANTED & ~Init.EXPLICIT_INVAL_DATA) | (
         Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
         | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP | Init.PASSTHROUGH
+        | Init.HANDLE_KILLPRIV_V2
     )  # fmt: skip
+    errands = True
     ordinary = frozenset(errno.errorcode) - {errno.EIO}
     patience = r.LEASE_TTL + 5  # longer than any wait while the cluster works
 
     def __init__(self, filesystem: Filesystem, passthrough: Passthrough | None = None) -> None:
+        self.handlers = HANDLERS
         self.granted = 0
         self._passthrough = passthrough
-        if passthrough is not None and passthrough.drafts.free is not None:
-            self.wanted |= Init.HANDLE_KILLPRIV_V2
         self._files = filesystem
         self._partitions = filesystem.partitions
         self._locking = Locking(filesystem)
@@ -77,24 +95,24 @@ class FileRequests(Operations):
 
     # ---- names
 
-    async def _lookup(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _lookup(self, request: Request, node: int, body: memoryview) -> bytes | int:
         """In a directory that another mount has removed, ESTALE lets the kernel walk the path anew. A thread that
         comes again has the directory itself, not its name."""
-        try:
-            inode = self._told(await self._files.ask(node, r.Lookup(node, _names(body)[0])))
-        except OSError as error:
-            if error.errno != errno.ESTALE:
-                raise
-            if (request.pid, node) in self._sent_back:
-                raise _error(errno.ENOENT) from None
+        reply = await self._partitions.ask(node, r.Lookup(node, _names(body)[0]), expected=_MISSING)
+        if reply.errno == errno.ESTALE and (request.pid, node) not in self._sent_back:
             self._sent_back.append((request.pid, node))
-            raise
+            return errno.ESTALE
+        if reply.errno:
+            return errno.ENOENT
+        inode = self._told(self._files.view(reply.inode))
         return replies.entry(inode, valid=self._sizes.valid(inode))
 
     async def _make(
-        self, request: Request, parent: int, name: bytes | None, mode: int, umask: int, **more: int | bytes
-    ) -> Inode:
-        command = r.Make(parent, name, mode, umask, request.uid, request.gid, self._files.now(), **more)  # type: ignore[arg-type]
+        self, request: Request, parent: int, name: bytes | None, mode: int, umask: int,
+        *, device: int = 0, target: bytes = b"", or_open: bool = False,
+    ) -> Inode:  # fmt: skip
+        now = self._files.now()
+        command = r.Make(parent, name, mode, umask, request.uid, request.gid, now, device, target, or_open)
         return self._told(await self._files.change(parent, command, request.unique))
 
     async def _mknod(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -191,18 +209,18 @@ class FileRequests(Operations):
 
     async def _setattr(self, request: Request, node: int, body: memoryview) -> bytes:
         valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
-        if self.granted & Init.HANDLE_KILLPRIV_V2.value:
+        if self.granted & _KILLPRIV:
             await privileges.before_setattr(self._files, node, valid, request.uid)
         now = self._files.now()
         command = r.SetAttributes(
             node,
             now,
-            mode if valid & SetAttr.MODE else None,
-            uid if valid & SetAttr.UID else None,
-            gid if valid & SetAttr.GID else None,
-            size if valid & SetAttr.SIZE else None,
-            now if valid & SetAttr.ATIME_NOW else _time(atime, ans) if valid & SetAttr.ATIME else None,
-            now if valid & SetAttr.MTIME_NOW else _time(mtime, mns) if valid & SetAttr.MTIME else None,
+            mode if valid & _MODE else None,
+            uid if valid & _UID else None,
+            gid if valid & _GID else None,
+            size if valid & _SIZE else None,
+            now if valid & _ATIME_NOW else _time(atime, ans) if valid & _ATIME else None,
+            now if valid & _MTIME_NOW else _time(mtime, mns) if valid & _MTIME else None,
         )
         inode = await self._files.alter(request.unique, command)
         self._files.refuse_replaced(inode)
@@ -210,14 +228,13 @@ class FileRequests(Operations):
             await self._follow(node)
         return replies.attributes(self._told(inode))
 
-    async def _getxattr(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _getxattr(self, request: Request, node: int, body: memoryview) -> bytes | int:
         name = _xattr_name(body, abi.XATTR_SIZE.size)
-        if self._listed.has_none(node):
-            raise _error(errno.ENODATA)
-        return _sized(await self._files.xattr(node, name), body)
+        value = None if self._listed.has_none(node) else await self._files.xattr(node, name)
+        return errno.ENODATA if value is None else _sized(value, body)
 
     async def _listxattr(self, request: Request, node: int, body: memoryview) -> bytes:
-        names = [] if self._listed.has_none(node) else (await self._files.xattr(node, None)).split(b"\0")[:-1]
+        names = [] if self._listed.has_none(node) else (await self._files.xattr(node, None) or b"").split(b"\0")[:-1]
         return _sized(b"".join(n + b"\0" for n in names if not (request.uid and n.startswith(b"trusted."))), body)
 
     async def _setxattr(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -341,28 +358,49 @@ class FileRequests(Operations):
     async def _setlkw(self, request: Request, node: int, body: memoryview) -> bytes:
         return await self._setlk(request, node, body, wait=True)
 
-    handlers = {
-        Opcode.LOOKUP: _lookup, Opcode.MKNOD: _mknod, Opcode.MKDIR: _mkdir, Opcode.SYMLINK: _symlink,
-        Opcode.CREATE: _create, Opcode.TMPFILE: _tmpfile, Opcode.LINK: _link, Opcode.UNLINK: _unlink,
-        Opcode.RMDIR: _rmdir, Opcode.RENAME: _rename, Opcode.RENAME2: _rename2, Opcode.READLINK: _readlink,
-        Opcode.READDIR: _readdir, Opcode.READDIRPLUS: _readdirplus, Opcode.GETATTR: _getattr, Opcode.SETATTR: _setattr,
-        Opcode.GETXATTR: _getxattr, Opcode.LISTXATTR: _listxattr, Opcode.SETXATTR: _setxattr,
-        Opcode.REMOVEXATTR: _removexattr, Opcode.STATFS: _statfs, Opcode.OPEN: _open, Opcode.FLUSH: _flush,
-        Opcode.LSEEK: _lseek, Opcode.GETLK: _getlk, Opcode.SETLK: _setlk, Opcode.SETLKW: _setlkw,
-        Opcode.FSYNCDIR: _fsyncdir,
-    }  # fmt: skip
+
+HANDLERS: Final[dict[int, Callable[[Any, Request, int, memoryview], Awaitable[bytes | int]]]] = {
+    Opcode.LOOKUP: FileRequests._lookup,
+    Opcode.MKNOD: FileRequests._mknod,
+    Opcode.MKDIR: FileRequests._mkdir,
+    Opcode.SYMLINK: FileRequests._symlink,
+    Opcode.CREATE: FileRequests._create,
+    Opcode.TMPFILE: FileRequests._tmpfile,
+    Opcode.LINK: FileRequests._link,
+    Opcode.UNLINK: FileRequests._unlink,
+    Opcode.RMDIR: FileRequests._rmdir,
+    Opcode.RENAME: FileRequests._rename,
+    Opcode.RENAME2: FileRequests._rename2,
+    Opcode.READLINK: FileRequests._readlink,
+    Opcode.READDIR: FileRequests._readdir,
+    Opcode.READDIRPLUS: FileRequests._readdirplus,
+    Opcode.GETATTR: FileRequests._getattr,
+    Opcode.SETATTR: FileRequests._setattr,
+    Opcode.GETXATTR: FileRequests._getxattr,
+    Opcode.LISTXATTR: FileRequests._listxattr,
+    Opcode.SETXATTR: FileRequests._setxattr,
+    Opcode.REMOVEXATTR: FileRequests._removexattr,
+    Opcode.STATFS: FileRequests._statfs,
+    Opcode.OPEN: FileRequests._open,
+    Opcode.FLUSH: FileRequests._flush,
+    Opcode.LSEEK: FileRequests._lseek,
+    Opcode.GETLK: FileRequests._getlk,
+    Opcode.SETLK: FileRequests._setlk,
+    Opcode.SETLKW: FileRequests._setlkw,
+    Opcode.FSYNCDIR: FileRequests._fsyncdir,
+}
 
 
 def _opened(handle: int, flags: int, *, keep: bool) -> bytes:
     """Appends go past the page cache: only the metaserver knows where they land."""
-    how = (abi.Open.KEEP_CACHE if keep else 0) | (abi.Open.DIRECT_IO if flags & os.O_APPEND else 0)
+    how = (_KEEP_CACHE if keep else 0) | (_DIRECT_IO if flags & os.O_APPEND else 0)
     return abi.OPEN_OUT.pack(handle, how, 0)
 
 
 def _xattr_name(body: memoryview, start: int) -> bytes:
     """The kernel guards no other names."""
     name = bytes(body[start : start + 256]).partition(b"\0")[0]
-    if not name.startswith(_NAMESPACES):
+    if not name.startswith(_NAMESPACES) or name == _LABEL:
         raise _error(errno.EOPNOTSUPP)
     return name
 

@@ -26,6 +26,8 @@ PIECE: Final = 64 * KiB
 """So much has one checksum."""
 INLINE: Final = 16 * KiB
 """Data that end before this offset are kept with the metadata."""
+CARRIED: Final = 256 * KiB
+"""Up to so much of other data may be in the records of one command, see `client.files.cargo`."""
 LONGEST_NAME: Final = 255
 LONGEST_TARGET: Final = 4095
 LARGEST_XATTR: Final = 64 * KiB

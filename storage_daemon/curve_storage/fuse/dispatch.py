@@ -8,9 +8,10 @@ from typing import Final
 
 from curve_storage.errors import CurveError, NoSpace, NotFound, PermissionDenied
 from curve_storage.fuse import abi
-from curve_storage.fuse.ops import Attributes, DirectoryEntry, Operations, Request
+from curve_storage.fuse.ops import Attributes, DirectoryEntry, Operations
+from curve_storage.fuse.request import Request
 
-Handler = Callable[[Operations, Request, int, memoryview], Awaitable[bytes]]
+Handler = Callable[[Operations, Request, int, memoryview], Awaitable[bytes | int]]
 
 
 def error_number(error: BaseException) -> int:

@@ -11,27 +11,15 @@ import os
 import stat
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from curve_storage.fuse import abi
 from curve_storage.fuse.handshake import WANTED
+from curve_storage.fuse.request import Request
 
 Buffer = bytes | bytearray | memoryview
 Done = Callable[[Buffer, BaseException | None], None]
 """Called once, in a later turn of the event loop: with the data read (empty after a write) and None, or the error."""
-
-
-class Request(NamedTuple):
-    """Who asks, and by which number: the kernel's own for the request, the same when it is repeated after a crash.
-    Numbers are names only, without an order. flags, write_flags: of reads and writes; the first as of open(2)."""
-
-    unique: int
-    repeated: bool
-    uid: int
-    gid: int
-    pid: int
-    flags: int = 0
-    write_flags: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,16 +74,19 @@ def _unsupported() -> NoReturn:
 
 class Operations:
     """wanted: flags of INIT. handlers: for requests that it decodes itself, in place of the methods below: by opcode
-    what is called with this object, the request, its node and its body, and returns the body of the reply."""
+    what is called with this object, the request, its node and its body, and returns the body of the reply, or
+    an errno that is no trouble: that is cheaper than to raise it."""
 
     caching = Caching()
+    errands = False
+    """Its methods may run as errands (`curve_storage.errand`), and need no task from their start."""
     patience = 0.0
     """Seconds from its start in which no signal breaks a request off, but for the wait for a lock. The kernel tells of
     every signal that is handled, SA_RESTART or not, and programs do not expect EINTR of stat(2) or read(2)."""
     wanted: int = WANTED
     ordinary: Container[int] = (errno.ENOSYS, errno.ENOENT, errno.EINTR)
     """Errors that are neither counted nor logged."""
-    handlers: Mapping[int, Callable[[Any, Request, int, memoryview], Awaitable[bytes]]] = {}
+    handlers: Mapping[int, Callable[[Any, Request, int, memoryview], Awaitable[bytes | int]]] = {}
 
     async def lookup(self, request: Request, parent: int, name: bytes) -> Attributes:
         _unsupported()

@@ -10,15 +10,17 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from curve_storage import errand
 from curve_storage.clock import Clock
 from curve_storage.fuse import abi
 from curve_storage.fuse.buffers import Lease, SlabPool
 from curve_storage.fuse.dispatch import HANDLERS, INTERRUPTIBLE, error_number
 from curve_storage.fuse.handshake import MAX_WRITE, SessionFacts, negotiate
-from curve_storage.fuse.ops import Buffer, Operations, Request
+from curve_storage.fuse.ops import Buffer, Operations
+from curve_storage.fuse.request import Request
 from curve_storage.fuse.statistics import Statistics
 from curve_storage.telemetry import logs
 
@@ -27,6 +29,8 @@ _WRITE: Final = int(abi.Opcode.WRITE)
 _OUT_OF_ORDER: Final = {int(abi.Opcode.FORGET), int(abi.Opcode.BATCH_FORGET), int(abi.Opcode.INTERRUPT)}
 _LOST_WINDOW: Final = 1 << 17  # how many numbers back a lost request is looked for
 _BATCH: Final = 32  # requests read before other work of the loop gets its turn
+_LINGER: Final = 20  # reads that find nothing, before the loop goes to sleep
+_IMPATIENT: Final = 16  # times that it does so at once, after that was in vain
 _in_header: Final = abi.IN_HEADER_START.unpack_from
 _caller: Final = abi.IN_HEADER_CALLER.unpack_from
 _io_in: Final = abi.IO_IN_START.unpack_from
@@ -85,7 +89,10 @@ class Session:
         self._on_end = on_end
         self._pool = SlabPool(max(MAX_WRITE, abi.MIN_READ_BUFFER), slabs)
         self._header = bytearray(abi.HEADERS_SIZE)
-        self._inflight: dict[int, tuple[float, int, asyncio.Task[None] | _Small]] = {}
+        self._inflight: dict[int, tuple[float, int, asyncio.Task[None] | _Small | None]] = {}
+        """None: an errand that runs just now."""
+        self._errands = ops.errands
+        self._impatient = 0
         self._interrupted: set[int] = set()
         self._repeats: set[int] = set()
         self._fresh = False  # a request has come that is no repeat
@@ -124,7 +131,8 @@ class Session:
         """Stop working on what is in hand without answering it."""
         self.withhold_errors = True
         for _, _, task in list(self._inflight.values()):
-            task.cancel()
+            if task is not None:
+                task.cancel()
 
     @property
     def inflight(self) -> int:
@@ -165,8 +173,9 @@ class Session:
 
     def _take_requests(self) -> None:
         header, pool, read = self._header, self._pool, os.readv
-        now, start_task, inflight, ops = self._now, self._loop.create_task, self._inflight, self._ops
-        for _ in range(_BATCH):
+        now, inflight, ops = self._now, self._inflight, self._ops
+        taken = tries = 0
+        while taken < _BATCH:
             space = pool.space()
             if space is None:
                 self._paused = True
@@ -175,12 +184,16 @@ class Session:
             try:
                 read(self._fd, (header, space))
             except BlockingIOError:
-                return
+                if not self._lingers(tries):
+                    return
+                tries += 1
+                continue
             except OSError as error:
                 if error.errno in (errno.EINTR, errno.ENOENT):  # ENOENT: given up while it was being copied to us
                     continue
                 self._end(error)
                 return
+            taken, tries = taken + 1, 0
             length, opcode, unique, node = _in_header(header)
             if self._lost_before_next and opcode not in _OUT_OF_ORDER:
                 self._lost_before_next = False
@@ -198,8 +211,8 @@ class Session:
                     inflight[unique] = (started, opcode, small)
                 else:
                     request = self._io_request(unique)
-                    task = start_task(self._read(request, unique, node, handle, offset, size, started))
-                    inflight[unique] = (started, opcode, task)
+                    work = self._read(request, unique, node, handle, offset, size, started)
+                    self._begin(unique, opcode, started, work)
             elif opcode == _WRITE:
                 handle, offset, size = _io_in(header, 40)
                 started = now()
@@ -209,14 +222,32 @@ class Session:
                     inflight[unique] = (started, opcode, small)
                 else:
                     request = self._io_request(unique)
-                    task = start_task(self._write(request, unique, node, handle, offset, lease, started))
-                    inflight[unique] = (started, opcode, task)
+                    work = self._write(request, unique, node, handle, offset, lease, started)
+                    self._begin(unique, opcode, started, work)
             else:
                 inside = length - len(header)
                 body = bytes(header[40:length]) + (bytes(space[:inside]) if inside > 0 else b"")
                 self._other(opcode, unique, node, memoryview(body))
             if not self._reading:
                 return
+
+    def _lingers(self, tries: int) -> bool:
+        """Whether to read again at once. A program that has been answered mostly asks again within microseconds, and
+        to be woken for that takes longer than a small request. Where it does not, that is tried only now and then."""
+        if not self._errands or self._inflight:
+            return False
+        if self._impatient:
+            self._impatient -= 1
+            return False
+        if tries == _LINGER:
+            self._impatient = _IMPATIENT
+        return tries < _LINGER
+
+    def _begin(self, unique: int, opcode: int, started: float, work: Coroutine[Any, Any, None]) -> None:
+        self._inflight[unique] = (started, opcode, None)
+        task = errand.begin(work) if self._errands else self._loop.create_task(work)
+        if task is not None:
+            self._inflight[unique] = (started, opcode, task)
 
     def _request(self, unique: int) -> Request:
         """Of the request whose header was read last."""
@@ -225,16 +256,16 @@ class Session:
 
     def _io_request(self, unique: int) -> Request:
         fields = abi.IO_IN.unpack_from(self._header, abi.IN_HEADER.size)
-        one = self._request(unique)
-        return Request(one.unique, one.repeated, one.uid, one.gid, one.pid, fields[5], fields[3])
+        request = self._request(unique)
+        request.flags, request.write_flags = fields[5], fields[3]
+        return request
 
     def _other(self, opcode: int, unique: int, node: int, body: memoryview) -> None:
         handler = self._handlers.get(opcode)
         if handler is not None:
             started = self._now()
             operation = handler(self._ops, self._request(unique), node, body)
-            task = self._loop.create_task(self._call(operation, unique, started))
-            self._inflight[unique] = (started, opcode, task)
+            self._begin(unique, opcode, started, self._call(operation, unique, started))
         elif opcode == abi.Opcode.INIT:
             self._init(unique, body)
         elif opcode == abi.Opcode.INTERRUPT:
@@ -271,7 +302,7 @@ class Session:
             self._loop.call_later(max(0.0, left), self._cancel, target)
 
     def _cancel(self, unique: int) -> None:
-        if (found := self._inflight.get(unique)) is not None:
+        if (found := self._inflight.get(unique)) is not None and found[2] is not None:
             self._interrupted.add(unique)
             found[2].cancel()
 
@@ -335,7 +366,11 @@ class Session:
 
     async def _call(self, operation: Any, unique: int, started: float) -> None:
         try:
-            self._send(unique, await operation)
+            reply = await operation
+            if isinstance(reply, int):
+                self._send_error(unique, reply)
+            else:
+                self._send(unique, reply)
             self._interrupted.discard(unique)  # it has come to its end all the same
         except BaseException as error:
             self._failed(unique, error)

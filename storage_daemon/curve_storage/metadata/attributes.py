@@ -23,9 +23,10 @@ def set_attributes(partition: Partition, wanted: SetAttributes) -> Reply:
         inode.mode = stat.S_IFMT(inode.mode) | stat.S_IMODE(wanted.mode)
         if (access := xattr(partition, inode, acl.ACCESS)) is not None:
             _store(partition, inode, acl.ACCESS, acl.with_mode(access, inode.mode))
-    for name in ("uid", "gid", "atime", "mtime"):
-        if (value := getattr(wanted, name)) is not None:
-            setattr(inode, name, value)
+    inode.uid = inode.uid if wanted.uid is None else wanted.uid
+    inode.gid = inode.gid if wanted.gid is None else wanted.gid
+    inode.atime = inode.atime if wanted.atime is None else wanted.atime
+    inode.mtime = inode.mtime if wanted.mtime is None else wanted.mtime
     return Reply(inode=inode)
 
 

@@ -10,17 +10,8 @@ from curve_storage.files import requests as r
 from curve_storage.files.requests import Head, Reply, encode
 from curve_storage.metadata import contents, journaled, keys, leases, loading, locks, names, sessions, sweep, trees
 from curve_storage.metadata.keys import Range
-from curve_storage.metadata.partition import (
-    NOBODY,
-    Keys,
-    Lease,
-    Occupied,
-    Partition,
-    State,
-    ended_by,
-    missing,
-    refuse,
-)
+from curve_storage.metadata.partition import NOBODY, Keys, Occupied, Partition, ended_by, missing, refuse
+from curve_storage.metadata.state import Lease, State
 
 _ASK_AGAIN = (errno.EINPROGRESS, errno.ERANGE)
 """The request goes on with another command, under the same name."""

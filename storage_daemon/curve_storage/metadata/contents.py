@@ -7,13 +7,11 @@ object is deleted that a record names, and none that one has named is forgotten.
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Final
 
 import msgspec
 
-from curve_storage.files.model import CHUNK, INLINE, LARGEST, PIECE, Inode, Record
+from curve_storage.files.model import CARRIED, CHUNK, INLINE, LARGEST, PIECE, Inode, Record
 from curve_storage.files.requests import Allocate, Append, LateWrite, Reply, Write, encode
 from curve_storage.metadata import keys
 from curve_storage.metadata.partition import Partition, refuse
@@ -36,8 +34,9 @@ def write(partition: Partition, wanted: Write) -> Reply:
         refuse(errno.EINVAL)
     if wanted.unchanged_since is not None and _changed_since(partition, inode, wanted.records, *wanted.unchanged_since):
         return Reply(errno.ERANGE, inode=inode)
-    with _changing(partition, inode):
-        _add(partition, inode, wanted.records)
+    before = _new_version(partition, inode)
+    _add(partition, inode, wanted.records)
+    _count(partition, inode, before)
     inode.mtime, inode.ctime = wanted.time, max(inode.ctime, wanted.time)
     return Reply(inode=inode)
 
@@ -75,7 +74,7 @@ def append(partition: Partition, wanted: Append) -> Reply:
     for record in wanted.records:
         placed.append(msgspec.structs.replace(record, offset=end))
         end += record.length
-    if not all(map(fits, placed)):
+    if not all(fits(record) and (record.objects or record.end <= INLINE) for record in placed):
         return Reply(errno.ERANGE, inode=inode)
     return write(partition, Write(wanted.node, placed, wanted.time))
 
@@ -84,31 +83,34 @@ def allocate(partition: Partition, wanted: Allocate) -> Reply:
     inode, end = partition.inode(wanted.node), wanted.offset + wanted.length
     if end > LARGEST:
         refuse(errno.EFBIG)
-    with _changing(partition, inode):
-        inode.mtime = inode.ctime = wanted.time
-        if wanted.clear and _clear(partition, inode, wanted.offset, min(end, inode.size)) > wanted.offset:
-            return Reply(errno.EINPROGRESS)
-        if not wanted.keep_size:
-            inode.size = max(inode.size, end)
-    return Reply(inode=inode)
+    before = _new_version(partition, inode)
+    inode.mtime = inode.ctime = wanted.time
+    done = not wanted.clear or _clear(partition, inode, wanted.offset, min(end, inode.size)) <= wanted.offset
+    if done and not wanted.keep_size:
+        inode.size = max(inode.size, end)
+    _count(partition, inode, before)
+    return Reply(inode=inode) if done else Reply(errno.EINPROGRESS)
 
 
 def resize(partition: Partition, inode: Inode, size: int) -> bool:
     """False: it has only become shorter, and needs another step."""
-    with _changing(partition, inode):
-        inode.size = _clear(partition, inode, size, LARGEST, inode.size) if size < inode.size else size
+    before = _new_version(partition, inode)
+    inode.size = _clear(partition, inode, size, LARGEST, inode.size) if size < inode.size else size
+    _count(partition, inode, before)
     return inode.size == size
 
 
-@contextmanager
-def _changing(partition: Partition, inode: Inode) -> Iterator[None]:
+def _new_version(partition: Partition, inode: Inode) -> int:
+    """The bytes that it has used so far, for `_count`."""
     if not inode.is_file:
         refuse(errno.EISDIR if inode.is_directory else errno.EINVAL)
-    before = inode.used
     partition.changed(inode)
     inode.version += 1
     inode.origin = partition.lease
-    yield
+    return inode.used
+
+
+def _count(partition: Partition, inode: Inode, before: int) -> None:
     if inode.links:
         partition.count(inode, inode.used - before)
     elif inode.used > before:  # without a name it does not count, but it has to fit
@@ -121,7 +123,7 @@ def fits(record: Record) -> bool:
         return False
     if record.objects is not None:
         return not record.data and len(record.objects.checksums) == 4 * -(-record.length // PIECE)
-    return len(record.data) == record.length and record.end <= INLINE
+    return len(record.data) == record.length <= CARRIED
 
 
 def _add(partition: Partition, inode: Inode, records: list[Record]) -> None:

@@ -10,19 +10,19 @@ from curve_storage.files import requests as r
 from curve_storage.files.model import Inode
 from curve_storage.files.requests import Reply
 from curve_storage.metadata import attributes, contents, names
-from curve_storage.metadata.partition import Keys, Partition, State, refuse
+from curve_storage.metadata.partition import Keys, Partition, refuse
+from curve_storage.metadata.state import State
 
 
 class UnderLease(Partition):
     """It reaches only the nodes of one lease: ESTALE for others. No quota is judged: more_bytes and more_files say what
     has to be charged, for the tree of `charged`."""
 
-    more_bytes = more_files = 0
-    charged: Inode | None = None
-
     def __init__(self, stored: Keys, filesystem: int, number: int, state: State, lease: int) -> None:
         super().__init__(stored, filesystem, number, state=state)
         self.lease = lease
+        self.more_bytes = self.more_files = 0
+        self.charged: Inode | None = None
 
     def _under_another(self, inode: Inode) -> None:
         refuse(errno.ESTALE)
@@ -40,9 +40,9 @@ class UnderLease(Partition):
 
 
 def of_content(command: r.Request) -> bool:
-    return isinstance(command, r.Write | r.Append | r.Allocate) or (
-        isinstance(command, r.SetAttributes) and command.size is not None
-    )
+    if isinstance(command, r.SetAttributes):
+        return command.size is not None
+    return isinstance(command, (r.Write, r.Append, r.Allocate))
 
 
 def change(partition: Partition, command: r.Journaled) -> Reply:

@@ -21,8 +21,9 @@ from curve_storage.files.model import LARGEST, NODE_BITS, Inode
 from curve_storage.files.requests import NUMBERS, Grant, Reply
 from curve_storage.metadata import attributes, journaled, keys
 from curve_storage.metadata.journaled import UnderLease
-from curve_storage.metadata.partition import Keys, Lease, Occupied, Partition, refuse
+from curve_storage.metadata.partition import Keys, Occupied, Partition, refuse
 from curve_storage.metadata.sessions import Session
+from curve_storage.metadata.state import Lease
 from curve_storage.units import KiB, MiB
 
 MOST_LEASES: Final = 256

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Final, NoReturn, Protocol
 
 import msgspec
@@ -15,6 +14,7 @@ from curve_storage.files.dump import Pair
 from curve_storage.files.model import LARGEST, NODE_BITS, Inode, Tree, Usage
 from curve_storage.files.requests import LEASE_TTL, Head, Leased, Reply, encode
 from curve_storage.metadata import keys
+from curve_storage.metadata.state import Lease, State
 
 LONGEST_TICK: Final = 5000
 """Milliseconds by which one command moves the partition's clock at most."""
@@ -32,39 +32,11 @@ class Keys(Protocol):
         ...
 
 
-class Lease(msgspec.Struct, array_like=True):
-    """seen: on the partition's clock. bytes, files: see `Grant`; of these its journal has used so many."""
-
-    session: int
-    tree: int
-    seen: int = 0
-    bytes: int = 0
-    files: int = 0
-    used_bytes: int = 0
-    used_files: int = 0
-
-
 class Occupied(Exception):  # no error: the request is repeated
     """The request has met a lease, and has changed nothing."""
 
     def __init__(self, number: int, lease: Lease, node: int = 0) -> None:
         self.leased = Leased(number, lease.session, node)
-
-
-class State(msgspec.Struct, array_like=True):
-    """clock: milliseconds in which commands came. It stands still while the copyset does not serve, and no wrong time
-    of day moves it far: sessions and nameless files end by it. wall: the leader's time at the last command. keep:
-    milliseconds, see `Format`. dropped: only this is left of it, so that no late command makes it anew. leased: the
-    number of the newest lease."""
-
-    keep: int = 0
-    nodes: int = 1
-    clock: int = 0
-    wall: int = 0
-    usage: Usage = msgspec.field(default_factory=Usage)
-    dropped: bool = False
-    leased: int = 0
-    leases: dict[int, Lease] = {}
 
 
 decode_state: Final = msgspec.msgpack.Decoder(State).decode
@@ -97,14 +69,13 @@ class Partition:
     keys, inodes: what it has changed. lease: that of new nodes. unreturned: leases that are in the way although they
     may have ended."""
 
-    lease = 0
-    unreturned: Mapping[int, Lease] = MappingProxyType({})
-
     def __init__(
         self, stored: Keys, filesystem: int, number: int, *, passes: int | None = ANYBODY, state: State | None = None
     ) -> None:
         self.filesystem = filesystem
         self.number = number
+        self.lease = 0
+        self.unreturned: Mapping[int, Lease] = {}
         self.prefix = keys.prefix(filesystem, number)
         self.keys: dict[bytes, bytes | None] = {}
         self.inodes: dict[int, Inode] = {}

@@ -35,8 +35,8 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
         case r.Lookup():
             if not partition.inode(query.parent).links:
                 refuse(errno.ESTALE)  # its name may be another's by now
-            entry = names.find(partition, query.parent, query.name) or refuse(errno.ENOENT)
-            return Reply(inode=partition.inode(entry.node))
+            entry = names.find(partition, query.parent, query.name)
+            return Reply(errno.ENOENT) if entry is None else Reply(inode=partition.inode(entry.node))
         case r.GetInode():
             return Reply(inode=partition.inode(query.node))
         case r.GetRecords():
@@ -44,7 +44,7 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
         case r.List():
             return _list(partition, query)
         case r.GetXattr():
-            return Reply(data=_xattr(partition, query))
+            return _xattr(partition, query)
         case r.NextChunk():
             partition.find(query.node)
             start = keys.key(keys.RECORD, query.node)
@@ -81,12 +81,12 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
             assert_never(query)
 
 
-def _xattr(partition: Partition, query: r.GetXattr) -> bytes:
+def _xattr(partition: Partition, query: r.GetXattr) -> Reply:
     inode = partition.inode(query.node)
     if query.name is None:
-        return b"".join(name + b"\0" for name in attributes.xattr_names(partition, inode))
+        return Reply(data=b"".join([name + b"\0" for name in attributes.xattr_names(partition, inode)]))
     value = attributes.xattr(partition, inode, query.name)
-    return refuse(errno.ENODATA) if value is None else value
+    return Reply(errno.ENODATA) if value is None else Reply(data=value)
 
 
 def _list(partition: Partition, query: r.List) -> Reply:

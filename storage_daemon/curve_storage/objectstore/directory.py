@@ -31,7 +31,7 @@ class DirectoryStore:
     def __init__(self, root: Path) -> None:
         self._root = root
         self.where = str(root)
-        self._folders: set[Path] = set()
+        self._folders: set[str] = set()
 
     async def prepare(self) -> None:
         def make() -> None:
@@ -41,27 +41,36 @@ class DirectoryStore:
         await self._run(make)
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
-        await self._run(lambda: self._put(self._root / name, data))
+        await self._run(lambda: self._put(f"{self._root}/{name}", memoryview(data)))
 
-    def _put(self, path: Path, data: bytes | memoryview) -> None:
-        if path.parent != self._root and path.parent not in self._folders:
-            path.parent.mkdir(mode=0o700, exist_ok=True)
+    def _put(self, path: str, data: memoryview) -> None:
+        """With few system calls: after each, this thread takes the interpreter from the one that serves."""
+        folder, new = os.path.dirname(path), False
+        if folder != self.where and folder not in self._folders:
+            Path(folder).mkdir(mode=0o700, exist_ok=True)
             _sync(self._root)
-            self._folders.add(path.parent)
-        new = not path.exists()
+            self._folders.add(folder)
         try:
-            # Not emptied first: this may be a late repetition of one that was acknowledged.
-            with open(path, "wb" if new else "r+b") as file:
-                file.write(data)
-                file.truncate()
-                os.fdatasync(file.fileno())
+            try:
+                file, new = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666), True
+            except FileExistsError:  # not emptied first: this may be a late repetition of one that was acknowledged
+                file = os.open(path, os.O_WRONLY)
+            try:
+                done = 0
+                while done < len(data):
+                    done += os.write(file, data[done:])
+                if not new:
+                    os.ftruncate(file, done)
+                os.fdatasync(file)
+            finally:
+                os.close(file)
         except OSError:
-            self._folders.discard(path.parent)
+            self._folders.discard(folder)
             if new:
                 with suppress(OSError):
-                    path.unlink()
+                    os.unlink(path)
             raise
-        _sync(path.parent)
+        _sync(folder)
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
         def read() -> bytes:
@@ -142,7 +151,7 @@ class DirectoryStore:
             ) from error
 
 
-def _sync(folder: Path) -> None:
+def _sync(folder: Path | str) -> None:
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

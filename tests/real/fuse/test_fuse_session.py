@@ -23,7 +23,8 @@ from curve_storage.attach.volume_file import VolumeFile
 from curve_storage.clock import SystemClock
 from curve_storage.fuse import abi, mount
 from curve_storage.fuse.handshake import SessionFacts
-from curve_storage.fuse.ops import Attributes, Buffer, Caching, FilesystemSpace, Opened, Operations, Request
+from curve_storage.fuse.ops import Attributes, Buffer, Caching, FilesystemSpace, Opened, Operations
+from curve_storage.fuse.request import Request
 from curve_storage.fuse.session import Session
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]

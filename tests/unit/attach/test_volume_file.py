@@ -15,7 +15,8 @@ from curve_storage.attach.file_device import FileDevice
 from curve_storage.attach.volume_file import FILE_INODE, VolumeFile
 from curve_storage.errors import Fenced, OutOfRange
 from curve_storage.fuse import abi
-from curve_storage.fuse.ops import Attributes, Request
+from curve_storage.fuse.ops import Attributes
+from curve_storage.fuse.request import Request
 
 SIZE = 1 << 20
 ROOT = Request(unique=2, repeated=False, uid=0, gid=0, pid=1)

@@ -28,7 +28,7 @@ from curve_storage.errors import CurveError
 from curve_storage.filemount.requests import FileRequests
 from curve_storage.files import requests as r
 from curve_storage.files.model import LARGEST, ROOT, Lock
-from curve_storage.fuse.ops import Request
+from curve_storage.fuse.request import Request
 from curve_storage.metadata import commands, queries
 from curve_storage.metaserver.engine import Engine, shared_cache
 from curve_storage.metaserver.recalls import Recalls
@@ -153,14 +153,17 @@ async def mount(world: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Ca
     recalls, made, clock = Recalls(), [], SystemClock()
     monkeypatch.setattr(partitions, "GroupCaller", lambda _c, grant, *_, **__: Link(world, recalls, grant.generation))
 
-    async def one(session: int, generation: int = 1, *, take_leases: bool = True, settled: bool = True) -> Client:
+    async def one(
+        session: int, generation: int = 1, *, take_leases: bool = True, settled: bool = True, recovered: bool = True
+    ) -> Client:
         filesystem = SimpleNamespace(id=1, partitions=[SimpleNamespace(number=0, pool_id=1, copyset_id=1)])
         grant: Any = SimpleNamespace(filesystem=filesystem, where="test", generation=generation)
         made.append(WriteBehind(SimpleNamespace(clock=clock), grant, StallMonitor(clock, "test"), session=session))
         made[-1].settled = lambda: settled
         (folder := world.folder / f"mount{session}").mkdir(exist_ok=True)
         await made[-1].change(ROOT, r.Renew())
-        await made[-1].recover(folder, take_leases=take_leases)
+        if recovered:
+            await made[-1].recover(folder, take_leases=take_leases)
         return Client(made[-1], world)
 
     yield one

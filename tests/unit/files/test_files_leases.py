@@ -22,7 +22,7 @@ from curve_storage.files import requests as r
 from curve_storage.files.model import ROOT, Lock, Record
 from curve_storage.files.requests import LEASE_TTL
 from curve_storage.fuse import abi
-from curve_storage.fuse.ops import Request
+from curve_storage.fuse.request import Request
 from curve_storage.metadata import keys, sessions
 from curve_storage.metadata.partition import Partition
 

@@ -14,7 +14,7 @@ from curve_storage.files import requests as r
 from curve_storage.files.model import ROOT, Inode
 from curve_storage.fuse import abi
 from curve_storage.fuse.abi import Opcode
-from curve_storage.fuse.ops import Request
+from curve_storage.fuse.request import Request
 
 
 def inode(node: int, xattr_names: int = 0) -> Inode:

@@ -17,7 +17,7 @@ from curve_storage.files import requests as r
 from curve_storage.files.model import BLOCK, INLINE, LARGEST, Lock
 from curve_storage.files.requests import SESSION_TTL
 from curve_storage.fuse import abi
-from curve_storage.fuse.ops import Request
+from curve_storage.fuse.request import Request
 
 
 async def killed(_: r.Command) -> None:

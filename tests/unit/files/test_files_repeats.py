@@ -12,7 +12,7 @@ import pytest
 from curve_storage.files import requests as r
 from curve_storage.files.model import ROOT
 from curve_storage.fuse import abi
-from curve_storage.fuse.ops import Request
+from curve_storage.fuse.request import Request
 
 
 @pytest.mark.parametrize(("after", "left"), [(r.Make, b""), (r.SetAttributes, b"newer")])

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from curve_storage.fuse import abi
-from curve_storage.fuse.ops import Request
+from curve_storage.fuse.request import Request
 
 
 async def test_no_open_of_another_pid_namespace_is_refused_twice(world: Any) -> None:

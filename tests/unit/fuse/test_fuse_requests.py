@@ -11,7 +11,8 @@ import pytest
 
 from curve_storage.clock import ManualClock
 from curve_storage.fuse import abi
-from curve_storage.fuse.ops import Attributes, Operations, Request
+from curve_storage.fuse.ops import Attributes, Operations
+from curve_storage.fuse.request import Request
 from curve_storage.fuse.session import Session
 
 
@@ -51,7 +52,8 @@ async def test_a_repeated_request_has_the_name_of_the_first(kernel: tuple[socket
         ours.send(frame(abi.Opcode.GETATTR, unique, 5, bytes(16), pid=77))
         answer = await asyncio.wait_for(asyncio.get_running_loop().sock_recv(ours, 4096), 30)
         assert abi.OUT_HEADER.unpack_from(answer) == (len(answer), 0, unique), "the kernel waits for its own number"
-    assert ops.asked == [Request(8, False, 1000, 100, 77), Request(8, True, 1000, 100, 77)]
+    asked = [(each.unique, each.repeated, each.uid, each.gid, each.pid) for each in ops.asked]
+    assert asked == [(8, False, 1000, 100, 77), (8, True, 1000, 100, 77)]
     session.stop_reading()
 
 

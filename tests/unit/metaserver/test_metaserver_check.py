@@ -14,7 +14,8 @@ from curve_storage.client.files import dumps
 from curve_storage.files import requests as r
 from curve_storage.files.model import FIRST_POSITION, ROOT, Objects, Record, Tree, Usage
 from curve_storage.metadata import check, keys
-from curve_storage.metadata.partition import Lease, Partition
+from curve_storage.metadata.partition import Partition
+from curve_storage.metadata.state import Lease
 from curve_storage.metaserver import exports
 
 TREE, FOLDER, FILE, BELOW, REMOVED = range(2, 7)

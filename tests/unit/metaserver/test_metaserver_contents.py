@@ -10,7 +10,7 @@ import pytest
 
 from curve_storage.client.files.extents import Extents
 from curve_storage.files import requests as r
-from curve_storage.files.model import CHUNK, INLINE, LARGEST, PIECE, ROOT, Objects, Record
+from curve_storage.files.model import CARRIED, CHUNK, LARGEST, PIECE, ROOT, Objects, Record
 from curve_storage.metadata import contents
 
 UNIT = CHUNK // 8
@@ -122,7 +122,7 @@ def test_no_cut_takes_more_than_a_crowd_of_records_at_once(
     "wrong",
     [
         Record(CHUNK - 1, 2, Objects(1, 1, bytes(4))),
-        Record(INLINE, 1, data=b"x"),
+        Record(0, CARRIED + 1, data=bytes(CARRIED + 1)),
         Record(0, 2, data=b"x"),
         Record(0, 1, Objects(1, 1)),
         Record(LARGEST, 1, Objects(1, 1, bytes(4))),

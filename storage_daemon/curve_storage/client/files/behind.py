@@ -14,7 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, get_args
 
+from curve_storage import errand
 from curve_storage.client.cluster import Cluster
+from curve_storage.client.files.cargo import Cargo
 from curve_storage.client.files.grant import FileGrant
 from curve_storage.client.files.held import Unknown
 from curve_storage.client.files.journal import Journal
@@ -23,7 +25,7 @@ from curve_storage.client.files.lease_policy import LeasePolicy
 from curve_storage.client.files.partitions import ANY_ERRNO, Partitions, checked
 from curve_storage.client.stall import StallMonitor
 from curve_storage.files import requests as r
-from curve_storage.files.model import NODE_BITS, Entry, Inode
+from curve_storage.files.model import INLINE, NODE_BITS, Entry, Inode
 from curve_storage.files.requests import Command, Query, Reply
 from curve_storage.metadata.partition import decode_inode
 from curve_storage.units import MiB
@@ -51,6 +53,7 @@ class WriteBehind(Partitions):
         super().__init__(cluster, grant, stall, session=session, patience=None)
         self._leases: tuple[Lease, ...] = ()
         self._takes_leases = False
+        self._cargo: Cargo | None = None
         self._policy = LeasePolicy()
         self._acquiring = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -60,9 +63,10 @@ class WriteBehind(Partitions):
         self._answers: dict[int, Reply] = {}
         """Of the inherited journals, by the kernel's name."""
 
-    async def recover(self, folder: Path, *, take_leases: bool = True) -> None:
+    async def recover(self, folder: Path, cargo: Cargo | None = None, *, take_leases: bool = True) -> None:
         """Before the first request, when no earlier process can change anything any more: their journals are sent and
-        their leases ended. folder: the mount's. Raises CurveError, OSError."""
+        their leases ended. folder: the mount's. Without cargo nothing is carried. Raises CurveError, OSError."""
+        self._cargo = cargo
         self._journals, self._lost_folder = folder / "journals", folder / "lost"
         for each in (self._journals, self._lost_folder):
             each.mkdir(mode=0o700, exist_ok=True)
@@ -86,7 +90,7 @@ class WriteBehind(Partitions):
         )  # fmt: skip
 
     def _lease(self, home: Home, number: int) -> Lease:
-        return Lease(number, home, Journal(self._journals / f"{home.partition}.{number}"))
+        return Lease(number, home, Journal(self._journals / f"{home.partition}.{number}"), self._cargo)
 
     def _holder(self, node: int) -> Lease | None:
         for lease in self._leases:
@@ -124,9 +128,9 @@ class WriteBehind(Partitions):
                 return reply
             await self._sent()
             async with self._acquiring:
-                if type(query) in _LOCAL and (lease := self._holder(node)) and lease.held.nodes[node].whole:
-                    break  # it was acquired meanwhile
-        return await self.ask(node, query, expected=expected)
+                lease = self._holder(node) if type(query) in _LOCAL else None
+            if lease is not None and lease.held.nodes[node].whole:  # it was acquired meanwhile
+                return await self.ask(node, query, expected=expected)
 
     def _brought_up_to_date(self, reply: Reply, *, with_records: bool) -> bool:
         """The metaservers tell this mount of its own leased nodes as they have them. False: ask again."""
@@ -177,6 +181,19 @@ class WriteBehind(Partitions):
         elif kind is r.Renew:
             self._forget_inherited()
         return await super().change(node, command, unique, expected=expected)
+
+    def carries(self, node: int, end: int) -> bool:
+        lease = self._holder(node)
+        if lease is None or not (lease.trusted and lease.has_room) or self.calls.dead is not None:
+            return False
+        return end <= INLINE or (self._cargo is not None and self._cargo.has_room)
+
+    def carry(self, command: r.Write, unique: int) -> Reply | None:
+        lease = self._holder(command.node)
+        assert lease is not None
+        reply = lease.change(command.node, command, unique)
+        self._bound_memory()
+        return reply
 
     async def _behind(self, node: int, command: r.Journaled, unique: int) -> Reply | None:
         """None: it has to go to the metaservers."""
@@ -289,14 +306,13 @@ class WriteBehind(Partitions):
         self.tell_loss(node)
 
     def tell_loss(self, node: int) -> None:
-        def answered(task: asyncio.Task[object]) -> None:
-            if self.calls.dead is None and not task.cancelled() and node not in self._lost:
+        def answered(cancelled: bool) -> None:
+            if self.calls.dead is None and not cancelled and node not in self._lost:
                 (self._lost_folder / str(node)).unlink(missing_ok=True)
 
         if node in self._lost:
             self._lost.discard(node)
-            if (task := asyncio.current_task()) is not None:
-                task.add_done_callback(answered)  # until then a successor may be asked again
+            errand.when_over(answered)  # until then a successor may be asked again
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     def _lose(self, nodes: list[int]) -> None:
@@ -320,5 +336,7 @@ class WriteBehind(Partitions):
 
     def stop(self) -> None:
         super().stop()
+        if self._cargo is not None:
+            self._cargo.stop()
         for task in self._tasks:
             task.cancel()

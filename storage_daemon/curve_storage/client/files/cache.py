@@ -24,7 +24,7 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from curve_storage.client.files.cached_file import SUMS, CachedFile, Owner, Read, Stamp
-from curve_storage.files.model import INLINE, Inode
+from curve_storage.files.model import INLINE, Inode, Record
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 
@@ -97,37 +97,32 @@ class Cache:
                     file.seal()
                     self._count(node, file)
 
+        self._soon(node, size, put)
+
+    def _soon(self, node: int, size: int, work: Callable[[], None]) -> None:
         def done(_: object) -> None:
             self._backlog -= size
 
         if self._backlog < _BACKLOG and not self._stopped:
             self._backlog += size
-            self._beside(lambda: self._attempt(node, put)).add_done_callback(done)
+            self._beside(lambda: self._attempt(node, work)).add_done_callback(done)
 
     async def written(self, before: Inode | None, after: Inode, ranges: Sequence[tuple[int, int]], read: Read) -> None:
         """One command has written these ranges. before: as it was known when that was sent."""
-        node, stamp = after.node, Stamp.of(after)
-
-        def advance() -> None:
-            known = None if before is None else Stamp.of(before)
-            file = self._own(node, known)
-            if file is not None and file.stamp != known and file.stamp.origin not in (0, stamp.origin):
-                file = None  # it may be of a journal that was lost
-            if file is not None and file.stamp.version >= stamp.version:
-                return
-            # One long stream of writes is not to push out everything else.
-            if after.used > self._limits.size // 2 or not self._make_room(sum(b - a for a, b in ranges), node):
-                self._drop(node)
-                return
-            if file is None or file.stamp.version != stamp.version - 1:
-                size = before.size if before is not None and before.version == stamp.version - 1 else stamp.size
-                file = self._new(node, Stamp(0, 0, 0, size))
-            if file is not None:
-                file.advance(stamp, ranges, read)
-                self._count(node, file)
-
         if self.takes(after) and not self._stopped:
-            await self._beside(lambda: self._attempt(node, advance))
+            await self._beside(lambda: self._attempt(after.node, lambda: self._advance(before, after, ranges, read)))
+
+    def carried(self, before: Inode | None, after: Inode, records: Sequence[Record]) -> None:
+        """The same soon, of records that have their data."""
+
+        def read(offset: int, size: int) -> bytes:
+            record = next(each for each in records if each.offset <= offset < each.end)
+            return record.data[offset - record.offset : offset - record.offset + size]
+
+        if self.takes(after):
+            ranges = [(record.offset, record.end) for record in records]
+            size = sum(record.length for record in records)
+            self._soon(after.node, size, lambda: self._advance(before, after, ranges, read))
 
     def adopt(self, inode: Inode, path: Path, sums: Callable[[], array[int]] | None) -> None:
         """Soon the file at `path` is gone from there, and here if there is room. sums: gives those of its pieces; None:
@@ -256,6 +251,25 @@ class Cache:
             self._drop(node)
             return None
         return file
+
+    def _advance(self, before: Inode | None, after: Inode, ranges: Sequence[tuple[int, int]], read: Read) -> None:
+        node, stamp = after.node, Stamp.of(after)
+        known = None if before is None else Stamp.of(before)
+        file = self._own(node, known)
+        if file is not None and file.stamp != known and file.stamp.origin not in (0, stamp.origin):
+            file = None  # it may be of a journal that was lost
+        if file is not None and file.stamp.version >= stamp.version:
+            return
+        # One long stream of writes is not to push out everything else.
+        if after.used > self._limits.size // 2 or not self._make_room(sum(b - a for a, b in ranges), node):
+            self._drop(node)
+            return
+        if file is None or file.stamp.version != stamp.version - 1:
+            size = before.size if before is not None and before.version == stamp.version - 1 else stamp.size
+            file = self._new(node, Stamp(0, 0, 0, size))
+        if file is not None:
+            file.advance(stamp, ranges, read)
+            self._count(node, file)
 
     def _new(self, node: int, stamp: Stamp) -> CachedFile | None:
         """Never the old file again: a program may still have that mapped."""

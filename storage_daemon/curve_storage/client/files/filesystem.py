@@ -1,9 +1,9 @@
 """One mount of a file system, as one data process serves it.
 
-Names and attributes are asked of `partitions` each time; only the kernel keeps them, for a second. Contents are
-close-to-open: close returns when the store has the data and `partitions` the records, and open looks whether the
-kernel's pages are still of the present version. Methods raise OSError for what a program is to see, CurveError for
-the rest.
+Names and attributes are asked of `partitions` each time; only the kernel keeps them, for a second. Contents are close-
+to-open: close returns when `partitions` has the records and they or the store the data, and open looks whether the
+kernel's pages are still of the present version. Methods raise OSError for what a program is to see, CurveError for the
+rest.
 """
 
 from __future__ import annotations
@@ -13,9 +13,8 @@ import errno
 import os
 import stat
 from collections import OrderedDict
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
@@ -52,6 +51,24 @@ class Kernel(Protocol):
 
 def may_write(handle: int) -> bool:
     return bool(handle & 1)
+
+
+class Use:
+    """While it lasts, the file stays in `Filesystem.files`."""
+
+    def __init__(self, filesystem: Filesystem, file: OpenFile) -> None:
+        self._filesystem = filesystem
+        self._file = file
+
+    def __enter__(self) -> OpenFile:
+        self._file.users += 1
+        return self._file
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        file = self._file
+        file.users -= 1
+        if not (file.users or file.stages or file.draft or file.node in self._filesystem.handles.of):
+            del self._filesystem.files[file.node]
 
 
 class Filesystem:
@@ -116,12 +133,13 @@ class Filesystem:
         if not inode.links and inode.is_file and inode.node not in self.handles.of:
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
 
-    async def xattr(self, node: int, name: bytes | None) -> bytes:
-        """name None: all names."""
+    async def xattr(self, node: int, name: bytes | None) -> bytes | None:
+        """None: it has no such attribute. name None: all names."""
         file = self.files.get(node)
         if name == _CAPABILITY and file and file.content.inode and not file.content.inode.xattr_names:
-            raise OSError(errno.ENODATA, os.strerror(errno.ENODATA))  # the kernel asks before every write
-        return (await self.partitions.ask(node, r.GetXattr(node, name))).data
+            return None  # the kernel asks before every write
+        reply = await self.partitions.ask(node, r.GetXattr(node, name), expected=_NO_XATTR)
+        return None if reply.errno else reply.data
 
     # ---- open files
 
@@ -163,8 +181,7 @@ class Filesystem:
                 return
             if flags & _IN_STEP:
                 await file.write_through(unique, offset, data, self.now())
-                with self._telling_loss(node):
-                    await self.partitions.sync(node)
+                await self._tell_loss(node, 0, synced=True)
                 return
             if file.fullness >= 2 or (file.refused and not file.flushing.locked()):
                 await file.flush()
@@ -210,8 +227,7 @@ class Filesystem:
     async def close(self, node: int, handle: int) -> None:
         """close(2) of one descriptor of a handle that may write."""
         await self.flush(node)
-        with self._telling_loss(node, handle):
-            self.partitions.tell_loss(node)
+        await self._tell_loss(node, handle, synced=False)
 
     async def sync(self, node: int, handle: int = 0) -> None:
         """fsync(2); without a handle, of a directory."""
@@ -221,15 +237,16 @@ class Filesystem:
             except (OSError, CurveError):
                 file.warned.add(handle)
                 raise
-        with self._telling_loss(node, handle):
-            await self.partitions.sync(node)
+        await self._tell_loss(node, handle, synced=True)
 
-    @contextmanager
-    def _telling_loss(self, node: int, handle: int = 0) -> Iterator[None]:
+    async def _tell_loss(self, node: int, handle: int, *, synced: bool) -> None:
         """`partitions` tells it once, perhaps to a child that only closes what it has inherited. So it sticks to all
-        handles that are open then."""
+        handles that are open then. synced: after all changes so far are durable."""
         try:
-            yield
+            if synced:
+                await self.partitions.sync(node)
+            else:
+                self.partitions.tell_loss(node)
         except OSError:
             self.handles.lose(node)
             raise
@@ -338,16 +355,8 @@ class Filesystem:
         if self.cache is not None:
             self.cache.stop()
 
-    @contextmanager
-    def using(self, node: int) -> Iterator[OpenFile]:
-        file = self._file(node)
-        file.users += 1
-        try:
-            yield file
-        finally:
-            file.users -= 1
-            if not (file.users or file.stages or file.draft or node in self.handles.of):
-                del self.files[node]
+    def using(self, node: int) -> Use:
+        return Use(self, self._file(node))
 
     def _file(self, node: int) -> OpenFile:
         file = self.files.get(node)

@@ -10,9 +10,10 @@ from curve_storage.files.model import Inode
 from curve_storage.files.requests import encode
 from curve_storage.metadata import keys
 
-_KIND: Final = slice(8, 9)
-_NODE: Final = slice(9, 17)
-_NAME: Final = slice(17, None)
+_KIND: Final = 8
+_NODE: Final = 9
+_NAME: Final = 17
+"""Where these begin in a key."""
 _SCANNED: Final = (keys.RECORD, keys.XATTR)
 
 
@@ -59,7 +60,7 @@ class Held:
         self.nodes[inode.node] = holding
 
     def get(self, key: bytes) -> bytes | None:
-        kind, node = key[_KIND], int.from_bytes(key[_NODE])
+        kind, node = key[_KIND:_NODE], int.from_bytes(key[_NODE:_NAME])
         holding = self.nodes.get(node)
         if holding is None:
             raise Unknown(node)
@@ -67,12 +68,12 @@ class Held:
             return holding.inode
         if kind != keys.ENTRY:
             return holding.keys.get(key)
-        if not holding.whole and key[_NAME] not in holding.entries:
-            raise Unknown(node, key[_NAME])
-        return holding.entries.get(key[_NAME])
+        if not holding.whole and key[_NAME:] not in holding.entries:
+            raise Unknown(node, key[_NAME:])
+        return holding.entries.get(key[_NAME:])
 
     def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
-        kind, node = start[_KIND], int.from_bytes(start[_NODE])
+        kind, node = start[_KIND:_NODE], int.from_bytes(start[_NODE:_NAME])
         holding = self.nodes.get(node)
         if holding is None or kind not in _SCANNED or (kind == keys.RECORD and not holding.whole):
             raise Unknown(node)
@@ -90,11 +91,13 @@ class Held:
             else:
                 nodes[node] = Holding(encode(inode), node if inode.is_directory else directory, whole=True)
         for key, value in changes.items():
-            kind = key[_KIND]
-            if (kind != keys.ENTRY and kind not in _SCANNED) or not (holding := nodes.get(int.from_bytes(key[_NODE]))):
+            kind = key[_KIND:_NODE]
+            if (kind != keys.ENTRY and kind not in _SCANNED) or not (
+                holding := nodes.get(int.from_bytes(key[_NODE:_NAME]))
+            ):
                 continue
             if kind == keys.ENTRY:
-                holding.entries[key[_NAME]] = value
+                holding.entries[key[_NAME:]] = value
             elif value is None:
                 holding.keys.pop(key, None)
             else:

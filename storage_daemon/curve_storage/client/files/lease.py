@@ -13,15 +13,19 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from curve_storage import errand
+from curve_storage.client.files import cargo
+from curve_storage.client.files.cargo import Cargo
 from curve_storage.client.files.held import Held
 from curve_storage.client.files.journal import Journal, Line
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
 from curve_storage.files import requests as r
+from curve_storage.files.model import CARRIED
 from curve_storage.files.requests import LEASE_TTL, MOST_CHANGES, PAGE, Reply
 from curve_storage.metadata import journaled, keys, queries
 from curve_storage.metadata.journaled import UnderLease
-from curve_storage.metadata.partition import State
+from curve_storage.metadata.state import State
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB
 
@@ -30,7 +34,10 @@ TRUSTED_FOR: Final = LEASE_TTL / 3
 SEND_EVERY: Final = 0.05
 IDLE_AFTER: Final = 2.0
 _MOST_UNSENT: Final = 640 * KiB
-"""Bytes of journal. With the largest command it fits into one request."""
+"""Bytes of journal without its cargo. With the largest command, and CARRIED of cargo, it fits into one request."""
+_FOR_THE_STORE: Final = 1.0
+"""Seconds that a batch waits for its cargo to be unloaded. Then the lines before that go alone, and renew the lease.
+The last batch waits for all of it, `cargo.PATIENCE` at most."""
 _MOST_KEYS: Final = 256
 """Records of one file."""
 _NODE_WEIGHT: Final = 700
@@ -86,12 +93,21 @@ class Home:
     """Lease."""
 
 
+class _Unsent:
+    """size: bytes of the line without its cargo. unloading: gives the command to be sent, where it has cargo."""
+
+    def __init__(self, line: Line, size: int, unloading: asyncio.Task[r.Write] | None) -> None:
+        self.line = line
+        self.size = size
+        self.unloading = unloading
+
+
 class Lease:
     """leaving: nodes that it has no more, each with the number of lines after which the metaservers have them as they
     are. ending: it takes no more changes and answers nothing. over: nothing is left to send. looked_up: names that
     its copy has from the metaservers. wanted: the directory for which it was recalled, see `LeasePolicy.wanted`."""
 
-    def __init__(self, number: int, home: Home, journal: Journal) -> None:
+    def __init__(self, number: int, home: Home, journal: Journal, carried: Cargo | None) -> None:
         self.number = number
         self.held = Held(keys.prefix(home.filesystem, home.partition))
         self.leaving: dict[int, int] = {}
@@ -102,13 +118,16 @@ class Lease:
         self._home = home
         self._now = home.clock.monotonic
         self._state = State()
-        self._unsent: list[Line] = []
-        self._reached = self._sent_size = 0
+        self._cargo = carried
+        self._unsent: list[_Unsent] = []
+        self._reached = self._unsent_size = 0
         self._spent_bytes = self._spent_files = 0
         self._grant = r.Grant(number)
         self._renewed, self._used = float("-inf"), self._now()
-        self._askers: list[asyncio.Task[object]] = []
-        """Of requests with a line, whose answer the kernel may not have yet."""
+        self._askers = 0
+        """Requests with a line, whose answer the kernel may not have yet."""
+        self._abandoned = False
+        self._answered: asyncio.Event | None = None
         self._due = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
 
@@ -125,7 +144,7 @@ class Lease:
 
     @property
     def has_room(self) -> bool:
-        return len(self._unsent) < MOST_CHANGES and self.journal.size - self._sent_size < _MOST_UNSENT
+        return len(self._unsent) < MOST_CHANGES and self._unsent_size < _MOST_UNSENT
 
     @property
     def behind(self) -> bool:
@@ -165,6 +184,7 @@ class Lease:
         if not inodes:
             return reply
         line = Line(unique, command, reply, list(inodes))
+        before = self.journal.size
         try:
             self.journal.append(line)
         except OSError as error:
@@ -177,19 +197,35 @@ class Lease:
         self._spent_bytes += size
         self._spent_files += files
         self.held.take(partition.keys, inodes, holding.directory)
-        self._note(line)
+        self._note(line, self.journal.size - before)
         return reply
 
-    def _note(self, line: Line) -> None:
-        self._unsent.append(line)
+    def _note(self, line: Line, size: int) -> None:
+        self._queue(line, size)
         self._used = self._now()
         for node in line.nodes:
             if node not in self.held.nodes:
                 self.leaving[node] = self._reached + len(self._unsent)
-        if line.unique and (task := asyncio.current_task()) is not None:
-            self._askers.append(task)
-        if len(self._unsent) >= MOST_CHANGES // 2 or self.journal.size - self._sent_size >= _MOST_UNSENT // 2:
+        if line.unique:
+            self._askers += 1
+            errand.when_over(self._asker_over)
+        if len(self._unsent) >= MOST_CHANGES // 2 or self._unsent_size >= _MOST_UNSENT // 2:
             self._due.set()
+
+    def _queue(self, line: Line, size: int) -> None:
+        command, unloading = line.command, None
+        if isinstance(command, r.Write) and (carried := cargo.size_of(command)):
+            size -= carried
+            if self._cargo is not None:
+                unloading = self._cargo.unload(command)
+        self._unsent.append(_Unsent(line, size, unloading))
+        self._unsent_size += size
+
+    def _asker_over(self, cancelled: bool) -> None:
+        self._askers -= 1
+        self._abandoned = self._abandoned or cancelled
+        if self._answered is not None and not self._askers:
+            self._answered.set()
 
     # ---- waiting. Raises CurveError
 
@@ -243,18 +279,21 @@ class Lease:
         for future in waiting:
             if not future.done():
                 future.set_exception(failure) if failure is not None else future.set_result(None)
-        self._askers = [task for task in self._askers if not task.done() or task.cancelled()]
         if failure is not None:
             await asyncio.sleep(_RETRY)
 
     async def _send(self) -> None:
-        last, count, size, now = self.ending, len(self._unsent), self.journal.size, self._now()
-        changes = [line.command for line in self._unsent]
+        if busy := [each.unloading for each in self._unsent if each.unloading and not each.unloading.done()]:
+            await asyncio.wait(busy, timeout=None if self.ending else _FOR_THE_STORE)
+        changes, now = self._batch(), self._now()
+        count = len(changes)
+        last = self.ending and count == len(self._unsent)
         reply = await self._home.send(r.Replay(self.number, self._reached, changes, last, self._home.numbers.scarce))
         if reply.errno or (changes and not last and not reply.more):  # or the metaservers know no such journal
             return await self._refused()
+        self._unsent_size -= sum([each.size for each in self._unsent[:count]])
         del self._unsent[:count]
-        self._reached, self._sent_size = self._reached + count, size
+        self._reached += count
         self.leaving = {node: lines for node, lines in self.leaving.items() if lines > self._reached}
         if last:
             self._finish()
@@ -264,12 +303,28 @@ class Lease:
             self.granted(reply.grant, now)
         return None
 
+    def _batch(self) -> list[r.Journaled]:
+        """The first lines that can go now."""
+        changes: list[r.Journaled] = []
+        carried = 0
+        for each in self._unsent:
+            command = each.line.command
+            if each.unloading is not None:
+                if not each.unloading.done():
+                    break
+                command = each.unloading.result()
+            if isinstance(command, r.Write) and (carried := carried + cargo.size_of(command)) > CARRIED:
+                break
+            changes.append(command)
+        return changes
+
     async def _refused(self) -> None:
         self.ending = True
-        nodes = sorted({node for line in self._unsent for node in line.nodes})
+        lines = [each.line for each in self._unsent]
+        nodes = sorted({node for line in lines for node in line.nodes})
         _log.error(
             "changes that were not synced are lost: this mount was cut off, and another has changed the same",
-            changes=len(self._unsent), nodes=nodes[:100], names=_names(self._unsent)[:100],
+            changes=len(self._unsent), nodes=nodes[:100], names=_names(lines)[:100],
         )  # fmt: skip
         self._home.on_lost(nodes)
         for first in range(0, len(nodes), PAGE):
@@ -299,8 +354,9 @@ class Lease:
     async def forget(self) -> None:
         """When it is over. The journal stays while a successor could be asked again for something in it."""
         if self._askers:
-            await asyncio.wait(self._askers)
-        if not self._home.stopped() and not any(task.cancelled() for task in self._askers):
+            self._answered = asyncio.Event()
+            await self._answered.wait()
+        if not self._home.stopped() and not self._abandoned:
             self.journal.remove()
 
     async def recover(self) -> list[Line]:
@@ -309,8 +365,10 @@ class Lease:
         lines = self.journal.read()
         reply = await self._home.send(r.Replay(self.number, 0, []))
         self.ending, self._reached = True, reply.number if reply.more else len(lines)
-        self._unsent = lines[self._reached :]
-        await self._send()
+        for line in lines[self._reached :]:
+            self._queue(line, 0)
+        while not self.over:
+            await self._send()
         return lines[: self._reached]
 
 

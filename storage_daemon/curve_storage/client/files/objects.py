@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 
 from crc32c import crc32c
 
+from curve_storage import errand
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.retry import Backoff
 from curve_storage.client.stall import StallMonitor
@@ -62,10 +63,12 @@ def names_of(records: Iterable[tuple[int, Record]]) -> list[str]:
 
 
 class RecordObjects:
-    """Of one data process, whose generation keeps its names apart from those of its predecessors."""
+    """Of one data process, whose generation keeps its names apart from those of its predecessors. works: the store
+    has taken the last object that it was given."""
 
     def __init__(self, store: ObjectStore, partitions: Partitions, stall: StallMonitor, generation: int) -> None:
         self.store = store
+        self.works = False
         self._session = partitions.session
         self._calls = partitions.calls
         self._stall = stall
@@ -88,12 +91,28 @@ class RecordObjects:
                 if size > _STEP:
                     return await self._put_large(name, start, size, read)
                 data = read(start, size)
-                await self._patiently(lambda: self.store.put(name, data))
+                await self._patiently(lambda: self._put(name, data))
                 return checksums_of(data)
 
         names = objects.names(node, length)
         checksums = await all_or_undone(map(put, range(len(names))), lambda _: self.store.delete(names))
         return Record(offset, length, Objects(objects.session, objects.number, b"".join(checksums)))
+
+    async def store_data(self, node: int, record: Record) -> Record:
+        """The same with an object in the place of its data. Raises NoSpace."""
+        self._count += 1
+        objects = Objects(self._session, self._count, checksums_of(record.data))
+        async with self._uploads:
+            await self._patiently(lambda: self._put(objects.name(node, 0), record.data))
+        return Record(record.offset, record.length, objects)
+
+    async def _put(self, name: str, data: bytes | memoryview) -> None:
+        try:
+            await self.store.put(name, data)
+        except CurveError:
+            self.works = False
+            raise
+        self.works = True
 
     async def _put_large(self, name: str, offset: int, size: int, read: Callable[[int, int], bytes]) -> bytes:
         """Its checksums. Buffers are used again while uploads go on: fresh memory costs more than the copy into it."""
@@ -110,7 +129,7 @@ class RecordObjects:
         def attempt() -> Awaitable[None]:
             nonlocal attempts
             attempts += 1
-            return self.store.put(name, data)
+            return self._put(name, data)
 
         sums = await asyncio.to_thread(load)
         await self._patiently(attempt)
@@ -124,6 +143,7 @@ class RecordObjects:
     async def delete(self, records: Iterable[tuple[int, Record]]) -> None:
         """Each with its node. Once: raises Unavailable."""
         if names := names_of(records):
+            await errand.in_a_task()
             await self.store.delete(names)
 
     async def read(self, node: int, record: Record, start: int, end: int) -> bytes:
@@ -182,6 +202,7 @@ class RecordObjects:
         return data
 
     async def _patiently(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        await errand.in_a_task()
         key, backoff = self._calls.next_key(), Backoff(0.05, 2.0)
         try:
             while self._calls.dead is None:

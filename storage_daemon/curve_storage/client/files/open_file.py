@@ -19,6 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from curve_storage import errand
 from curve_storage.client.files.basis import Basis
 from curve_storage.client.files.cache import Cache
 from curve_storage.client.files.cached_file import Read, down, up
@@ -28,7 +29,7 @@ from curve_storage.client.files.objects import RecordObjects, all_or_undone
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.files.staging import Stage, forget_for_good
 from curve_storage.errors import CurveError, NoSpace
-from curve_storage.files.model import CHUNK, INLINE, Inode, Record
+from curve_storage.files.model import CARRIED, CHUNK, INLINE, Inode, Record
 from curve_storage.files.requests import MOST_RECORDS, Allocate, Append, Command, SetAttributes, Write
 from curve_storage.units import MiB
 
@@ -188,6 +189,8 @@ class OpenFile:
     async def flush(self, up_to: Stage | None = None) -> None:
         """All that was written before is durable, and seen by who opens the file. Raises OSError, CurveError: it stays
         staged then. up_to: no more than this one that was sealed, and nothing if that has been tried."""
+        if not (self.stages or self.draft or self.refused or self.flushing.locked()):
+            return
         async with self.flushing:
             if up_to is None:
                 await self._flush()
@@ -209,7 +212,7 @@ class OpenFile:
     async def _store_all(self, stages: list[Stage]) -> None:
         try:
             for stage in stages:
-                await asyncio.create_task(self._store(stage))  # its answers are kept for as long as their task lives
+                await errand.apart(self._store(stage))  # its answers are kept until that is over
         except Exception:
             self.refused = True
             while self._uploads:
@@ -222,7 +225,8 @@ class OpenFile:
         if not stage.extents:
             list(stage.check())  # it may be empty because its first write is damaged
         batches = list(batches_of(stage))
-        for batch, ranges in enumerate(batches):
+        carried = len(batches) == 1 and self._carried(stage, batches[0])
+        for batch, ranges in enumerate([] if carried else batches):
             begun = stage in self._uploads
             records = await (self._uploaded(stage) if begun else self._upload(stage, ranges, check=not batch))
             try:
@@ -235,6 +239,20 @@ class OpenFile:
         self._pass_basis(stage, len(batches))
         stage.remove()
         self.stages.remove(stage)
+
+    def _carried(self, stage: Stage, ranges: list[tuple[int, int]]) -> bool:
+        """Whether a journal has taken it with its data, see `cargo`."""
+        if stage.size > CARRIED or stage in self._uploads or not self._partitions.carries(self.node, ranges[-1][1]):
+            return False
+        records = [Record(ranges[n][0], len(data), None, data) for n, data in enumerate(stage.gather(ranges))]
+        before = self.content.inode
+        reply = self._partitions.carry(Write(self.node, records, stage.time), stage.name(ranges))
+        if reply is None or reply.inode is None:
+            return False
+        self._changed(reply.inode, by_the_kernel=True)
+        if self._cache is not None:
+            self._cache.carried(before, reply.inode, records)
+        return True
 
     async def _upload(self, stage: Stage, ranges: list[tuple[int, int]], *, check: bool) -> list[Record]:
         checked = 0
@@ -280,10 +298,7 @@ class OpenFile:
 
     async def write_through(self, unique: int, offset: int, data: memoryview, time: int) -> None:
         """Durable when it returns. Not staged: only under the kernel's name is a repeated request known again."""
-
-        def read(at: int, size: int) -> bytes:
-            return bytes(data[at - offset : at - offset + size])
-
+        read = partial(_part, data, offset)
         await self.flush()
         parts = (self._record(low, high - low, read) for low, high in _by_chunks(offset, offset + len(data)))
         await self._commit(Write(self.node, await all_or_undone(parts, self._undo), time), unique, read)
@@ -294,10 +309,9 @@ class OpenFile:
             await self._flush()
             while True:
                 end = (await self.content.known()).size
-                records = [
-                    await self._record(start, stop - start, lambda at, size, end=end: data[at - end : at - end + size])  # type: ignore[misc]
-                    for start, stop in _by_chunks(end, end + len(data))
-                ]
+                records = []
+                for start, stop in _by_chunks(end, end + len(data)):
+                    records.append(await self._record(start, stop - start, partial(_part, data, end)))
                 if await self._commit(Append(self.node, records, time), unique):
                     return
 
@@ -374,6 +388,11 @@ class OpenFile:
 def no_room(error: Exception) -> bool:
     """In a quota, or in the store."""
     return isinstance(error, NoSpace) or (isinstance(error, OSError) and error.errno == errno.ENOSPC)
+
+
+def _part(data: bytes | memoryview, start: int, offset: int, size: int) -> bytes:
+    """Of data that begin at `start` of the file."""
+    return bytes(data[offset - start : offset - start + size])
 
 
 def _by_chunks(start: int, end: int) -> list[tuple[int, int]]:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
 from collections.abc import Callable, Container
 from typing import Final
 
+from curve_storage import errand
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files.grant import FileGrant
 from curve_storage.client.group_caller import ANY_LENGTH, GroupCaller
@@ -27,6 +27,7 @@ from curve_storage.files.requests import (
     Renew,
     Reply,
     SetQuota,
+    Write,
     decode_reply,
     encode,
 )
@@ -61,16 +62,22 @@ class Partitions:
 
     async def ask(self, node: int, query: Query, *, expected: Container[int] = ()) -> Reply:
         """node: any of the partition."""
+        await errand.in_a_task()
         head = self._head(node)
         packed, payload = head.pack(), encode(query)
+
+        def pack(generation: int, failed: CurveError | None) -> bytes:
+            return packed
+
         while True:
-            answer = await self.calls.call(META_READ, head.group, lambda *_: packed, payload, length=ANY_LENGTH)
+            answer = await self.calls.call(META_READ, head.group, pack, payload, length=ANY_LENGTH)
             if (reply := decode_reply(answer.payload)).leased is None:
                 return checked(reply, expected)
             await self._wait_for(node, reply.leased)
 
     async def change(self, node: int, command: Command, unique: int = 0, *, expected: Container[int] = ()) -> Reply:
-        """unique: the kernel's name for the request that the present task serves, and has answered when it ends."""
+        """unique: the kernel's name for the request that this errand serves, and has answered when it is over."""
+        await errand.in_a_task()
         while (reply := await self._attempt(self._head(node), command, unique)).leased is not None:
             await self._wait_for(node, reply.leased)
         return checked(reply, expected)
@@ -96,8 +103,8 @@ class Partitions:
             kept = kept and reply.leased is None
             return reply
         finally:
-            if kept and (task := asyncio.current_task()) is not None:
-                task.add_done_callback(lambda _: sequence.end(number))
+            if kept:
+                errand.when_over(lambda _: sequence.end(number))
             else:
                 sequence.end(number)
 
@@ -114,6 +121,15 @@ class Partitions:
                     await Partitions.change(self, node, Renew() if self.session else SetQuota(None, None))
         finally:
             self._stall.done(key)
+
+    def carries(self, node: int, end: int) -> bool:
+        """Whether `carry` may be called now, for data of this file that end at this offset."""
+        return False
+
+    def carry(self, command: Write, unique: int) -> Reply | None:
+        """As `change`, but its records have all their data, up to CARRIED. None: nothing was done, the store has to
+        get them first."""
+        return None
 
     async def sync(self, node: int) -> None:
         """All changes so far are durable. EIO: some of this node are lost."""

@@ -70,7 +70,9 @@ class Stage:
 
     def _fields(self, at: int) -> tuple[int, ...] | None:
         """None: damaged."""
-        head = os.pread(self._file, _HEAD, at)
+        return self._unsealed(os.pread(self._file, _HEAD, at), at)
+
+    def _unsealed(self, head: bytes, at: int) -> tuple[int, ...] | None:
         sealed = len(head) == _HEAD and self._sealed(head[: _FIELDS.size], at) == head
         return _FIELDS.unpack_from(head) if sealed else None
 
@@ -86,6 +88,24 @@ class Stage:
                 raise OSError(errno.EIO, "staged data are damaged", str(self._path))
             at += _HEAD + fields[1]
             yield _HEAD + fields[1]
+
+    def gather(self, ranges: list[tuple[int, int]]) -> list[bytes]:
+        """`check`, and `read` of each (start, end), with one system call: for a small one."""
+        whole, at = os.pread(self._file, self.size, 0), 0
+        view = memoryview(whole)
+        while at < self.size:
+            fields = self._unsealed(whole[at : at + _HEAD], at)
+            if (
+                fields is None
+                or len(whole) < self.size
+                or crc32c(view[at + _HEAD : at + _HEAD + fields[1]]) != fields[3]
+            ):
+                raise OSError(errno.EIO, "staged data are damaged", str(self._path))
+            at += _HEAD + fields[1]
+        return [
+            b"".join([view[low + shift : high + shift] for low, high, shift in self.extents.within(start, end)])
+            for start, end in ranges
+        ]
 
     def write(self, offset: int, data: memoryview, time: int) -> None:
         """All of it or nothing."""
