@@ -107,11 +107,11 @@ class Passthrough:
                 return None
             if flags & os.O_ACCMODE == os.O_RDONLY or self.drafts.of(node):
                 await self.follow(node)
-        except Exception:
+        except Exception as error:
             self._files.files[node].kernel_has.pop(handle, None)  # a refused open drops no pages
             await self._files.release(node, handle)
             self.released(node)
-            raise
+            raise error
         plain = passes(flags) if self.drafts.of(node) else not flags & _NOT_PLAIN
         how = abi.Open.PASSTHROUGH | (0 if plain else abi.Open.DIRECT_IO)
         return abi.OPEN_OUT.pack(handle, how, passed.backing)

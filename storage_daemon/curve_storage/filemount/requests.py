@@ -299,8 +299,10 @@ class FileRequests(Operations):
         try:
             if may_write(handle):
                 await self._files.close(node, handle)
-        finally:
+        except Exception as error:
             await self._locking.closed(node, owner)
+            raise error
+        await self._locking.closed(node, owner)
         return b""
 
     async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:

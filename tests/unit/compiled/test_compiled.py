@@ -14,6 +14,7 @@ ROOT = Path(__file__).resolve().parents[3]
 HOT: dict[str, str] = runpy.run_path(str(ROOT / "setup.py"), run_name="list")["HOT"]
 pytestmark = pytest.mark.turns(1)  # every time, also where the files of the stage take turns
 MODULES = [f"{package}.{module}".lstrip(".") for package, modules in HOT.items() for module in modules.split()]
+WAITS = (ast.Await, ast.AsyncWith, ast.AsyncFor)
 
 
 def source(module: str) -> ast.Module:
@@ -35,3 +36,18 @@ def test_no_struct_of_msgspec_is_compiled(module: str) -> None:
         if isinstance(node, ast.ClassDef):
             bases = [ast.unparse(base) for base in node.bases]
             assert not any(base.endswith("Struct") for base in bases), node.name
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_no_exception_is_kept_across_a_wait(module: str) -> None:
+    """Compiled coroutines share one place for the exception in hand. After a wait it is another's, or none: `raise`
+    alone and the end of a `finally` would pass that on. `raise error` names its own."""
+    found = []
+    for node in ast.walk(source(module)):
+        if isinstance(node, ast.Try):
+            found += [each.lineno for part in node.finalbody for each in ast.walk(part) if isinstance(each, WAITS)]
+        elif isinstance(node, ast.ExceptHandler):
+            waits = [each.lineno for each in ast.walk(node) if isinstance(each, WAITS)]
+            bare = [each.lineno for each in ast.walk(node) if isinstance(each, ast.Raise) and each.exc is None]
+            found += [line for line in bare if waits and line > min(waits)]
+    assert not found, f"{module}, lines {found}"

@@ -213,13 +213,13 @@ class OpenFile:
         try:
             for stage in stages:
                 await errand.apart(self._store(stage))  # its answers are kept until that is over
-        except Exception:
+        except Exception as error:
             self.refused = True
             while self._uploads:
                 with suppress(OSError, CurveError):
                     await self._undo(await self._uploaded(next(iter(self._uploads))))
             self._growing = self.stages[-1]  # else each further attempt would begin another one
-            raise
+            raise error
 
     async def _store(self, stage: Stage) -> None:
         if not stage.extents:
@@ -283,10 +283,10 @@ class OpenFile:
         before = self.content.inode
         try:
             reply = await self._partitions.change(self.node, command, unique, expected=(errno.ERANGE,))
-        except OSError:
+        except OSError as error:
             with suppress(CurveError):
                 await self._undo(command.records)
-            raise
+            raise error
         if reply.errno:
             self.content.learn(reply.inode)
         else:
