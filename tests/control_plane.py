@@ -27,7 +27,9 @@ from curve_storage.errors import NotFound
 from e2e.box import control_plane, pki
 
 START = 120.0
-CONTROLLERS = "garbage-collector-controller,statefulset-controller,serviceaccount-controller,namespace-controller"
+CONTROLLERS = ",".join(
+    f"{name}-controller" for name in ("garbage-collector", "statefulset", "serviceaccount", "namespace", "disruption")
+)
 
 
 def program(name: str) -> Path:

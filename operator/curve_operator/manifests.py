@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
@@ -78,9 +79,15 @@ def service(settings: Settings, component: str, ports: dict[str, int]) -> Manife
     )
 
 
-def disruption_budget(settings: Settings, component: str) -> Manifest:
+def disruption_budget(settings: Settings, component: str, away: int = 1, free: Sequence[str] | None = None) -> Manifest:
+    """free: daemons that it leaves out, of a role that may have such: its selector always has the same fields."""
     labels = names.labels(settings.name, component)
-    return render(settings, "disruption.yaml.j2", name=f"{settings.name}-{component}", labels=labels, selector=labels)
+    how = {"operator": "NotIn", "values": list(free)} if free else {"operator": "Exists"}
+    expression = None if free is None else {"key": names.LABEL_DAEMON, **how}
+    name = f"{settings.name}-{component}"
+    return render(
+        settings, "disruption.yaml.j2", name=name, labels=labels, selector=labels, away=away, expression=expression
+    )
 
 
 def config_map(settings: Settings, name: str, component: str, files: dict[str, str]) -> Manifest:

@@ -125,6 +125,7 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 version=item.version,
                 silent=item.online != pb.ONLINE_STATE_ONLINE,
                 meta=item.kind == pb.POOL_KIND_META,
+                copysets=item.copysets,
             )
             for item in servers.chunkservers
             if item.admin != pb.ADMIN_STATE_RETIRED  # the MDS lists it for good

@@ -46,6 +46,7 @@ class ChunkserverView:
     version: str
     silent: bool = False
     meta: bool = False
+    copysets: int = 0
 
     @property
     def serving(self) -> bool:

@@ -44,7 +44,7 @@ def certificates(settings: Settings) -> list[Certificate]:
 def objects(here: Situation) -> list[Manifest]:
     if not here.settings.storage.wanted:
         return []
-    return _replicas(here.settings).objects(here.where.slots, here.observed.cluster_id)
+    return _replicas(here.settings).objects(here, here.where.slots)
 
 
 def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:

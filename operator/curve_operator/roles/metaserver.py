@@ -107,7 +107,7 @@ def objects(here: Situation) -> list[Manifest]:
     wanted = here.settings.metaserver
     if wanted is None:
         return []
-    return _replicas(here.settings, wanted).objects(here.where.metaservers, here.observed.cluster_id)
+    return _replicas(here.settings, wanted).objects(here, here.where.metaservers)
 
 
 def _may_start(here: Situation) -> bool:

@@ -14,6 +14,7 @@ from curve_operator.manifests import Manifest
 from curve_operator.observed import Observed, component_of, ready_since
 from curve_operator.placement import Existing, Slot
 from curve_operator.roles.base import Certificate, Progress, Situation, names_of, report
+from curve_operator.roles.budget import budget
 from curve_operator.rollout import roll
 from curve_operator.settings import PodOptions, Settings
 
@@ -40,11 +41,11 @@ class Replicas:
     def certificate(self) -> Certificate:
         return Certificate(self.role, names_of([f"*.{self.settings.name}-{self.role}.{self.settings.namespace}.svc"]))
 
-    def objects(self, slots: Sequence[Slot], cluster_id: str) -> list[Manifest]:
-        settings = self.settings
+    def objects(self, here: Situation, slots: Sequence[Slot]) -> list[Manifest]:
+        settings, cluster_id = self.settings, here.observed.cluster_id
         found = [
             manifests.service(settings, self.role, {"data": self.port, "http": self.http_port}),
-            manifests.disruption_budget(settings, self.role),
+            manifests.disruption_budget(settings, self.role, *budget(here, self.role)),
         ]
         for slot in slots:
             files = {

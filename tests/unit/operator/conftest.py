@@ -258,6 +258,7 @@ class World:
                     disk_path="/data",
                     version="0.1.0",
                     silent=ready_since(pod) is None,
+                    copysets=9 * pool,
                 )
             )
         view = MdsView(

@@ -111,6 +111,7 @@ def test_hand_made_changes_are_put_back(world: Any, key: Any, path: Any, value: 
     assert [action.manifest["metadata"]["name"] for action in plan.actions] == [key[1]]
     assert ".".join(path)[:6] in plan.actions[0].reason
     world.run_all()
+    world.register(pool=True)
     assert world.step().actions == []
 
 
@@ -206,7 +207,7 @@ class TestRollout:
         broken = ["demo-etcd-b", world.chunkservers()[2]]
         for name in broken:
             world.run(name, ready=False)
-        assert not world.step().actions, "their settings are as wanted"
+        assert [each.manifest["kind"] for each in world.step().actions] == ["PodDisruptionBudget"], "settings stay"
         for name in (*broken, world.chunkservers()[0]):
             world.objects["StatefulSet", name]["status"].update(updateRevision="s", updatedReplicas=0)
         deleted = [action for action in world.step().actions if isinstance(action, Delete)]
@@ -227,7 +228,7 @@ class TestRollout:
             world.objects["StatefulSet", name]["status"].update(updateRevision="s", updatedReplicas=0)
         world.resource["spec"] = {**world.resource["spec"], "image": "curve:next", "etcd": {"image": "etcd:next"}}
         plan = world.step()
-        assert plan.actions == []
+        assert [each.manifest["kind"] for each in plan.actions] == ["PodDisruptionBudget"]
         assert any("whether demo-etcd-" in sentence for sentence in plan.waiting), plan.waiting
 
     def test_a_pod_that_kubernetes_forgot_as_not_ready_takes_the_new_settings(self, world: Any) -> None:

@@ -77,7 +77,8 @@ def test_a_cluster_whose_etcd_came_up_empty_is_still_the_same(world: Any) -> Non
     before = world.resource["status"]
     world.register(cluster_id="c-2")
     plan = world.step()
-    assert plan.actions == [], "no pool is made there, and no disk is told the new id"
+    kinds = {getattr(action, "manifest", {}).get("kind") for action in plan.actions}
+    assert kinds <= {"PodDisruptionBudget"}, "no pool is made there, and no disk is told the new id"
     status = world.status()
     assert (status.cluster_id, status.volumes, status.health) == ("c-1", 3, "Unavailable")
     assert "leave the chunkservers' disks as they are" in status.message
