@@ -3,7 +3,7 @@
 `make compiled` builds them beside the checkout's own modules, which stay pure Python: everything runs without them.
 What is compiled keeps to what mypyc can do: no generators that are async, no weak references, no attributes added from
 outside (tests that plant mistakes patch the pure form), types that are true at run time, no `slice` objects, no wait
-in a `finally` and no bare `raise` after one.
+in an `except` or a `finally`.
 """
 
 from __future__ import annotations

@@ -158,9 +158,11 @@ async def _from_others(copyset: Copyset, chunk_id: int, offset: int, length: int
         window = min(256, first + count - block)
         try:
             parts += (await repairer.fetch(copyset, chunk_id, block, window))[1]
+            continue
         except Corruption:
-            for each in range(block, block + window):  # from whoever has it
-                parts += (await repairer.fetch(copyset, chunk_id, each, 1))[1]
+            pass
+        for each in range(block, block + window):  # from whoever has it
+            parts += (await repairer.fetch(copyset, chunk_id, each, 1))[1]
     if not copyset.chunks.exists(chunk_id):
         raise Unavailable("the chunk was deleted while it was read", where=f"chunk {chunk_id}", todo="Retry")
     return parts

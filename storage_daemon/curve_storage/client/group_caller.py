@@ -270,12 +270,12 @@ class GroupCaller:
                     reply = await future
                 except CurveError as error:
                     last = error
-                    await self._failed(flight, generation, error)
-                    continue
-                self._answered(flight)
-                if length != ANY_LENGTH and len(reply.payload) != length:
-                    raise self.wrong_length(group, length, len(reply.payload))
-                return reply
+                else:
+                    self._answered(flight)
+                    if length != ANY_LENGTH and len(reply.payload) != length:
+                        raise self.wrong_length(group, length, len(reply.payload))
+                    return reply
+                await self._failed(flight, generation, last)
         finally:
             self._landed(flight)
 

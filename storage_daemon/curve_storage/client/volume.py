@@ -446,11 +446,12 @@ class BlockVolume:
                     raise
                 except (NotFound, Unauthenticated) as lost:
                     error = lost  # the session has run out, or the volume is gone: opening it anew tells which
-                    await self._renew(generation)
                 except CurveError as failed:
                     if not failed.retryable:
                         raise
                     error = failed
+                if isinstance(error, (NotFound, Unauthenticated)):
+                    await self._renew(generation)
                 what = f"the MDS to {'allocate' if allocate else 'describe'} a segment: {error}"
                 await self._calls.pause(key, backoff.next(), deadline, what, error)
         finally:

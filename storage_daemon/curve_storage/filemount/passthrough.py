@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Literal
 
+from curve_storage import errand
 from curve_storage.client.files.cache import Cache
 from curve_storage.client.files.cached_file import Stamp
 from curve_storage.client.files.filesystem import Filesystem
@@ -107,14 +108,15 @@ class Passthrough:
                 return None
             if flags & os.O_ACCMODE == os.O_RDONLY or self.drafts.of(node):
                 await self.follow(node)
+            plain = passes(flags) if self.drafts.of(node) else not flags & _NOT_PLAIN
+            how = abi.Open.PASSTHROUGH | (0 if plain else abi.Open.DIRECT_IO)
+            return abi.OPEN_OUT.pack(handle, how, passed.backing)
         except Exception as error:
-            self._files.files[node].kernel_has.pop(handle, None)  # a refused open drops no pages
-            await self._files.release(node, handle)
-            self.released(node)
-            raise error
-        plain = passes(flags) if self.drafts.of(node) else not flags & _NOT_PLAIN
-        how = abi.Open.PASSTHROUGH | (0 if plain else abi.Open.DIRECT_IO)
-        return abi.OPEN_OUT.pack(handle, how, passed.backing)
+            failure = error
+        self._files.files[node].kernel_has.pop(handle, None)  # a refused open drops no pages
+        await self._files.release(node, handle)
+        self.released(node)
+        raise failure
 
     def _begin(self, node: int) -> _Passed | None:
         open_file = self._files.files[node]
@@ -159,6 +161,7 @@ class Passthrough:
         passed.waiting.add(handle)
         try:
             self.released(node)
+            await errand.in_a_task()  # `wait_for` needs one from Python 3.12 on
             with suppress(TimeoutError):
                 await asyncio.wait_for(passed.ended.wait(), BUSY_AFTER)
             if not passed.ended.is_set():

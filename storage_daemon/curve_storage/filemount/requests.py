@@ -296,13 +296,15 @@ class FileRequests(Operations):
 
     async def _flush(self, request: Request, node: int, body: memoryview) -> bytes:
         handle, _, _, owner = abi.FLUSH_IN.unpack_from(body)
+        failure: Exception | None = None
         try:
             if may_write(handle):
                 await self._files.close(node, handle)
         except Exception as error:
-            await self._locking.closed(node, owner)
-            raise error
+            failure = error
         await self._locking.closed(node, owner)
+        if failure is not None:
+            raise failure
         return b""
 
     async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:

@@ -41,13 +41,12 @@ def test_no_struct_of_msgspec_is_compiled(module: str) -> None:
 @pytest.mark.parametrize("module", MODULES)
 def test_no_exception_is_kept_across_a_wait(module: str) -> None:
     """Compiled coroutines share one place for the exception in hand. After a wait it is another's, or none: `raise`
-    alone and the end of a `finally` would pass that on. `raise error` names its own."""
+    alone and the end of a `finally` would pass that on. And of two handlers that overlap, the one that ends last
+    puts the other's exception back for good: a chain of contexts grows, which every later `raise` walks."""
     found = []
     for node in ast.walk(source(module)):
         if isinstance(node, ast.Try):
             found += [each.lineno for part in node.finalbody for each in ast.walk(part) if isinstance(each, WAITS)]
         elif isinstance(node, ast.ExceptHandler):
-            waits = [each.lineno for each in ast.walk(node) if isinstance(each, WAITS)]
-            bare = [each.lineno for each in ast.walk(node) if isinstance(each, ast.Raise) and each.exc is None]
-            found += [line for line in bare if waits and line > min(waits)]
+            found += [each.lineno for each in ast.walk(node) if isinstance(each, WAITS)]
     assert not found, f"{module}, lines {found}"

@@ -114,12 +114,13 @@ class WriteBehind(Partitions):
             try:
                 return checked(lease.answer(query), expected)
             except Unknown as unknown:
-                if unknown.name is not None:
-                    await self._look_up(lease, node, unknown.name)
-                elif unknown.node != node:
-                    return await self.ask(unknown.node, r.GetInode(unknown.node), expected=expected)
-                else:
-                    break  # the records of a file that it had before
+                missing, name = unknown.node, unknown.name
+            if name is not None:
+                await self._look_up(lease, node, name)
+            elif missing != node:
+                return await self.ask(missing, r.GetInode(missing), expected=expected)
+            else:
+                break  # the records of a file that it had before
         if any(node in lease.leaving for lease in self._leases):
             await self._sent()
         while True:
@@ -209,10 +210,7 @@ class WriteBehind(Partitions):
                 try:
                     reply = lease.change(node, command, unique)
                 except Unknown as unknown:
-                    missing = unknown.node
-                    if unknown.name is not None:
-                        await self._look_up(lease, missing, unknown.name)
-                        continue
+                    missing, name = unknown.node, unknown.name
                 else:
                     if reply is None and lease.behind and not waited:  # the next answer may bring what it lacks
                         waited = True  # once: beside other changes it is always behind
@@ -220,6 +218,9 @@ class WriteBehind(Partitions):
                         continue
                     self._bound_memory()
                     return reply
+                if name is not None:
+                    await self._look_up(lease, missing, name)
+                    continue
             acquired += 1
             if not of_names or acquired > _MOST_ACQUIRED or not await self._acquire(missing, node):
                 return None

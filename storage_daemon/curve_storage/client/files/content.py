@@ -66,10 +66,11 @@ class Content:
             try:
                 return await self._read(offset, min(offset + size, before.size), ahead)
             except NotFound as error:  # replaced long ago, perhaps, and deleted since
-                if (await self.refresh()).version == before.version:
-                    raise Corruption(
-                        "an object of a file is missing", where=error.where, todo="Restore it in the store"
-                    ) from error
+                missing = error
+            if (await self.refresh()).version == before.version:
+                raise Corruption(
+                    "an object of a file is missing", where=missing.where, todo="Restore it in the store"
+                ) from missing
 
     async def _read(self, start: int, end: int, ahead: int) -> bytearray:
         if start >= end:

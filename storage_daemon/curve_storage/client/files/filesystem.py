@@ -197,13 +197,14 @@ class Filesystem:
             file.since = self.clock.monotonic()
         try:
             file.write(offset, data, self.now())
+            return
         except OSError as error:
             if error.errno not in _NO_SPACE:
                 raise
-            if self.cache is not None:
-                await self.cache.clear()
-            await self.flush_all()
-            file.write(offset, data, self.now())
+        if self.cache is not None:
+            await self.cache.clear()
+        await self.flush_all()
+        file.write(offset, data, self.now())
 
     async def drop_privileges(self, node: int) -> None:
         """Before a write by somebody who may not keep them: setuid, and setgid of a program."""

@@ -340,12 +340,12 @@ class Lease:
 
     async def _watch(self) -> None:
         while not self.ending:
-            try:
+            reply: Reply | None = None
+            with suppress(CurveError):
                 reply = await self._home.ask(r.Watch(self.number))
-            except CurveError:
+            if reply is None:
                 await asyncio.sleep(_RETRY)
-                continue
-            if reply.more:
+            elif reply.more:
                 holding = self.held.nodes.get(reply.number)
                 self.wanted = reply.number if holding is None else holding.directory
                 self._home.on_wanted(self.wanted)

@@ -70,13 +70,12 @@ class Locking:
                 await asyncio.sleep(backoff.next())
 
     async def _try(self, node: int, handle: int, lock: Lock) -> bool:
-        try:
+        with suppress(BlockingIOError):
             await self.take(node, handle, lock)
-        except BlockingIOError:
-            if lock.whole:  # as flock(2) has it; else two that share it and both want it alone would wait for ever
-                await self.give_up(node, lock)
-            return False
-        return True
+            return True
+        if lock.whole:  # as flock(2) has it; else two that share it and both want it alone would wait for ever
+            await self.give_up(node, lock)
+        return False
 
     async def give_up(self, node: int, lock: Lock) -> None:
         if self._handles.has_locked(node, lock.owner):

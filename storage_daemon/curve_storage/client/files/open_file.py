@@ -213,13 +213,15 @@ class OpenFile:
         try:
             for stage in stages:
                 await errand.apart(self._store(stage))  # its answers are kept until that is over
+            return
         except Exception as error:
-            self.refused = True
-            while self._uploads:
-                with suppress(OSError, CurveError):
-                    await self._undo(await self._uploaded(next(iter(self._uploads))))
-            self._growing = self.stages[-1]  # else each further attempt would begin another one
-            raise error
+            failure = error
+        self.refused = True
+        while self._uploads:
+            with suppress(OSError, CurveError):
+                await self._undo(await self._uploaded(next(iter(self._uploads))))
+        self._growing = self.stages[-1]  # else each further attempt would begin another one
+        raise failure
 
     async def _store(self, stage: Stage) -> None:
         if not stage.extents:
@@ -281,12 +283,15 @@ class OpenFile:
         """False: an append does not fit. Its objects stay, since a late copy of the command still may. read: gives its
         data, for the cache."""
         before = self.content.inode
+        refusal: OSError | None = None
         try:
             reply = await self._partitions.change(self.node, command, unique, expected=(errno.ERANGE,))
         except OSError as error:
+            refusal = error
+        if refusal is not None:
             with suppress(CurveError):
                 await self._undo(command.records)
-            raise error
+            raise refusal
         if reply.errno:
             self.content.learn(reply.inode)
         else:
@@ -323,20 +328,21 @@ class OpenFile:
                 size = command.size if isinstance(command, SetAttributes) else None
                 if not no_room(error) or size is None or any(s.extents.within(0, size) for s in self.stages):
                     raise
-                if self.draft is not None:
-                    if size > self.draft.unstored:
-                        raise
-                    inode = await self._in_steps(0, command)  # a successor that finds the draft has to cut again
-                    self.discard()
-                    return self._changed(inode, by_the_kernel=True)
-                last, self._growing = self.stages[-1], None  # all that has no room is cut off anyway
-                last.note_cut(unique, command)
-                # Without the note a successor would store it, and so has to cut again.
-                return await self._cut_off(last, unique if last.cut else 0, command)
-            if unique and unique == self._cut_by:
-                return self.view(await self.content.known())
-            content = isinstance(command, Allocate) or command.size is not None
-            return self._changed(await self._in_steps(unique, command), by_the_kernel=content)
+                if self.draft is not None and size > self.draft.unstored:
+                    raise
+            else:
+                if unique and unique == self._cut_by:
+                    return self.view(await self.content.known())
+                content = isinstance(command, Allocate) or command.size is not None
+                return self._changed(await self._in_steps(unique, command), by_the_kernel=content)
+            if self.draft is not None:
+                inode = await self._in_steps(0, command)  # a successor that finds the draft has to cut again
+                self.discard()
+                return self._changed(inode, by_the_kernel=True)
+            last, self._growing = self.stages[-1], None  # all that has no room is cut off anyway
+            last.note_cut(unique, command)
+            # Without the note a successor would store it, and so has to cut again.
+            return await self._cut_off(last, unique if last.cut else 0, command)
 
     async def _in_steps(self, unique: int, command: Command) -> Inode | None:
         while (reply := await self._partitions.change(self.node, command, unique, expected=(errno.EINPROGRESS,))).errno:
