@@ -177,6 +177,16 @@ async def test_a_successor_unloads_what_was_closed(
         assert all(record.objects for record in await other.records(node))
 
 
+async def test_a_store_that_is_away_is_waited_for_once_and_not_for_each_journal(
+    one: Process, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command = r.Write(2, [Record(INLINE, 1, data=b"x")], 1)
+    store.open.clear()
+    for patience in (0.01, 60):
+        monkeypatch.setattr(cargo, "PATIENCE", patience)
+        assert await asyncio.wait_for(one.cargo.unload(command), 10) == command
+
+
 async def test_an_append_puts_no_data_beyond_the_start_into_the_metadata(one: Process) -> None:
     node = await one.put(await one.begin(), b"file", bytes(INLINE))
     command = r.Append(node, [Record(0, 1, data=b"x")], 1)

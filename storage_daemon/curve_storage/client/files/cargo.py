@@ -69,7 +69,8 @@ class Cargo:
         stored: dict[int, Record] = {}
         try:
             async with asyncio.timeout(PATIENCE):
-                for record in records:
+                # Else a successor would wait anew for each journal, while the leases of the others run out.
+                for record in records if self._clock.monotonic() >= self._rests_until else []:
                     stored[record.offset] = await self._objects.store_data(command.node, record)
         except (CurveError, OSError) as error:
             if self._clock.monotonic() >= self._rests_until:
