@@ -11,15 +11,26 @@ from curve_storage.client.files.filesystem import Filesystem, may_write
 from curve_storage.fuse.abi import SetAttr
 
 _ASKED: Final = int(SetAttr.KILL_SUIDGID)
+_SIZE: Final = int(SetAttr.SIZE)
 _NO_CHANGE: Final = int(SetAttr.FH | SetAttr.LOCKOWNER | SetAttr.CTIME)
 
 
+async def before_write(filesystem: Filesystem, node: int, *, keeps_setid: bool) -> None:
+    """Or before another change of the content. Raises as `Filesystem`."""
+    await filesystem.drop_capabilities(node)
+    if not keeps_setid:
+        await filesystem.drop_privileges(node)
+
+
 async def before_setattr(filesystem: Filesystem, node: int, valid: int, uid: int) -> None:
-    """A SETATTR that sets nothing is all that is told of a write that is passed through, and of fallocate. But anybody
-    can cause one, by chown(-1, -1). Raises as `Filesystem`."""
+    """A SETATTR that sets nothing is all that is told of a write that is passed through. But anybody can cause one,
+    by chown(-1, -1). Raises as `Filesystem`."""
     asked = valid & _ASKED
     if asked or not valid & ~_NO_CHANGE:
         with filesystem.using(node) as file:
             owner = (await file.content.refresh()).uid
-            if asked or uid in (0, owner) or any(map(may_write, filesystem.handles.of.get(node, ()))):
+            passed = file.draft is not None and any(map(may_write, filesystem.handles.of.get(node, ())))
+            if asked or uid in (0, owner) or passed:
                 await filesystem.drop_privileges(node)
+    if valid & _SIZE:
+        await filesystem.drop_capabilities(node)

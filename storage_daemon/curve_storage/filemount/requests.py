@@ -131,7 +131,7 @@ class FileRequests(Operations):
 
     async def _create(self, request: Request, node: int, body: memoryview) -> bytes:
         """Another mount may have made it since the kernel has looked. ESTALE lets the kernel look again."""
-        flags, mode, umask, _ = abi.CREATE_IN.unpack_from(body)
+        flags, mode, umask, how = abi.CREATE_IN.unpack_from(body)
         name, or_open = _names(body, abi.CREATE_IN.size)[0], not flags & os.O_EXCL
         try:
             inode = await self._make(request, node, name, mode, umask, or_open=or_open)
@@ -141,6 +141,7 @@ class FileRequests(Operations):
             self._sizes.refused(request.pid)
             raise _error(errno.ESTALE) from None
         if inode.size and flags & os.O_TRUNC:
+            await privileges.before_write(self._files, inode.node, keeps_setid=not how & abi.OPEN_KILL_SUIDGID)
             cut = r.SetAttributes(inode.node, self._files.now(), size=0)
             inode = await self._files.alter(request.unique | _SECOND_COMMAND, cut)
             await self._follow(inode.node)
@@ -284,8 +285,9 @@ class FileRequests(Operations):
         return await self._files.read(inode, offset, size, request.flags)
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
-        if request.write_flags & abi.WRITE_KILL_SUIDGID:
-            await self._files.drop_privileges(inode)
+        if not request.write_flags & abi.WRITE_CACHE:
+            keeps_setid = not request.write_flags & abi.WRITE_KILL_SUIDGID
+            await privileges.before_write(self._files, inode, keeps_setid=keeps_setid)
         if self._passthrough is not None and inode in self._passthrough:  # its readers do not see what is staged
             await self._files.write(request.unique, inode, offset, data, request.flags | os.O_DSYNC)
             await self._follow(inode)
@@ -328,6 +330,7 @@ class FileRequests(Operations):
         if int(mode) & ~int(_CLEARING | abi.Fallocate.KEEP_SIZE):
             raise _error(errno.EOPNOTSUPP)
         how = bool(mode & _CLEARING), bool(mode & abi.Fallocate.KEEP_SIZE)
+        await privileges.before_write(self._files, inode, keeps_setid=not request.uid)
         await self._files.alter(request.unique, r.Allocate(inode, offset, length, *how, self._files.now()))
         await self._follow(inode)
 

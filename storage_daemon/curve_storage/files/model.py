@@ -91,6 +91,13 @@ class Inode(msgspec.Struct, array_like=True):
         return stat.S_ISREG(self.mode)
 
     @property
+    def mode_without_setid(self) -> int:
+        """As a write leaves it: without setuid, and without the setgid of a program. A directory keeps both."""
+        if self.is_directory:
+            return self.mode
+        return self.mode & ~stat.S_ISUID & ~(stat.S_ISGID if self.mode & stat.S_IXGRP else 0)
+
+    @property
     def used(self) -> int:
         """Bytes that count for `du` and the quota: holes do not."""
         return min(self.stored, self.size)

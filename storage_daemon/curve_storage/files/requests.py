@@ -166,7 +166,8 @@ class Rename(Request, tag=9):
 
 
 class SetAttributes(Request, tag=10):
-    """None: stays as it is. EINPROGRESS: a large file is cut in steps, repeat it."""
+    """None: stays as it is. drop_setid: setuid and setgid go, see `Inode.mode_without_setid`. EINPROGRESS: a large
+    file is cut in steps, repeat it."""
 
     node: Number
     time: Time
@@ -176,6 +177,7 @@ class SetAttributes(Request, tag=10):
     size: Number | None = None
     atime: Time | None = None
     mtime: Time | None = None
+    drop_setid: bool = False
 
 
 class SetXattr(Request, tag=11):

@@ -133,7 +133,9 @@ class Fallocate(IntFlag):
     ZERO_RANGE = 0x10
 
 
-WRITE_KILL_SUIDGID: Final = 1 << 2  # in the write flags of a WRITE
+WRITE_CACHE: Final = 1 << 0  # in the write flags of a WRITE: pages of a mapping
+WRITE_KILL_SUIDGID: Final = 1 << 2  # there, too
+OPEN_KILL_SUIDGID: Final = 1 << 0  # in the open flags of a CREATE
 LK_FLOCK: Final = 1 << 0  # in the flags of LK_IN
 SETXATTR_ACL_KILL_SGID: Final = 1 << 0
 RENAME_NOREPLACE: Final = 1 << 0

@@ -19,6 +19,8 @@ def set_attributes(partition: Partition, wanted: SetAttributes) -> Reply:
         inode.mtime = wanted.time
         if not contents.resize(partition, inode, wanted.size):
             return Reply(errno.EINPROGRESS)
+    if wanted.drop_setid:
+        inode.mode = inode.mode_without_setid
     if wanted.mode is not None:
         inode.mode = stat.S_IFMT(inode.mode) | stat.S_IMODE(wanted.mode)
         if (access := xattr(partition, inode, acl.ACCESS)) is not None:

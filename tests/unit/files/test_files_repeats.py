@@ -32,3 +32,15 @@ async def test_a_create_that_finds_the_file_truncates_it_once(world: Any, after:
     successor.files.partitions.settled = lambda: False
     await asyncio.create_task(successor.requests._create(Request(1000, True, 0, 0, 0), ROOT, body))
     assert await other.read(os.O_DIRECT) == await successor.read(os.O_DIRECT) == left
+
+
+@pytest.mark.parametrize(("how", "left"), [(0, 0o4755), (abi.OPEN_KILL_SUIDGID, 0o755)])
+async def test_a_create_that_finds_the_file_takes_its_privileges(world: Any, how: int, left: int) -> None:
+    one, other, name = world.mount(1), world.mount(2), b"security.capability"
+    await other.write(b"old", flags=os.O_DSYNC)
+    for command in (r.SetAttributes(world.node, 1, mode=0o4755), r.SetXattr(world.node, name, b"all", 1)):
+        await other.files.change(world.node, command, 0)
+    body = memoryview(abi.CREATE_IN.pack(os.O_WRONLY | os.O_CREAT | os.O_TRUNC, stat.S_IFREG, 0, how) + b"file\0")
+    await asyncio.create_task(one.requests._create(Request(1000, False, 0, 0, 0), ROOT, body))
+    inode = await other.files.ask(world.node, r.GetInode(world.node))
+    assert (stat.S_IMODE(inode.mode), inode.xattr_names) == (left, 0)

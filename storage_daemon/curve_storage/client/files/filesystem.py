@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import stat
 from collections import OrderedDict
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
@@ -175,8 +174,6 @@ class Filesystem:
     async def write(self, unique: int, node: int, offset: int, data: memoryview, flags: int) -> None:
         with self.using(node) as file:
             if flags & os.O_APPEND:
-                if (await file.content.known()).xattr_names:
-                    await self._drop_capabilities(node)
                 await file.append(unique, bytes(data), self.now())
                 return
             if flags & _IN_STEP:
@@ -209,16 +206,21 @@ class Filesystem:
     async def drop_privileges(self, node: int) -> None:
         """Before a write by somebody who may not keep them: setuid, and setgid of a program."""
         with self.using(node) as file:
-            mode = (await file.content.known()).mode
-            kept = mode & ~stat.S_ISUID & ~(stat.S_ISGID if mode & stat.S_IXGRP else 0)
-            if kept != mode:
-                await file.alter(0, r.SetAttributes(node, self.now(), mode=kept))
+            inode = await file.content.known()
+            if inode.mode_without_setid != inode.mode:
+                await file.alter(0, r.SetAttributes(node, self.now(), drop_setid=True))
                 self.kernel.invalidate_attributes(node)
 
-    async def _drop_capabilities(self, node: int) -> None:
-        """The kernel does that only before writes through its page cache."""
-        if not (await self.partitions.ask(node, r.GetXattr(node, _CAPABILITY), expected=_NO_XATTR)).errno:
-            await self.partitions.change(node, r.SetXattr(node, _CAPABILITY, None, self.now()), expected=_NO_XATTR)
+    async def drop_capabilities(self, node: int) -> None:
+        """Before anybody changes the content. The kernel does that only before writes through its page cache, and does
+        not look again for those that another mount has given."""
+        with self.using(node) as file:
+            inode = await file.content.known()
+            if inode.xattr_names and file.incapable_at != inode.change:
+                if await self.xattr(node, _CAPABILITY) is not None:
+                    command = r.SetXattr(node, _CAPABILITY, None, self.now())
+                    await self.partitions.change(node, command, expected=_NO_XATTR)
+                file.incapable_at = inode.change
 
     async def flush(self, node: int) -> None:
         if node in self.files:

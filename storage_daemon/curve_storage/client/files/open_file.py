@@ -47,7 +47,7 @@ class OpenFile:
     failed. kernel_has: by handle, the version of which the kernel's pages were when it was opened, or made since.
     releasing: held while a handle goes, so that one of them knows itself the last, and no new lock overtakes that.
     warned: handles whose fsync has failed since the last write. draft: while the kernel writes it by itself; it has no
-    stages then.
+    stages then. incapable_at: the `change` of its inode for which capabilities were last looked for.
     on_changed: told of each inode that this mount's changes result in."""
 
     def __init__(
@@ -66,6 +66,7 @@ class OpenFile:
         self.users = 0
         self.since = 0.0
         self.refused = False
+        self.incapable_at = -1
         self.warned: set[int] = set()
         self.kernel_has: dict[int, int] = {}
         self.flushing = asyncio.Lock()
