@@ -126,8 +126,7 @@ class Mount:
         try:
             for first in partitions.firsts:
                 await partitions.change(first, Renew())
-            await partitions.recover(folder, Cargo(self._objects, self._cluster.clock), take_leases=False)
-            await salvage.staged_writes(folder / "staged", partitions, self._objects)
+            await salvage.save(folder, partitions, self._objects)
             for first in partitions.firsts:
                 await partitions.change(first, Leave())
         except Fenced:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import io
 import os
 import random
 import shutil
@@ -275,3 +277,70 @@ async def test_writes_do_not_outlive_the_chmod_before_them(world: Any, mount: An
     await files.write(2, world.node, 0, memoryview(b"secret"), 0)
     world.wait(20)
     assert len(await save(world)) == 1 and await content(world) == b""
+
+
+def bad_sector(monkeypatch: pytest.MonkeyPatch, path: Path, at: int | None) -> None:
+    """As the kernel shows one: a read ends before it, and one that begins in it fails. None: it has the inode."""
+
+    def broken(function: Any) -> Any:
+        def call(name: Any, *more: Any, **named: Any) -> Any:
+            if at is None and name == path:
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+            return function(name, *more, **named)
+
+        return call
+
+    def pread(file: int, size: int, offset: int, real: Any = os.pread) -> Any:
+        if at is None or os.fstat(file).st_ino != inode or os.fstat(file).st_size <= at:
+            return real(file, size, offset)
+        if offset >= at:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return real(file, min(size, at - offset), offset)
+
+    class File(io.FileIO):
+        def read(self, size: int | None = -1) -> bytes:
+            if size is None or size < 0:
+                return b"".join(iter(lambda: self.read(4096), b""))
+            self.seek(len(data := pread(self.fileno(), size, self.tell())), os.SEEK_CUR)
+            return bytes(data)
+
+    def opened(name: Path, *more: Any, real: Any = Path.open, **named: Any) -> Any:
+        return File(name) if name == path else real(name, *more, **named)
+
+    inode = path.stat().st_ino
+    monkeypatch.setattr(os, "pread", pread)
+    monkeypatch.setattr(Path, "open", broken(opened))
+    monkeypatch.setattr(os, "open", broken(os.open))
+    monkeypatch.setattr(os, "truncate", broken(os.truncate))
+
+
+@pytest.mark.parametrize("sector", ["first", "later", "inode"])
+@pytest.mark.parametrize("part_of", ["journals", "staged"])
+async def test_a_bad_sector_costs_only_what_lies_behind_it_in_its_file(
+    world: Any, mount: Any, monkeypatch: pytest.MonkeyPatch, part_of: str, sector: str
+) -> None:
+    lost, nodes = await mount(1), [world.node]
+    nodes.append(await lost.make(ROOT, b"other"))
+    files = world.mount(3).files
+    files.partitions.session, files._staged = 1, staged(world)
+    staged(world).mkdir()
+    for node in nodes:
+        files.opened(node, (await lost.behind.ask(node, r.GetInode(node))).inode, os.O_RDWR)
+        for number in range(2):
+            await files.write(0, node, number * PART, memoryview(part(number)), 0)
+    work = await lost.busy_in(b"busy")
+    lost.link.up.clear()
+    for name in (b"first", b"second"):
+        await lost.make(work, name)
+    lost.behind.stop()
+    path = min((world.folder / "mount1" / part_of).iterdir(), key=lambda each: float(each.name))
+    later = path.stat().st_size - (1 if part_of == "journals" else PART + 28)  # the header of the last write
+    bad_sector(monkeypatch, path, {"first": 0, "later": later, "inode": None}[sector])
+    with capture_logs() as said:
+        await salvage.save(staged(world).parent, (await mount(1, 2, recovered=False)).behind, files.objects)
+    assert [each["path"] for each in said if "cannot read" in each["event"]] == [str(path)]
+    kept = {"journals": 2, "staged": 2, part_of: int(sector == "later")}
+    assert await (await mount(2)).names(work) == [b"first", b"second"][: kept["journals"]]
+    assert await content(world) == WHOLE[: kept["staged"] * PART]
+    world.node = nodes[1]
+    assert await content(world) == WHOLE[: 2 * PART]

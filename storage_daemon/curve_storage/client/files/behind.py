@@ -63,15 +63,19 @@ class WriteBehind(Partitions):
         self._answers: dict[int, Reply] = {}
         """Of the inherited journals, by the kernel's name."""
 
-    async def recover(self, folder: Path, cargo: Cargo | None = None, *, take_leases: bool = True) -> None:
+    async def recover(
+        self, folder: Path, cargo: Cargo | None = None, *, take_leases: bool = True, but: Container[str] = ()
+    ) -> None:
         """Before the first request, when no earlier process can change anything any more: their journals are sent and
-        their leases ended. folder: the mount's. Without cargo nothing is carried. Raises CurveError, OSError."""
+        their leases ended. folder: the mount's. Without cargo nothing is carried. but: names of journals that count
+        as missing. Raises CurveError, OSError."""
         self._cargo = cargo
         self._journals, self._lost_folder = folder / "journals", folder / "lost"
         for each in (self._journals, self._lost_folder):
             each.mkdir(mode=0o700, exist_ok=True)
         self._lost = set(map(int, os.listdir(self._lost_folder)))
-        for partition, number in sorted(tuple(map(int, name.split("."))) for name in os.listdir(self._journals)):
+        names = [name for name in os.listdir(self._journals) if name not in but]
+        for partition, number in sorted(tuple(map(int, name.split("."))) for name in names):
             lease = self._lease(self._homes[partition], number)
             self._answers |= {line.unique: line.reply for line in await lease.recover() if line.unique}
             self._inherited.append(lease.journal)

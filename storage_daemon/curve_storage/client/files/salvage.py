@@ -1,4 +1,4 @@
-"""The staged writes of a mount whose programs are gone, perhaps with the power of their machine.
+"""The journals and staged writes of a mount whose programs are gone, perhaps with the power of their machine.
 
 Nothing of them was synced: a stage may be cut short, have holes, be missing, or be back although it was stored or
 given up. So of each only the beginning counts that its checksums prove, and that is committed only on top of exactly
@@ -13,11 +13,14 @@ import errno
 import os
 import re
 from collections import defaultdict
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from curve_storage.client.files.basis import Basis
+from curve_storage.client.files.behind import WriteBehind
+from curve_storage.client.files.cargo import Cargo
 from curve_storage.client.files.objects import RecordObjects, all_or_undone
 from curve_storage.client.files.open_file import batches_of
 from curve_storage.client.files.partitions import Partitions
@@ -26,6 +29,7 @@ from curve_storage.errors import CurveError, NoSpace
 from curve_storage.files.model import INLINE, Record
 from curve_storage.files.requests import LateWrite, Write
 from curve_storage.telemetry import logs
+from curve_storage.units import MiB
 
 _NAME: Final = re.compile(r"(\d+)\.(\d+)", re.ASCII)
 _REASONS: Final = {
@@ -33,6 +37,8 @@ _REASONS: Final = {
     errno.EIO: "the mount has lost its lock of the file",
     errno.EBUSY: "another mount has a lock of the file",
 }
+_OF_THE_DISK: Final = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)
+"""A bad sector, and what ext4 and XFS say of their own damaged structures."""
 
 _log = logs.get("files")
 
@@ -41,11 +47,45 @@ class _Refused(Exception):  # no error: it is said in the log
     pass
 
 
-async def staged_writes(folder: Path, partitions: Partitions, objects: RecordObjects) -> None:
+async def save(folder: Path, partitions: WriteBehind, objects: RecordObjects) -> None:
+    """All in the mount's folder is taken or refused. Raises CurveError, OSError of the folder; it may be repeated."""
+    journals, staged = folder / "journals", folder / "staged"
+    await partitions.recover(folder, Cargo(objects, partitions.clock), take_leases=False, but=_cut_unreadable(journals))
+    await staged_writes(staged, partitions, objects, but=_cut_unreadable(staged))
+
+
+def _cut_unreadable(folder: Path) -> set[str]:
+    """What the disk cannot read is damage like any other: each file ends before it. The names of those that cannot be
+    opened or cut; they count as missing."""
+    missing = set()
+    for path in folder.iterdir() if folder.exists() else ():
+        good = 0
+        try:
+            with path.open("rb", buffering=0) as file:
+                while data := file.read(MiB):  # a read ends before a bad sector, and the next one fails
+                    good += len(data)
+        except OSError as error:
+            if error.errno not in _OF_THE_DISK:
+                raise
+            try:
+                os.truncate(path, good)
+            except OSError as second:
+                if second.errno not in _OF_THE_DISK:
+                    raise
+                missing.add(path.name)
+                good = 0
+            _log.error(
+                "the disk cannot read what a lost mount has left; from there on it is lost",
+                path=str(path), offset=good, reason=error.strerror,
+            )  # fmt: skip
+    return missing
+
+
+async def staged_writes(folder: Path, partitions: Partitions, objects: RecordObjects, but: Container[str] = ()) -> None:
     """After the journals. Each stage is committed or refused, and removed. Raises CurveError, OSError of the folder."""
     numbers: defaultdict[int, list[int]] = defaultdict(list)
     for name in os.listdir(folder) if folder.exists() else ():
-        if found := _NAME.fullmatch(name):
+        if name not in but and (found := _NAME.fullmatch(name)):
             numbers[int(found[1])].append(int(found[2]))
     for node in sorted(numbers):
         # Its answers are kept for as long as their task lives: a successor that begins the file again goes on.
