@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from crc32c import crc32c
+from structlog.testing import capture_logs
 
 from curve_storage.client.files.backing_file import only_theirs
 from curve_storage.client.files.draft import BASELINE
@@ -188,6 +189,19 @@ async def test_refused_writes_that_are_discarded_never_land(world: Any) -> None:
     writer.write(b"c", 1)
     await writer.flush()
     assert await other.read(os.O_DIRECT) == await writer.read() == b"ac" + b"a" * (PIECE - 2)
+
+
+async def test_readers_keep_what_was_stored_when_refused_writes_go_with_their_lock(world: Any) -> None:
+    writer = await Writer(world).begin()
+    writer.write(b"a" * PIECE)
+    await writer.flush()
+    await writer.mount.lock(handle := await writer.mount.open(os.O_WRONLY))
+    world.apply(r.Head(1, 1, 0), r.SetQuota(PIECE, None))
+    writer.write(b"b" * 5000, PIECE)
+    with capture_logs() as said:
+        await writer.mount.release(handle)
+    assert os.pread(writer.drafts.of(world.node).file.descriptor, MiB, 0) == b"a" * PIECE
+    assert [each["bytes"] for each in said if "are lost" in each["event"]] == [5000]
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -315,6 +315,7 @@ class Filesystem:
     async def flush_or_lose(self, node: int) -> None:
         """Before a lock goes. What has no room now would later be stored over what the next holder writes, so it is
         lost; that and other errors are told at close and fsync."""
+        lost = False
         with self.using(node) as file:
             try:
                 await file.flush()
@@ -322,6 +323,9 @@ class Filesystem:
                 if no_room(error) and self.partitions.calls.dead is None:
                     self.handles.lose(node, but=frozenset() if file.draft else file.warned)  # its writes are not seen
                     self._give_up(file)
+                    lost = True
+            if lost:
+                await file.follow()  # its draft is empty now, and readers of that ask nothing
 
     def drop_refused(self, node: int) -> None:
         """After a flush, when the last handle goes."""
@@ -336,7 +340,10 @@ class Filesystem:
 
     def _give_up(self, file: OpenFile) -> None:
         if self.partitions.calls.dead is None and not file.flushing.locked():  # else they are a successor's
-            _log.error("writes that were refused are lost", node=file.node, bytes=sum(s.size for s in file.stages))
+            size = sum(stage.size for stage in file.stages)
+            if file.draft is not None:  # at most
+                size += max(0, file.draft.file.stat().st_size - file.draft.unstored)
+            _log.error("writes that were refused are lost", node=file.node, bytes=size)
             file.discard()
             self._cached.pop(file.node, None)
             self.kernel.invalidate_attributes(file.node)
