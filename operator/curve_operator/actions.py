@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from curve_operator.tls import Authority
 
@@ -109,6 +109,19 @@ class RaiseFeatureLevel:
 
 
 @dataclass(frozen=True)
+class SetAdminState:
+    """Of a chunkserver or metaserver in the MDS; state "": it stays.
+
+    drained: the ids that StatefulSet `workload` is to name as drained by the operator; None: as it does."""
+
+    id: int
+    state: Literal["active", "draining", "retired", ""]
+    workload: str
+    drained: tuple[int, ...] | None
+    reason: str
+
+
+@dataclass(frozen=True)
 class SetFinalizers:
     finalizers: tuple[str, ...]
     reason: str
@@ -126,6 +139,7 @@ Action = (
     | CreatePool
     | RaiseFeatureLevel
     | ConfirmDeletion
+    | SetAdminState
     | SetFinalizers
 )
 
@@ -146,6 +160,8 @@ class Plan:
     waiting: list[str] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
     updating: bool = False
+    leaving: dict[str, str] = field(default_factory=dict)
+    """Daemon that is no longer in the resource → what becomes of it."""
 
     def add(self, action: Action) -> None:
         self.actions.append(action)

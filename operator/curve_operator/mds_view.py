@@ -125,11 +125,14 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 version=item.version,
                 silent=item.online != pb.ONLINE_STATE_ONLINE,
                 meta=item.kind == pb.POOL_KIND_META,
+                draining=item.admin == pb.ADMIN_STATE_PENDING,
                 copysets=item.copysets,
+                capacity=item.capacity,
             )
             for item in servers.chunkservers
             if item.admin != pb.ADMIN_STATE_RETIRED  # the MDS lists it for good
         ),
+        retired=frozenset(item.id for item in servers.chunkservers if item.admin == pb.ADMIN_STATE_RETIRED),
         copysets=status.copysets,
         copysets_healthy=status.copysets_healthy,
         copysets_available=status.copysets_available,

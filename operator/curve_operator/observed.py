@@ -32,7 +32,7 @@ class PoolView:
 
 @dataclass(frozen=True)
 class ChunkserverView:
-    """silent: it has missed beats, though not enough to count as offline. meta: a metaserver."""
+    """silent: it has missed beats, though not enough to count as offline. meta: a metaserver. capacity: bytes."""
 
     id: int
     address: str
@@ -46,7 +46,9 @@ class ChunkserverView:
     version: str
     silent: bool = False
     meta: bool = False
+    draining: bool = False
     copysets: int = 0
+    capacity: int = 0
 
     @property
     def serving(self) -> bool:
@@ -55,7 +57,7 @@ class ChunkserverView:
 
 @dataclass(frozen=True)
 class MdsView:
-    """The MDS's answers of one moment; `error` says why there are none."""
+    """The MDS's answers of one moment; `error` says why there are none. retired: ids, not in `chunkservers`."""
 
     error: str = ""
     cluster_id: str = ""
@@ -77,6 +79,7 @@ class MdsView:
     next_level: int = 0
     level_note: str = ""
     filesystems: tuple[str, ...] = ()
+    retired: frozenset[int] = frozenset()
 
     def pool(self, name: str) -> PoolView | None:
         return next((item for item in self.pools if item.name == name), None)
@@ -215,12 +218,16 @@ class Observed(OfResource):
 
     def _configured_server(self, chunkserver: str) -> str:
         """As its configuration has it: older releases wrote no annotation."""
-        text = ((self.get("ConfigMap", chunkserver) or {}).get("data") or {}).get("chunkserver.yaml", "")
+        return str(self.configuration(chunkserver, "chunkserver").get("server") or "")
+
+    def configuration(self, daemon: str, role: str) -> dict[str, Any]:
+        """What its ConfigMap has; empty when that is gone or not readable."""
+        text = ((self.get("ConfigMap", daemon) or {}).get("data") or {}).get(f"{role}.yaml", "")
         try:
             config = yaml.load(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
         except yaml.YAMLError:
-            return ""
-        return str(config.get("server") or "") if isinstance(config, dict) else ""
+            return {}
+        return config if isinstance(config, dict) else {}
 
     @property
     def cluster_id(self) -> str:

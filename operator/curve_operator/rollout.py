@@ -58,7 +58,7 @@ def roll(
                 plan.add(Apply(manifest, f"{name} does not exist yet"))
                 busy.append(name)
             continue
-        if _template(present) != _template(manifest):
+        if template_of(present) != template_of(manifest):
             changed.append((manifest, present))
             continue
         field = first_difference(manifest, present)
@@ -101,7 +101,7 @@ def roll(
     return False
 
 
-def _template(manifest: Manifest) -> str:
+def template_of(manifest: Manifest) -> str:
     return str((manifest["metadata"].get("annotations") or {}).get(names.ANNOTATION_TEMPLATE, ""))
 
 

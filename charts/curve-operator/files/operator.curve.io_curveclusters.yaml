@@ -1046,6 +1046,17 @@ spec:
                       type: integer
                     message:
                       type: string
+                    id:
+                      description: 'Its number in the MDS, as last seen; 0: not known'
+                      type: integer
+                    replaces:
+                      description: Numbers of the disks before it, until they are retired
+                      items:
+                        type: integer
+                      type: array
+                    removedAt:
+                      description: Since when it is no longer in spec
+                      type: string
                   required: &id005
                   - name
                   - node
@@ -1074,6 +1085,17 @@ spec:
                       description: Percent of the chunk pool prepared
                       type: integer
                     message:
+                      type: string
+                    id:
+                      description: 'Its number in the MDS, as last seen; 0: not known'
+                      type: integer
+                    replaces:
+                      description: Numbers of the disks before it, until they are retired
+                      items:
+                        type: integer
+                      type: array
+                    removedAt:
+                      description: Since when it is no longer in spec
                       type: string
                   required: *id005
                   type: object

@@ -772,6 +772,17 @@ spec:
                       type: integer
                     message:
                       type: string
+                    id:
+                      description: 'Its number in the MDS, as last seen; 0: not known'
+                      type: integer
+                    replaces:
+                      description: Numbers of the disks before it, until they are retired
+                      items:
+                        type: integer
+                      type: array
+                    removedAt:
+                      description: Since when it is no longer in spec
+                      type: string
                   required: &id003
                   - name
                   - node
@@ -800,6 +811,17 @@ spec:
                       description: Percent of the chunk pool prepared
                       type: integer
                     message:
+                      type: string
+                    id:
+                      description: 'Its number in the MDS, as last seen; 0: not known'
+                      type: integer
+                    replaces:
+                      description: Numbers of the disks before it, until they are retired
+                      items:
+                        type: integer
+                      type: array
+                    removedAt:
+                      description: Since when it is no longer in spec
                       type: string
                   required: *id003
                   type: object

@@ -20,13 +20,14 @@ from curve_operator.actions import (
     Plan,
     RaiseFeatureLevel,
     Scale,
+    SetAdminState,
     SetFinalizers,
     StoreAuthority,
     StoreKeyring,
 )
 from curve_operator.cluster.security import authority_data, encode
 from curve_operator.kube import Kube
-from curve_operator.mds_view import POOL_TIMEOUT, MdsConnection
+from curve_operator.mds_view import POOL_TIMEOUT, TIMEOUT, MdsConnection
 from curve_operator.observed import Observed
 from curve_operator.settings import Settings
 from curve_storage.errors import CurveError
@@ -34,6 +35,12 @@ from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_operator.act")
+
+_ADMIN_STATES = {
+    "active": pb.ADMIN_STATE_READWRITE,
+    "draining": pb.ADMIN_STATE_PENDING,
+    "retired": pb.ADMIN_STATE_RETIRED,
+}
 
 
 async def act(
@@ -83,6 +90,8 @@ def _title(action: Action) -> str:
             return f"create pool {name}"
         case RaiseFeatureLevel():
             return "raise the feature level"
+        case SetAdminState(id=number, state=state, workload=workload):
+            return f"set number {number} of {workload} to {state}" if state else f"annotate StatefulSet {workload}"
         case SetFinalizers():
             return "set finalizers"
 
@@ -145,9 +154,32 @@ async def _do(
         case RaiseFeatureLevel():
             client = await mds.client(settings, observed.get("Secret", settings.client_secret))
             await client.admin.RaiseFeatureLevel(pb.Empty())
+        case SetAdminState():
+            await _set_admin_state(kube, mds, settings, observed, action)
         case SetFinalizers(finalizers=finalizers):
             await kube.set_finalizers(settings.kind, observed.resource["metadata"], finalizers)
     return True
+
+
+async def _set_admin_state(
+    kube: Kube, mds: MdsConnection, settings: Settings, observed: Observed, action: SetAdminState
+) -> None:
+    """A drain is noted before it begins and until it has ended: whatever fails between, it is known to be ours."""
+
+    async def note() -> None:
+        if action.drained is not None:
+            annotations = {names.ANNOTATION_DRAINED: ",".join(map(str, action.drained)) or None}
+            patch = {"metadata": {"annotations": annotations}}
+            await kube.patch("apps/v1", "StatefulSet", action.workload, settings.namespace, patch)
+
+    if action.state == "draining":
+        await note()
+    if action.state:
+        client = await mds.client(settings, observed.get("Secret", settings.client_secret))
+        request = pb.SetChunkServerStateRequest(chunkserver_id=action.id, admin=_ADMIN_STATES[action.state])
+        await client.topology.SetChunkServerState(request, timeout=TIMEOUT)
+    if action.state != "draining":
+        await note()
 
 
 def _version(item: Mapping[str, Any]) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from curve_operator.actions import Finding, Plan
+from curve_operator.identities import Identity, identities, recorded
 from curve_operator.models.status import (
     Capacity,
     ClusterStatus,
@@ -68,8 +69,8 @@ def make_status(
         notes=[*settings.notes, *where.notes],
         ready=f"{running}/{wanted}",
         daemons=Daemons(**counts),
-        disks=_disks(_shown(settings, observed, where), where.removed, observed),
-        metaservers=_disks(_started(where.metaservers, observed), where.metaservers_removed, observed),
+        disks=_disks(_shown(settings, observed, where), where.removed, observed, plan, now),
+        metaservers=_disks(_started(where.metaservers, observed), where.metaservers_removed, observed, plan, now),
         etcd_members=[EtcdMember(name=name, node=node) for name, node in sorted(observed.etcd_nodes().items())],
         copysets=CopysetCount(total=mds.copysets, healthy=mds.copysets_healthy, available=mds.copysets_available),
         capacity=_capacity(observed),
@@ -189,11 +190,31 @@ def _in_use(observed: Observed) -> int:
     return len(set(observed.mds.filesystems) - {item.name for item in observed.filesystems if not item.in_use})
 
 
-def _disks(slots: Sequence[Slot], removed: Sequence[Existing], observed: Observed) -> list[DiskStatus]:
-    return [_disk(slot, observed) for slot in slots] + [
-        DiskStatus(name=item.name, node=item.node, path=item.path, zone=item.zone, server=item.server, state="Removed")
+def _disks(
+    slots: Sequence[Slot], removed: Sequence[Existing], observed: Observed, plan: Plan, now: datetime
+) -> list[DiskStatus]:
+    known, before = identities(observed), recorded(observed)
+    found = [_disk(slot, observed) for slot in slots] + [
+        DiskStatus(
+            name=item.name,
+            node=item.node,
+            path=item.path,
+            zone=item.zone,
+            server=item.server,
+            state="Removed",
+            message=plan.leaving.get(item.name, ""),
+            removed_at=before.get(item.name, {}).get("removedAt") or now.strftime("%Y-%m-%dT%H:%M:%SZ"),
+        )
         for item in removed
     ]
+    return [_identified(disk, known.get(disk.name, Identity()), observed) for disk in found]
+
+
+def _identified(disk: DiskStatus, identity: Identity, observed: Observed) -> DiskStatus:
+    update: dict[str, object] = {"id": identity.id, "replaces": list(identity.replaces)}
+    if identity.id in observed.mds.retired and disk.state in ("Waiting", "Preparing"):
+        update |= {"state": "Failed", "message": f"number {identity.id} is retired: empty the disk to use it anew"}
+    return disk.model_copy(update=update)
 
 
 def _disk(slot: Slot, observed: Observed) -> DiskStatus:

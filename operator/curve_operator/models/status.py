@@ -66,6 +66,9 @@ class DiskStatus(ApiModel):
     state: Literal["Waiting", "Preparing", "Formatting", "Ready", "Failed", "Removed"] = "Waiting"
     progress: int = Field(default=0, description="Percent of the chunk pool prepared")
     message: str = ""
+    id: int = Field(default=0, description="Its number in the MDS, as last seen; 0: not known")
+    replaces: list[int] = Field(default=[], description="Numbers of the disks before it, until they are retired")
+    removed_at: str = Field(default="", description="Since when it is no longer in spec")
 
 
 class EtcdMember(ApiModel):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Mapping
 
-from curve_operator.actions import CreatePool, Finding, Plan
+from curve_operator.actions import CreatePool, Plan
 from curve_operator.manifests import Manifest
 from curve_operator.models.spec import Device, Directory, Storage
 from curve_operator.models.status import DaemonCount
@@ -13,6 +13,7 @@ from curve_operator.placement import Layout
 from curve_operator.reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, Reader
 from curve_operator.roles.base import Certificate, Progress, Situation
 from curve_operator.roles.replicas import PoolWish, Replicas
+from curve_operator.scale_in import Disks, plan_scale_in
 from curve_operator.settings import DiskRequest, NodeRequest, Settings, StorageSettings, options_of
 
 NAME = "chunkserver"
@@ -55,11 +56,6 @@ def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Pro
         plan.wait("a node that can hold data: none matches spec.storage, or all are tainted or cordoned")
     daemons = _replicas(here.settings)
     first = "" if all(each.done for each in earlier.values()) else "etcd and MDS come first"
-    progress = daemons.roll(here, plan, where.slots, where.removed, first)
-    if where.removed:
-        gone = ", ".join(f"{item.path} on {item.node}" for item in where.removed)
-        text = f"no longer in spec, kept running because chunks live there: {gone}. Put them back, or drain them"
-        plan.findings.append(Finding("DisksRemoved", True, "KeptRunning", text))
     pool = storage.pool
     wanted = PoolWish(
         CreatePool(pool.name, pool.replicas, pool.zones or pool.replicas, pool.copysets or 0, pool.scatter_width or 0),
@@ -67,6 +63,8 @@ def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Pro
         "add disks or nodes in spec.storage, or make a smaller pool in spec.storage.pool",
         storage.copysets_per_chunkserver,
     )
+    disks = Disks("DisksRemoved", where.slots, where.removed, wanted.pool, where.missing_nodes)
+    progress = daemons.roll(here, plan, where.slots, plan_scale_in(here.observed, disks, here.now, plan), first)
     daemons.plan_pool(here, plan, where.slots, wanted, mds_serves=earlier["mds"].serves)
     return progress
 

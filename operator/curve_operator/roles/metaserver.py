@@ -12,6 +12,7 @@ from curve_operator.placement import Layout
 from curve_operator.reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, Reader
 from curve_operator.roles.base import Certificate, Progress, Situation, names_of
 from curve_operator.roles.replicas import PoolWish, Replicas
+from curve_operator.scale_in import Disks, plan_scale_in
 from curve_operator.settings import MetaserverSettings, Settings, StorageSettings, options_of
 from curve_storage.feature_level import Feature
 
@@ -118,11 +119,10 @@ def _may_start(here: Situation) -> bool:
 
 def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
     wanted, where = here.settings.metaserver, here.where
-    if where.metaservers_removed:
-        gone = ", ".join(f"{item.path} on {item.node}" for item in where.metaservers_removed)
-        text = f"no longer in spec, kept running because metadata live there: {gone}. Put them back, or drain them"
-        plan.findings.append(Finding("MetaserversRemoved", True, "KeptRunning", text))
-    if wanted is None:
+    create = CreatePool(META_POOL, wanted.replicas, wanted.zones, wanted.copysets, 0, meta=True) if wanted else None
+    disks = Disks("MetaserversRemoved", where.metaservers, where.metaservers_removed, create, where.missing_nodes)
+    leaving = plan_scale_in(here.observed, disks, here.now, plan)
+    if wanted is None or create is None:
         return Progress(True, True)
     if not _may_start(here):
         _plan_level(here, plan)
@@ -134,9 +134,9 @@ def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Pro
         )
     daemons = _replicas(here.settings, wanted)
     first = "" if all(each.done for each in earlier.values()) else "the other daemons come first"
-    progress = daemons.roll(here, plan, where.metaservers, where.metaservers_removed, first)
+    progress = daemons.roll(here, plan, where.metaservers, leaving, first)
     pool = PoolWish(
-        CreatePool(META_POOL, wanted.replicas, wanted.zones, wanted.copysets, 0, meta=True),
+        create,
         "MetaPoolReady",
         "add nodes, name them in spec.metaserver.nodes, or make a smaller pool in spec.metaserver.pool",
     )

@@ -15,8 +15,8 @@ from curve_operator.observed import Observed, component_of, ready_since
 from curve_operator.placement import Existing, Slot
 from curve_operator.roles.base import Certificate, Progress, Situation, names_of, report
 from curve_operator.roles.budget import budget
-from curve_operator.rollout import roll
-from curve_operator.settings import PodOptions, Settings
+from curve_operator.rollout import keep, roll, template_of
+from curve_operator.settings import DiskRequest, PodOptions, Settings
 
 CATCH_UP = timedelta(seconds=15)
 """From a daemon's readiness to the next one's restart: the MDS has noticed by then whatever the restart did."""
@@ -47,13 +47,14 @@ class Replicas:
             manifests.service(settings, self.role, {"data": self.port, "http": self.http_port}),
             manifests.disruption_budget(settings, self.role, *budget(here, self.role)),
         ]
-        for slot in slots:
-            files = {
-                f"{self.role}.yaml": self.configuration(slot),
-                manifests.OWNER: daemon_config.owner_json(settings, cluster_id),
-            }
-            found.append(manifests.config_map(settings, slot.name, self.role, files))
-        return found
+        return [*found, *(self.config_map(slot, cluster_id) for slot in slots)]
+
+    def config_map(self, slot: Slot, cluster_id: str) -> Manifest:
+        files = {
+            f"{self.role}.yaml": self.configuration(slot),
+            manifests.OWNER: daemon_config.owner_json(self.settings, cluster_id),
+        }
+        return manifests.config_map(self.settings, slot.name, self.role, files)
 
     def configuration(self, slot: Slot) -> str:
         config: dict[str, Any] = {
@@ -139,8 +140,11 @@ class Replicas:
     def roll(
         self, here: Situation, plan: Plan, slots: Sequence[Slot], removed: Sequence[Existing], first: str
     ) -> Progress:
-        """first: who must be upgraded before these, as a sentence; empty: nobody."""
+        """removed: those that run on until they are drained.
+
+        first: who must be upgraded before these, as a sentence; empty: nobody."""
         observed = here.observed
+        leaving = [self._leaving(here, plan, item) for item in removed]
         ready = here.ready([slot.name for slot in slots])
         # one node alone that is not ready takes its cure at once; of several, those that the MDS hears take turns
         domains = {slot.name: (slot.node, slot.zone) for slot in slots}
@@ -149,16 +153,32 @@ class Replicas:
         done = roll(
             plan,
             f"{self.role}(s)",
-            [self.workload(slot) for slot in slots],
+            [*(self.workload(slot) for slot in slots), *leaving],
             here.workload,
             gate=first or self._gate(observed, here.now),
             pods=observed.pods_of,
             unseen=lambda name: observed.unseen(observed.pods_of(name), here.now),
-            serving={slot.name for slot in slots if several and (view := observed.view_of(slot.name)) and view.serving},
+            serving={name for name in domains if several and (view := observed.view_of(name)) and view.serving},
         )
         good = ready == len(slots) > 0
         report(plan, observed, self.condition, self.role, f"{self.role}s", ready, len(slots), good)
         return Progress(good, done)
+
+    def _leaving(self, here: Situation, plan: Plan, item: Existing) -> Manifest:
+        """The workload of one that is no longer in the resource, with its disk as it was. Plans its ConfigMap."""
+        live: Any = here.workload(item.name)
+        pod = live["spec"]["template"]["spec"]
+        pool = here.observed.configuration(item.name, self.role).get("pool")
+        size = pool.get("size", "") if isinstance(pool, dict) else ""
+        disk = DiskRequest(item.path, device=any(each["name"] == "dev" for each in pod["volumes"]), size=size)
+        slot = Slot(item.name, item.node, disk, item.zone, item.server or item.node)
+        keep(plan, [self.config_map(slot, here.observed.cluster_id)], here.observed.get)
+        same = self.workload(slot)
+        if template_of(same) == template_of(live):
+            return same
+        # it must start again where its data are, whatever nodes are wanted by now; and its device is not ours to wipe
+        pods = replace(self.pods, node_selector={}, node_affinity={}, tolerations=pod.get("tolerations") or [])
+        return replace(self, pods=pods, wipe_devices=False).workload(slot)
 
     def _gate(self, observed: Observed, now: datetime) -> str:
         """Why a healthy one must not be restarted now."""

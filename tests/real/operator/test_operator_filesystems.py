@@ -8,6 +8,7 @@ import socket
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from etcd_cluster import EtcdCluster
 from ports import free_ports
 from running_pods import RunningPods
 
-from curve_operator import names
+from curve_operator import names, scale_in
 from curve_operator.cluster.reconcile import Reconciler
 from curve_operator.filesystem.observe import connect as connect_cluster
 from curve_operator.filesystem.reconcile import FilesystemReconciler
@@ -30,6 +31,7 @@ from curve_storage.client.files import administration, trees
 from curve_storage.client.files.grant import FileGrant
 from curve_storage.errors import Unavailable
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
@@ -135,6 +137,42 @@ def ready(status: Any) -> bool:
 
 def gone(status: Any) -> bool:
     return status is None
+
+
+@pytest.mark.turns(3)
+async def test_a_node_taken_out_is_drained_and_released(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scale_in, "GRACE", timedelta(0))
+
+    async def nodes(*wanted: str) -> None:
+        spec = {"nodes": wanted, "metaserver": {"pool": {"replicas": 1, "copysets": 2}}}
+        await site.kube.patch(names.API, CURVEFS, "files", site.namespace, {"spec": spec})
+
+    await nodes("n0", "n1")
+    status = await site.until(CURVEFS, "files", lambda status: status["health"] == "Healthy")
+    stays, goes = status["metaservers"]
+    mds = (await site.cluster()).mds
+
+    async def listed() -> Any:
+        found = await mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest())
+        return next(item for item in found.chunkservers if item.id == goes["id"])
+
+    async def moving(enabled: bool) -> None:
+        await mds.schedule.SetScheduler(mds_pb2.SetSchedulerRequest(name="copyset", enabled=enabled))
+
+    await moving(False)
+    await nodes("n0")
+    await site.until(CURVEFS, "files", lambda status: "is drained" in status["metaservers"][1]["message"])
+    assert ((await listed()).admin, (await listed()).copysets) == (mds_pb2.ADMIN_STATE_PENDING, 1)
+    await nodes("n0", "n1")
+    await site.until(CURVEFS, "files", lambda status: not condition(status, "MetaserversRemoved"))
+    assert (await listed()).admin == mds_pb2.ADMIN_STATE_READWRITE
+
+    await moving(True)
+    await nodes("n0")
+    await site.until(CURVEFS, "files", lambda status: len(status["metaservers"]) == 1 and status["health"] == "Healthy")
+    assert (await listed()).admin == mds_pb2.ADMIN_STATE_RETIRED
+    left = [*await site.left("apps/v1", "StatefulSet"), *await site.left("v1", "ConfigMap")]
+    assert left.count(stays["name"]) == 2 and goes["name"] not in left
 
 
 async def test_a_file_system_with_its_own_store_from_nothing_to_nothing(site: Site) -> None:

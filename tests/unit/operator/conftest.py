@@ -23,6 +23,7 @@ from curve_operator.actions import (
     IssueCertificate,
     Plan,
     Scale,
+    SetAdminState,
     SetFinalizers,
     StoreAuthority,
     StoreKeyring,
@@ -143,6 +144,8 @@ class World:
                 before = self.objects.get(key, {})
                 live["status"] = before.get("status", {})
                 live["metadata"]["generation"] = before.get("metadata", {}).get("generation", 0) + 1
+                if drained := before.get("metadata", {}).get("annotations", {}).get(names.ANNOTATION_DRAINED):
+                    live["metadata"]["annotations"][names.ANNOTATION_DRAINED] = drained  # of another field manager
                 self.objects[key] = live
             case Scale(name=name, replicas=replicas):
                 self.objects["StatefulSet", name]["spec"]["replicas"] = replicas
@@ -164,6 +167,14 @@ class World:
                 self._secret(settings, settings.keyring_secret, {"keyring.json": ring.document()}, ring.history())
             case CreatePool():
                 self.pools_made.append(action)
+            case SetAdminState(id=number, state=state, workload=workload, drained=drained):
+                if drained is not None:
+                    annotations = self.objects["StatefulSet", workload]["metadata"]["annotations"]
+                    annotations[names.ANNOTATION_DRAINED] = ",".join(map(str, drained))
+                if state == "retired":
+                    self.retire(number)
+                elif state:
+                    self.change(number, draining=state == "draining")
             case SetFinalizers(finalizers=finalizers):
                 self.resource["metadata"]["finalizers"] = list(finalizers)
 
@@ -268,6 +279,15 @@ class World:
             one = PoolView("default", 3, 24, 24, 3 << 40, 1 << 40)
             view = replace(view, pools=(one,), copysets=24, copysets_healthy=24, copysets_available=24)
         self.mds = replace(view, **more)
+
+    def change(self, number: int, **fields: Any) -> None:
+        """What the MDS says of one chunkserver."""
+        views = tuple(replace(item, **fields) if item.id == number else item for item in self.mds.chunkservers)
+        self.mds = replace(self.mds, chunkservers=views)
+
+    def retire(self, number: int) -> None:
+        views = tuple(item for item in self.mds.chunkservers if item.id != number)
+        self.mds = replace(self.mds, chunkservers=views, retired=self.mds.retired | {number})
 
     def settle(self) -> None:
         """From nothing to a cluster that serves; the way there is walked once per specification."""
