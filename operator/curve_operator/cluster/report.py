@@ -224,6 +224,8 @@ def _disk(slot: Slot, observed: Observed) -> DiskStatus:
     if seen is not None and seen.online:
         if seen.state == "error":
             return base.model_copy(update={"state": "Failed", "message": why or "the disk reports errors"})
+        if seen.silent:
+            return base.model_copy(update={"state": "Failed", "message": why or "the MDS does not hear from it"})
         state = "Formatting" if seen.state == "formatting" else "Ready"
         message = "the disk is full: reads go on, writes wait" if seen.state == "full" else ""
         return base.model_copy(update={"state": state, "progress": seen.format_percent, "message": message})

@@ -160,3 +160,12 @@ def test_removed_disk_is_listed(world: Any) -> None:
     assert annotations[names.ANNOTATION_PATH] == "/d0"
     removed = [disk for disk in world.status().disks if disk.state == "Removed"]
     assert len(removed) == 3 and len(world.chunkservers()) == 6
+
+
+def test_a_silent_disk_is_not_ready(world: Any) -> None:
+    """The MDS counts it as online for ten more minutes."""
+    world.settle()
+    world.run(world.chunkservers()[0], ready=False)
+    world.register(pool=True)
+    world.step()
+    assert [disk.state for disk in world.status().disks] == ["Failed", "Ready", "Ready"]
