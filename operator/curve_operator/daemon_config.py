@@ -23,8 +23,8 @@ KEYRING = "/etc/curve/keyring/keyring.json"
 
 
 def owner_json(settings: Settings, cluster_id: str) -> str:
-    """Whose the disk is, for `curve-operator disk prepare`. cluster_id: "" until the MDS has answered."""
-    return json.dumps({"name": f"{settings.namespace}/{settings.name}", "clusterId": cluster_id})
+    """Whose the disk is, for `curve-operator disk`. cluster_id: "" until the MDS has answered."""
+    return json.dumps({"name": f"{settings.namespace}/{settings.name}", "clusterId": cluster_id, "uid": settings.uid})
 
 
 def client_yaml(settings: Settings) -> str:

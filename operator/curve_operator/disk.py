@@ -55,14 +55,14 @@ class Owner:
 
 
 def owner_of(uid: str) -> Owner:
-    """With what the operator has written for this pod."""
+    """With what the operator has written for this pod. uid "": from there too, if it is there."""
     try:
         known = json.loads(OWNER.read_text())
     except FileNotFoundError:  # made by an older operator
         return Owner(uid)
     except ValueError as error:
         raise Refused(f"{OWNER} is damaged ({error}): delete the ConfigMap, the operator writes it anew") from error
-    return Owner(uid, str(known.get("name", "")), str(known.get("clusterId", "")))
+    return Owner(uid or str(known.get("uid", "")), str(known.get("name", "")), str(known.get("clusterId", "")))
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -134,8 +134,12 @@ INTERESTING = {"TYPE", "PTTYPE", "LABEL", "UUID"}
 
 
 def serve(options: argparse.Namespace) -> None:
-    """Replaces this process by the command; the mount lives in this container and ends with it."""
+    """Replaces this process by the command; the mount lives in this container and ends with it.
+
+    A blank device is prepared: it was put in while the pod was there, whose init container does not run again."""
     check_device(options.device)
+    if not probe(options.device) and (uid := owner_of("").uid):
+        prepare(argparse.Namespace(device=options.device, mount=options.mount, cluster=uid, wipe=False))
     mount(options.device, options.mount)
     os.execvp(options.run[0], options.run)
 
