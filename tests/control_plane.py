@@ -71,7 +71,8 @@ class ControlPlane:
             self._start("kube-apiserver", [*command, "--bind-address=127.0.0.1", *extra])
             self._wait(lambda: self.kubectl("get", "--raw", "/readyz").returncode == 0)
             command = control_plane.manager(manager, credentials)
-            self._start("kube-controller-manager", [*command, "--secure-port=0", f"--controllers={CONTROLLERS}"])
+            controllers = f"--controllers={CONTROLLERS},clusterrole-aggregation-controller"
+            self._start("kube-controller-manager", [*command, "--secure-port=0", controllers])
             self._wait(lambda: self.kubectl("get", "serviceaccount", "default").returncode == 0)
         except BaseException:
             self.__exit__(None, None, None)

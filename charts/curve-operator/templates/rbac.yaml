@@ -106,7 +106,7 @@ subjects:
   name: {{ include "curve-operator.serviceAccount" . }}
   namespace: {{ .Release.Namespace }}
 ---
-# For people: who may see or change clusters, added to Kubernetes' own roles
+# For people: who may look into a namespace sees its clusters
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -121,15 +121,14 @@ rules:
   resources: [curveclusters, curveclusters/status, curvefs, curvefs/status, curvefilesystems, curvefilesystems/status]
   verbs: [get, list, watch]
 ---
+# For storage administrators, and in none of Kubernetes' own roles: a cluster runs any image on the disks of any node
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ .Release.Namespace }}-curve-admin
-  labels:
-    {{- include "curve-operator.labels" . | nindent 4 }}
-    rbac.authorization.k8s.io/aggregate-to-admin: "true"
+  labels: {{- include "curve-operator.labels" . | nindent 4 }}
 rules:
 - apiGroups: [operator.curve.io]
   resources: [curveclusters, curvefs, curvefilesystems]
-  verbs: [create, update, patch, delete]
+  verbs: [get, list, watch, create, update, patch, delete]
 {{- end }}

@@ -233,7 +233,7 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
     parser.add_argument("-c", "--container")
     for flag in ("--watch", "--ignore-daemonsets", "--delete-emptydir-data"):
         parser.add_argument(flag, action="store_true")
-    for option in ("--for", "--timeout", "--tail", "-f"):
+    for option in ("--for", "--timeout", "--tail", "-f", "--clusterrole", "--group"):
         parser.add_argument(option)
     parser.add_argument("verb", choices=sorted(VERBS))
     parser.add_argument("rest", nargs="*")
