@@ -85,4 +85,6 @@ def settings() -> kopf.OperatorSettings:
     found.watching.server_timeout = 300
     found.watching.client_timeout = 330
     found.watching.connect_timeout = 10
+    for owned in OWNED:  # a handler's labels filter only here, after every Secret of the cluster has been sent
+        found.watching.label_selectors[owned] = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
     return found
