@@ -23,6 +23,8 @@ DURATION = 15.0
 RENEW_EVERY = 3.0
 STOP_AFTER = 10.0
 """Seconds without a successful renewal after which the holder stops; DURATION − STOP_AFTER is the safety margin."""
+END_AFTER = STOP_AFTER + RENEW_EVERY
+"""Seconds after which a renewal that hangs is given up, and with it what is still under way; less than DURATION."""
 
 log = logs.get("curve_operator.lease")
 
@@ -108,10 +110,14 @@ class Lease:
         while True:
             await asyncio.sleep(RENEW_EVERY)
             try:
-                if not await self.attempt() and not self.held():
+                async with asyncio.timeout(END_AFTER - (self._clock.monotonic() - (self._renewed or 0.0))):
+                    renewed = await self.attempt()
+                if not renewed and not self.held():
                     break
                 if self._seen.fingerprint[0] not in ("", self._identity):
                     break
+            except TimeoutError:
+                break
             except CurveError as error:
                 log.warning("lease not renewed", error=str(error))
             if not self.held():

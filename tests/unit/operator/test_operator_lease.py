@@ -129,6 +129,18 @@ async def test_keep_reports_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     await task
 
 
+async def test_a_renewal_that_hangs_is_given_up_before_another_can_lead(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "RENEW_EVERY", 0.001)
+    api = FakeApi()
+    one, clock = candidate(api, "one")
+    assert await one.attempt()
+    monkeypatch.setattr(api, "get", lambda *_: asyncio.Event().wait())
+    clock.advance(DURATION - 2.1)
+    lost = asyncio.Event()
+    await asyncio.wait_for(one.keep(lost.set), 2.1)
+    assert lost.is_set()
+
+
 async def test_keep_notices_that_another_took_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RENEW_EVERY", 0.001)
     api = FakeApi()
