@@ -23,12 +23,9 @@ spec:
     - namespaceSelector: {}
       podSelector:
         matchLabels: {app.kubernetes.io/name: curve-csi}
-  # metrics and health
+  # metrics and health, by name: the resource chooses the numbers, and may give these to data ports
   - ports:
-    - {port: 2381, protocol: TCP}
-    - {port: 6701, protocol: TCP}
-    - {port: 6801, protocol: TCP}
-    - {port: 8201, protocol: TCP}
+    - {port: http, protocol: TCP}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -49,7 +46,7 @@ spec:
         matchExpressions:
         - {key: app.kubernetes.io/name, operator: In, values: [curve-operator, curve-csi]}
   - ports:
-    - {port: 6901, protocol: TCP}
+    - {port: http, protocol: TCP}
 {{- end }}
 {{- if .Values.monitoring.podMonitor.enabled }}
 {{- $daemons := dict "app.kubernetes.io/name" "curve" "app.kubernetes.io/instance" .Values.name }}
