@@ -23,7 +23,7 @@ from curve_operator.names import META_POOL
 from curve_operator.observed import Observed, trouble
 from curve_operator.placement import Existing, Layout, Slot
 from curve_operator.roles import ROLES
-from curve_operator.roles.base import Situation
+from curve_operator.roles.base import MISSING, Situation
 from curve_operator.settings import Settings
 from curve_operator.telling import REPORTS, conditions
 from curve_storage.units import format_size
@@ -124,7 +124,7 @@ def _health(observed: Observed, plan: Plan, *, pool_created: bool) -> tuple[Heal
     trouble_found = [
         finding.message
         for finding in plan.findings
-        if finding.ok is False and finding.message and finding.type not in REPORTS
+        if (finding.ok is False or finding.reason == MISSING) and finding.message and finding.type not in REPORTS
     ]
     if not mds.known:
         if pool_created:

@@ -10,13 +10,15 @@ from typing import NamedTuple, Protocol
 from curve_operator.actions import Finding, Plan
 from curve_operator.manifests import Manifest
 from curve_operator.models.status import DaemonCount
-from curve_operator.observed import Observed, component_of, ready_replicas, trouble
+from curve_operator.observed import Observed, component_of, containers_ready, ready_replicas, ready_since, trouble
 from curve_operator.placement import Layout
 from curve_operator.settings import Settings
 from curve_storage.wire.tls import SERVER_NAME
 
 CLUSTER_DOMAIN = "cluster.local"
 REASONS_SHOWN = 3
+MISSING = "SomeMissing"
+"""Reason of a role that serves with fewer daemons than it should have: the cluster is degraded."""
 
 
 @dataclass(frozen=True)
@@ -97,4 +99,15 @@ def report(
     text = f"{ready}/{wanted} {what} ready" + (f" ({'; '.join(reasons[:REASONS_SHOWN])})" if reasons else "")
     text += f": {todo}" if todo else ""
     plan.wait(text)
-    plan.findings.append(Finding(type_, good, "SomeReady" if good else "NotReady", text))
+    some = MISSING if ready + _forgotten(observed, component) < wanted else "SomeReady"
+    plan.findings.append(Finding(type_, good, some if good else "NotReady", text))
+
+
+def _forgotten(observed: Observed, component: str) -> int:
+    """Pods that run, though Kubernetes calls them not ready since their node was away (see `observed.RETURN`)."""
+    answering = {node.name for node in observed.nodes if node.ready}
+    return sum(
+        containers_ready(pod) and not ready_since(pod) and (pod.get("spec") or {}).get("nodeName") in answering
+        for pod in observed.pods
+        if component_of(pod) == component
+    )

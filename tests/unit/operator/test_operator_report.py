@@ -69,6 +69,30 @@ def test_degraded_and_unavailable(world: Any) -> None:
     assert world.status().pool_created
 
 
+def test_a_missing_member_of_etcd_or_mds_degrades_it(world: Any) -> None:
+    """The MDS itself says healthy: it knows of neither."""
+    world.settle()
+    world.run("demo-etcd-c", ready=False)
+    world.step()
+    assert (world.status().health, world.status().message) == ("Degraded", "2/3 etcd members ready")
+    assert {item.type: item.status for item in world.status().conditions}["Ready"] == "True"
+    (pod,) = [pod for pod in world.pods if pod["owner"] == "demo-etcd-c"]
+    pod["status"]["conditions"].append({"type": "ContainersReady", "status": "True"})
+    world.step()
+    assert world.status().health == "Healthy", "it runs, and Kubernetes has only forgotten that"
+    nodes, world.nodes = (
+        world.nodes,
+        [replace(node, ready=node.name != pod["spec"]["nodeName"]) for node in world.nodes],
+    )
+    world.step()
+    assert world.status().health == "Degraded", "that is the last word of a node that is lost"
+    world.nodes = nodes
+    world.run("demo-etcd-c")
+    world.objects["StatefulSet", "demo-mds"]["status"]["readyReplicas"] = 2
+    world.step()
+    assert (world.status().health, world.status().message) == ("Degraded", "2/3 MDS ready")
+
+
 def test_a_cluster_whose_etcd_came_up_empty_is_still_the_same(world: Any) -> None:
     """The MDS then begins another one, without volumes: those of the first still hold a deletion up."""
     world.settle()
