@@ -11,6 +11,7 @@ import yaml
 
 from curve_operator import names
 from curve_operator.daemon_config import TOKEN
+from curve_operator.last_words import last_words
 from curve_operator.placement import Existing, Node
 
 Manifest = Mapping[str, Any]
@@ -365,9 +366,10 @@ def trouble(pod: Manifest) -> str:
         state = container.get("state") or {}
         ended = state.get("terminated") or (container.get("lastState") or {}).get("terminated") or {}
         waiting = state.get("waiting") or {}
-        message = str(ended.get("message") or "").strip()
+        killed = int(ended.get("exitCode") or 0) > 128  # by a signal: its log does not say why
+        message = "" if killed else last_words(str(ended.get("message") or ""))
         if message and not container.get("ready"):
-            return message.splitlines()[-1]
+            return message
         if ended and ended.get("exitCode") and not container.get("ready"):
             return f"container {container['name']} ended with {ended.get('reason', 'Error')} {ended['exitCode']}"
         if waiting.get("reason") not in (None, "ContainerCreating", "PodInitializing"):
