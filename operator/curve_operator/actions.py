@@ -64,10 +64,11 @@ class Scale:
 
 @dataclass(frozen=True)
 class StoreAuthority:
-    """Write the CA; `authority` None: make the first one."""
+    """Write the CA; `authority` None: make a new one, beside which `retired` (PEM) stay trusted."""
 
     authority: Authority | None
     reason: str
+    retired: tuple[bytes, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -49,8 +49,17 @@ class Authority:
         return b"".join(part if part.endswith(b"\n") else part + b"\n" for part in parts)
 
 
-def new_authority(cluster: str, now: datetime) -> Authority:
-    return Authority(_self_signed(cluster, now))
+def new_authority(cluster: str, now: datetime, retired: tuple[bytes, ...] = ()) -> Authority:
+    """retired: certificates of CAs whose keys are lost, and which the daemons still trust."""
+    return Authority(_self_signed(cluster, now), None, retired)
+
+
+def readable(cert: bytes) -> bool:
+    try:
+        x509.load_pem_x509_certificate(cert)
+    except ValueError:
+        return False
+    return True
 
 
 def advance(authority: Authority, cluster: str, now: datetime) -> tuple[Authority, str]:
@@ -108,9 +117,10 @@ def renewal_reason(cert: bytes, authority: Authority, sans: list[str], now: date
         certificate = x509.load_pem_x509_certificate(cert)
     except ValueError:
         return "it cannot be read"
-    try:
-        certificate.verify_directly_issued_by(authority.current.certificate)
-    except Exception:
+    signers = [authority.current.certificate]
+    if now - (signers[0].not_valid_before_utc + SKEW) < CA_OVERLAP:  # it replaces a lost one, and is not known yet
+        signers += map(x509.load_pem_x509_certificate, authority.retired)
+    if not any(_signed(certificate, signer) for signer in signers):
         return "it was not signed by the present CA"
     if certificate.not_valid_after_utc - now < LEAF_RENEW_BEFORE:
         return f"it ends at {certificate.not_valid_after_utc:%Y-%m-%d}"
@@ -118,6 +128,14 @@ def renewal_reason(cert: bytes, authority: Authority, sans: list[str], now: date
     present = {str(name.value) for name in extension}
     lacking = [san for san in sans if san not in present]
     return f"it lacks the name {lacking[0]}" if lacking else ""
+
+
+def _signed(certificate: x509.Certificate, signer: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(signer)
+    except Exception:
+        return False
+    return True
 
 
 def _self_signed(cluster: str, now: datetime) -> KeyPair:

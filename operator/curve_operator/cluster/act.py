@@ -117,7 +117,7 @@ async def _do(
             scale = {"spec": {"replicas": replicas}}
             await kube.patch("apps/v1", "StatefulSet", name, settings.namespace, scale)
         case StoreAuthority(authority=authority):
-            values = authority_data(authority or tls.new_authority(settings.name, now))
+            values = authority_data(authority or tls.new_authority(settings.name, now, action.retired))
             await _secret(kube, settings, settings.ca_secret, "ca", values)
         case IssueCertificate():
             if action.keep is None:

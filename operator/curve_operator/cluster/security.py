@@ -24,7 +24,7 @@ def plan_security(settings: Settings, observed: Observed, now: datetime, plan: P
     authority = parse_authority(secret) if secret else None
     if authority is None:
         what = "it cannot be read" if secret else "the cluster has none"
-        plan.add(StoreAuthority(None, f"a certificate authority is made: {what}"))
+        plan.add(StoreAuthority(None, f"a certificate authority is made: {what}", _trusted(observed)))
         return
     step, reason = tls.advance(authority, settings.name, now)
     if reason:
@@ -73,6 +73,12 @@ def _plan_keyring(settings: Settings, observed: Observed, now: datetime, plan: P
     _, reason = keyring.rotate(ring, now, lambda size: bytes(size))
     if reason:
         plan.add(StoreKeyring(reason, document, history))
+
+
+def _trusted(observed: Observed) -> tuple[bytes, ...]:
+    """The CAs in the bundles that daemons and clients have."""
+    bundles = [data(item, "ca.crt") for (kind, _), item in sorted(observed.objects.items()) if kind == "Secret"]
+    return tuple(dict.fromkeys(pem for bundle in bundles for pem in split_pem(bundle) if tls.readable(pem)))
 
 
 def parse_authority(secret: Mapping[str, Any]) -> tls.Authority | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Mapping
 from typing import Any
 
@@ -72,12 +73,12 @@ def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Pro
         plan.wait("a node for etcd: none of those wanted exists")
         plan.findings.append(Finding("EtcdReady", False, "NoNodes", "no node can hold etcd's data"))
         return Progress(False, False)
-    token = observed.etcd_token()
+    token, trust = observed.etcd_token(), _trust(here)
     ready = count(here).ready
     done = roll(
         plan,
         "etcd member(s)",
-        [workload(settings, index, nodes[index], token) for index in range(members)],
+        [workload(settings, index, nodes[index], token, trust) for index in range(members)],
         here.workload,
         gate="" if ready == members else f"{ready} of {members} etcd members are ready",
         pods=observed.pods_of,
@@ -86,6 +87,14 @@ def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Pro
     quorum = ready > members // 2
     report(plan, observed, "EtcdReady", NAME, "etcd members", ready, members, quorum)
     return Progress(quorum, done)
+
+
+def _trust(here: Situation) -> str:
+    """Changes with the CAs in etcd's bundle, which it reads only when it starts; "" while there is just one."""
+    secret = here.observed.get("Secret", here.settings.tls_secret(NAME)) or {}
+    bundle = base64.b64decode((secret.get("data") or {}).get("ca.crt") or "").decode(errors="replace")
+    authorities = sorted(bundle.split("-----BEGIN")[1:])
+    return names.short_hash("".join(authorities), 16) if len(authorities) > 1 else ""
 
 
 def count(here: Situation) -> DaemonCount:
@@ -98,8 +107,9 @@ def host_paths(settings: Settings, where: Layout) -> list[tuple[str, str]]:
     return [(node, directory(settings, index)) for index, node in enumerate(where.etcd_nodes)]
 
 
-def workload(settings: Settings, index: int, node: str, token: str = "") -> Manifest:
-    """One member. node "": its data is on a claim and the scheduler chooses. token: see `command`."""
+def workload(settings: Settings, index: int, node: str, token: str = "", trust: str = "") -> Manifest:
+    """One member. node "": its data is on a claim and the scheduler chooses. token: see `command`.
+    trust: another one restarts it."""
     options = settings.etcd
     name = settings.etcd_member(index)
     labels = names.labels(settings.name, "etcd")
@@ -109,6 +119,7 @@ def workload(settings: Settings, index: int, node: str, token: str = "") -> Mani
         name=name,
         labels=labels,
         pod_labels={**labels, names.LABEL_DAEMON: name},
+        pod_annotations={f"{names.GROUP}/trust-hash": trust} if trust else {},
         selector={**labels, names.LABEL_DAEMON: name},
         annotations={names.ANNOTATION_NODE: node} if node else {},
         keep=names.KEEP,

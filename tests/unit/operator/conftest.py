@@ -150,7 +150,7 @@ class World:
             case Scale(name=name, replicas=replicas):
                 self.objects["StatefulSet", name]["spec"]["replicas"] = replicas
             case StoreAuthority(authority=authority):
-                values = authority_data(authority or tls.new_authority(settings.name, self.now))
+                values = authority_data(authority or tls.new_authority(settings.name, self.now, action.retired))
                 self._secret(settings, settings.ca_secret, values)
             case IssueCertificate():
                 if action.keep:
