@@ -79,6 +79,14 @@ def advance(authority: Authority, cluster: str, now: datetime) -> tuple[Authorit
     return authority, ""
 
 
+def ends_soon(cert: bytes, now: datetime) -> bool:
+    """False for one that cannot be read."""
+    try:
+        return x509.load_pem_x509_certificate(cert).not_valid_after_utc - now < LEAF_RENEW_BEFORE
+    except ValueError:
+        return False
+
+
 def issue(authority: Authority, name: str, sans: list[str], now: datetime) -> KeyPair:
     """sans: DNS names and IP addresses of a server, which is a client of others too; none: a client only."""
     key = ec.generate_private_key(ec.SECP256R1())

@@ -9,7 +9,7 @@ from curve_operator import manifests, names
 from curve_operator.actions import Finding, Plan, SetFinalizers
 from curve_operator.cluster import deletion
 from curve_operator.cluster.blockers import blockers
-from curve_operator.cluster.security import plan_security
+from curve_operator.cluster.security import plan_renewal, plan_security
 from curve_operator.meta_placement import with_metaservers
 from curve_operator.observed import Observed
 from curve_operator.placement import Layout, layout
@@ -36,13 +36,15 @@ def make_plan(settings: Settings, observed: Observed, now: datetime) -> tuple[Pl
             return plan, where
         elif settings.confirm_deletion:
             return plan, where  # its end may have begun: nothing is made again
+    if settings.problems or settings.paused:
+        plan_renewal(settings, observed, now, plan)
     if settings.problems:
         plan.findings.append(Finding("Accepted", False, "BadSpec", "; ".join(settings.problems)))
         plan.wait("a correction of spec")
         return plan, where
     plan.findings.append(Finding("Accepted", True, "Valid"))
     if settings.paused:
-        plan.wait(f"annotation {names.ANNOTATION_PAUSE} to be removed: nothing is changed meanwhile")
+        plan.wait(f"annotation {names.ANNOTATION_PAUSE} to be removed: meanwhile only certificates are renewed")
         return plan, where
     plan_security(settings, observed, now, plan)
     for node in where.missing_nodes:

@@ -149,7 +149,8 @@ def _message(settings: Settings, phase: str, health: str, waiting: list[str], re
     if phase != "Ready" and waiting:
         return f"waiting for {waiting[0]}"
     if health == "Healthy":
-        return f"the cluster serves {'volumes' if settings.storage.wanted else 'file systems'}"
+        paused = "; the operator is paused" if settings.paused else ""
+        return f"the cluster serves {'volumes' if settings.storage.wanted else 'file systems'}{paused}"
     if reasons:
         return reasons[0]
     return f"waiting for {waiting[0]}" if waiting else "the cluster is being made"

@@ -52,6 +52,18 @@ def plan_security(settings: Settings, observed: Observed, now: datetime, plan: P
             )
 
 
+def plan_renewal(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> None:
+    """For a cluster that is otherwise left as it is: certificates run out all the same."""
+    authority = parse_authority(observed.get("Secret", settings.ca_secret) or {})
+    if authority is None or tls.ends_soon(authority.current.cert, now):
+        return  # none of its certificates would last longer
+    for role, sans in (*(each for one in ROLES for each in one.certificates(settings)), Certificate("client", [])):
+        name = settings.client_secret if role == "client" else settings.tls_secret(role)
+        if tls.ends_soon(data(observed.get("Secret", name), "tls.crt"), now):
+            why = f"certificate of {role}: it ends soon"
+            plan.add(IssueCertificate(authority, name, f"{settings.name}-{role}", tuple(sans), role, why))
+
+
 def _plan_keyring(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> None:
     secret = observed.get("Secret", settings.keyring_secret)
     document = data(secret, "keyring.json")

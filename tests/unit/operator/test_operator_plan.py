@@ -83,6 +83,20 @@ def test_problems_change_nothing_that_runs(world: Any) -> None:
     assert "give two ports" in world.status().message
 
 
+@pytest.mark.parametrize("state", ["paused", "invalid"])
+def test_certificates_are_renewed_while_nothing_else_is_changed(world: Any, state: str) -> None:
+    world.settle()
+    if state == "paused":
+        world.resource["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
+    else:
+        world.resource["spec"] = {**world.resource["spec"], "mds": {"port": 5, "httpPort": 5}}
+    world.later(days=300)
+    renewed = {action.secret for action in world.step().actions}
+    assert renewed == {f"demo-{role}-tls" for role in ("etcd", "mds", "chunkserver", "client")}
+    assert world.step().actions == []
+    assert ("paused" in world.status().message) == (state == "paused")
+
+
 def test_paused(world: Any) -> None:
     world.settle()
     world.resource["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
