@@ -324,7 +324,7 @@ def _resource(title: str) -> str:
 
 SPEC_TEXTS = {
     "imagePullPolicy": "IfNotPresent, Always or Never",
-    "imagePullSecrets": "Secrets with access to the registry",
+    "imagePullSecrets": "Secrets with access to the registry, each `{name: NAME}` or `NAME`",
     "etcd": "Where the metadata are kept",
     "mds": "Metadata servers",
     "storage": "Disks and their chunkservers",

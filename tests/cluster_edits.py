@@ -66,7 +66,7 @@ EDITS = (
         ROLLED,
         image="curve:2",
         imagePullPolicy="Always",
-        imagePullSecrets=["s"],
+        imagePullSecrets=["s", {"name": "t"}],
         curveVersion__image="curve:2",
         curveVersion__imagePullPolicy="Always",
         logLevel="debug",

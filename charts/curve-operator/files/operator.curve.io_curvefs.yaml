@@ -71,8 +71,7 @@ spec:
                 type: string
               imagePullSecrets:
                 items:
-                  maxLength: 253
-                  type: string
+                  x-kubernetes-preserve-unknown-fields: true
                 maxItems: 16
                 type: array
               nodes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
 NODE_NAME = Annotated[str, Field(max_length=253, pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")]
@@ -14,6 +14,17 @@ QUANTITY = Annotated[str, Field(max_length=32, pattern=r"^[0-9]+(\.[0-9]+)?([KMG
 Rule = dict[str, Any]
 DaemonConfig = dict[str, Annotated[str, Field(max_length=4096)]]
 IMAGE = Annotated[str, Field(min_length=1, max_length=512, pattern=r"^\S+$")]
+
+
+def _secret_name(given: Any) -> str:
+    name = given.get("name") if isinstance(given, dict) else given
+    if not isinstance(name, str) or not 0 < len(name) <= 253:
+        raise ValueError("write {name: NAME} or NAME, with the name of a Secret")
+    return name
+
+
+SECRET_REFERENCE = Annotated[str, BeforeValidator(_secret_name)]
+"""As in a pod, or the name alone."""
 
 
 class ApiModel(BaseModel):

@@ -12,6 +12,7 @@ from curve_operator.models.base import (
     NODE_NAME,
     PORT,
     QUANTITY,
+    SECRET_REFERENCE,
     ApiModel,
     DaemonConfig,
     fixed,
@@ -315,8 +316,9 @@ _DATA_DIR = (
 class _Cluster(ApiModel):
     image: IMAGE | None = Field(default=None, description="Curve image; the operator's own unless given")
     image_pull_policy: Literal["IfNotPresent", "Always", "Never"] | None = None
-    image_pull_secrets: list[str] | None = Field(
-        default=None, max_length=16, json_schema_extra={"items": {"type": "string", "maxLength": 253}}
+    # a structural schema has no type for "text or object"
+    image_pull_secrets: list[SECRET_REFERENCE] | None = Field(
+        default=None, max_length=16, json_schema_extra={"items": {"x-kubernetes-preserve-unknown-fields": True}}
     )
     nodes: list[NODE_NAME] | None = Field(
         default=None,

@@ -38,9 +38,9 @@ def schema() -> dict[str, Any]:
 def test_schema_is_structural() -> None:
     for part in ("spec", "status"):
         for path, node in walk(schema()["properties"][part], part):
-            assert "type" in node, path
+            assert "type" in node or node == {"x-kubernetes-preserve-unknown-fields": True}, path
             assert not {"anyOf", "$ref", "title", "oneOf", "allOf"} & set(node), path
-            if node["type"] == "array":
+            if node.get("type") == "array":
                 assert "items" in node, path
             if "properties" in node:
                 assert "additionalProperties" not in node, path
@@ -54,7 +54,7 @@ def test_rules_have_messages_and_bounded_cost() -> None:
         for rule in node["x-kubernetes-validations"]:
             assert rule["message"], path
     for path, node in walk(schema()["properties"]["spec"]):
-        if node["type"] == "array":
+        if node.get("type") == "array":
             assert node["maxItems"] <= 1000, path
 
 

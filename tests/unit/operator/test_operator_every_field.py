@@ -26,7 +26,7 @@ def sample(node: dict[str, Any]) -> Any:
     """A value with every field in it, lists with one item."""
     if "enum" in node:
         return next(value for value in node["enum"] if value)
-    match node["type"]:
+    match node.get("type", "string"):
         case "object" if "properties" in node:
             return {name: sample(child) for name, child in node["properties"].items()}
         case "object":
@@ -43,7 +43,7 @@ def sample(node: dict[str, Any]) -> Any:
 
 
 def optional(node: dict[str, Any], at: Path = ()) -> Iterator[Path]:
-    if node["type"] == "array":
+    if node.get("type") == "array":
         yield from optional(node["items"], (*at, "0"))
     for name, child in node.get("properties", {}).items():
         if name not in node.get("required", ()):

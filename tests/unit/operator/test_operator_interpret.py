@@ -210,3 +210,10 @@ def test_what_does_not_fit_at_all_names_the_field() -> None:
 def test_confirmation_of_deletion(spec: Any, annotations: Any, confirmed: bool, wipe: bool) -> None:
     settings = read(spec, annotations)
     assert (settings.confirm_deletion, settings.wipe_data) == (confirmed, wipe)
+
+
+def test_pull_secrets_are_written_as_in_a_pod_or_by_name(make_world: Any) -> None:
+    spec = {"imagePullSecrets": [{"name": "one"}, "two"]}
+    assert interpret(make_world(spec).resource, default_image="i").pull_secrets == ("one", "two")
+    with pytest.raises(InvalidArgument, match=r"imagePullSecrets.*write \{name: NAME\}"):
+        interpret(make_world({"imagePullSecrets": [{"nam": "one"}]}).resource, default_image="i")
