@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from curve_operator import names
-from curve_operator.observed import Manifest, component_of, ready_since
+from curve_operator.observed import ChunkserverView, Manifest, component_of, ready_since
 from curve_operator.placement import Existing, Place
 from curve_operator.roles.base import Situation
 
@@ -37,15 +37,19 @@ def budget(here: Situation, role: str) -> Budget:
     down = [each for each in daemons if each.name not in up]
     missed = _missed(here, role, daemons, up.values()) if observed.mds.known else set(map(_place, down))
     free = [each for each in down if _place(each) not in missed]  # their copies are elsewhere
+    whole = _otherwise_whole(here, role, up.values())
     if len(missed) == 1:
         usable = {node.name for node in observed.nodes if node.ready and not node.unschedulable}
-        free += [each for each in daemons if _place(each) in missed and each.node not in usable]
-    away = int(not missed and _whole(here, role, up.values()))
-    return Budget(away, tuple(sorted(each.name for each in free)))
+        free += [each for each in (daemons if whole else down) if _place(each) in missed and each.node not in usable]
+    return Budget(int(whole and not missed), tuple(sorted(each.name for each in free)))
 
 
 def _place(daemon: Existing) -> Place:
     return daemon.zone, daemon.server or daemon.node
+
+
+def _away(view: ChunkserverView) -> bool:
+    return not view.serving or view.state == "error"
 
 
 def _missed(here: Situation, role: str, daemons: list[Existing], up: Collection[Manifest]) -> set[Place]:
@@ -55,15 +59,17 @@ def _missed(here: Situation, role: str, daemons: list[Existing], up: Collection[
         (view.zone, view.server)
         for view in here.observed.mds.chunkservers
         if view.meta == (role == "metaserver") and view.copysets
-        if not view.serving or ((view.zone, view.server) in ours and view.address.rsplit(":", 1)[0] not in hosts)
+        if _away(view) or ((view.zone, view.server) in ours and view.address.rsplit(":", 1)[0] not in hosts)
     }
 
 
-def _whole(here: Situation, role: str, up: Collection[Manifest]) -> bool:
-    """Only the role's own pools count: a drain takes a node's daemons of both at once."""
+def _otherwise_whole(here: Situation, role: str, up: Collection[Manifest]) -> bool:
+    """No copyset lacks a copy but those of daemons that are away. Only the role's own pools count: a drain takes a
+    node's daemons of both at once."""
     observed, meta = here.observed, role == "metaserver"
     if observed.mds.known:
-        return all(pool.copysets_healthy == pool.copysets for pool in observed.mds.pools if pool.meta == meta)
+        lacking = sum(pool.copysets - pool.copysets_healthy for pool in observed.mds.pools if pool.meta == meta)
+        return lacking <= sum(view.copysets for view in observed.mds.chunkservers if view.meta == meta and _away(view))
     if not observed.status.get("metaPoolCreated" if meta else "poolCreated"):
         return True
     return all(here.now - (ready_since(pod) or here.now) >= CAUGHT_UP for pod in up)

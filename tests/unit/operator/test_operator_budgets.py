@@ -47,7 +47,7 @@ def test_a_drain_gets_all_disks_of_its_node_and_the_next_waits_until_all_is_whol
     cordon(world, "n0", "n1")
     world.run(on(world, "n0")[0], ready=False)
     assert budget(world) == (0, on(world, "n0")), "also before the MDS has noticed"
-    heard(world, 12)
+    heard(world, 15)
     assert budget(world) == (0, on(world, "n0"))
     cordon(world, "n1")
     world.run_all()
@@ -66,6 +66,30 @@ def test_with_copies_away_in_two_places_nobody_goes(world: Any) -> None:
     cordon(world, "n0")
     for node in ("n0", "n1"):
         world.run(on(world, node)[0], ready=False)
+    assert budget(world) == (0, [])
+
+
+def test_no_second_disk_goes_while_another_node_catches_up(world: Any) -> None:
+    cordon(world, "n0")
+    world.run(on(world, "n0")[0], ready=False)
+    heard(world, 10)
+    assert budget(world) == (0, on(world, "n0")[:1]), "its 9 copysets are not all that lack a copy"
+    heard(world, 15)
+    assert budget(world) == (0, on(world, "n0"))
+    world.mds = NO_MDS
+    assert budget(world) == (0, on(world, "n0")[:1])
+    world.later(minutes=10)
+    assert budget(world) == (0, on(world, "n0"))
+
+
+def test_a_failed_disk_whose_daemon_runs_is_a_copy_that_is_away(world: Any) -> None:
+    heard(world, 15)
+    first, *others = world.mds.chunkservers
+    world.mds = replace(world.mds, chunkservers=(replace(first, state="error"), *others))
+    cordon(world, first.server)
+    assert budget(world) == (0, on(world, first.server)), "the node can be drained to replace it"
+    cordon(world, elsewhere := next(each.server for each in others if each.server != first.server))
+    world.run(on(world, elsewhere)[0], ready=False)
     assert budget(world) == (0, [])
 
 
