@@ -17,9 +17,10 @@ from structlog.testing import capture_logs
 
 from curve_storage.client.files.backing_file import only_theirs
 from curve_storage.client.files.draft import BASELINE
+from curve_storage.errors import NotFound
 from curve_storage.filemount.drafts import Drafts
 from curve_storage.files import requests as r
-from curve_storage.files.model import PIECE
+from curve_storage.files.model import INLINE, PIECE
 from curve_storage.units import MiB
 
 
@@ -238,3 +239,41 @@ async def test_two_such_mounts_and_their_successors_keep_each_others_bytes(world
             assert [await each.read() for each in writers] == [model, model]
     await asyncio.gather(*(each.flush() for each in writers))
     assert len(model) < MiB and await world.mount(3).read() == model
+
+
+async def test_the_baseline_of_a_file_that_is_rewritten_for_ever_stays_small(world: Any) -> None:
+    writer, other = await Writer(world).begin(), world.mount(2)
+    writer.write(b"far", PIECE)
+    for turn in range(1, 200):
+        writer.write(bytes([turn]) * INLINE)
+        await writer.flush()
+    assert (writer.folder / f"{world.node}{BASELINE}").stat().st_size < 1.1 * MiB
+    await other.write(b"FAR", PIECE, os.O_DSYNC)
+    writer.write(b"!", PIECE + 3)
+    await Writer(world, generation=2).flush()
+    assert await other.read(os.O_DIRECT) == (bytes([199]) * INLINE).ljust(PIECE, b"\0") + b"FAR!"
+
+
+async def test_what_was_not_written_here_is_not_stored_again_when_its_old_object_has_gone(world: Any) -> None:
+    writer, other = await Writer(world).begin(), world.mount(2)
+    writer.write(b"a" * 2 * PIECE)
+    await writer.flush()
+    (old,) = world.store.glob("*/*")
+    await other.write(b"b" * 2 * PIECE, flags=os.O_DSYNC)
+    old.unlink()  # collected while the writer was cut off
+    writer.write(b"c" * PIECE)
+    await writer.flush()
+    assert await other.read(os.O_DIRECT) == await writer.read() == b"c" * PIECE + b"b" * PIECE
+
+
+async def test_a_pull_whose_objects_have_gone_since_gives_way_to_a_new_one(world: Any) -> None:
+    writer, other = await Writer(world).begin(), world.mount(2)
+    await other.write(b"a" * PIECE, flags=os.O_DSYNC)
+    (old,) = world.store.glob("*/*")
+    old.unlink()
+    with pytest.raises(NotFound):  # missing, not replaced
+        await writer.read()
+    await other.write(b"b" * PIECE, flags=os.O_DSYNC)
+    writer.write(b"mine", PIECE)
+    await writer.flush()
+    assert await other.read(os.O_DIRECT) == await writer.read() == b"b" * PIECE + b"mine"

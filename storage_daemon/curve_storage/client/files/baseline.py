@@ -3,7 +3,7 @@
 Its file is a sequence of steps, each its length and CRC32C (u32, little-endian) and MessagePack. A `Push` or `Pull` is
 noted before it begins, so that a successor ends the very same one. When a step is damaged, or the disk has no room for
 one, the file is emptied and stays so; a successor then takes every byte in which the backing file differs from the
-store for written here.
+store for written here. When the file has grown much, one with only the outcome takes its place.
 """
 
 from __future__ import annotations
@@ -22,9 +22,12 @@ from curve_storage.client.files.cached_file import Stamp
 from curve_storage.client.files.extents import Extents
 from curve_storage.files.model import LARGEST, Record
 from curve_storage.files.requests import Write, encode
+from curve_storage.units import MiB
 
 Parts = Extents[Record | None]
 """None: zeros."""
+_SLACK: Final = MiB
+"""Bytes that the file may have beyond twice what it had when it was last written anew."""
 
 
 class Anew(msgspec.Struct, array_like=True, tag=1):
@@ -85,7 +88,8 @@ class Baseline:
         self.stamp = Stamp(0, 0, 0, 0)
         self.known = False
         self.begun: Push | Pull | None = None
-        self.mark = self.steps = self._size = 0
+        self.mark = self.steps = self._size = self._condensed = 0
+        self._path = path
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         if empty is not None:
             path.write_bytes(_framed(encode(Anew(empty))))
@@ -115,6 +119,25 @@ class Baseline:
                 os.ftruncate(self._file, 0)
                 self.steps = 0
         self._take(step)
+        if self.steps and self.begun is None and self._size > 2 * self._condensed + _SLACK:
+            with suppress(OSError):  # the long one is as good
+                self._condense()
+
+    def _condense(self) -> None:
+        """`steps` goes on counting: it is part of the names of pushes."""
+        stamp, fresh = self.stamp, self._path.with_suffix(".condensed")
+        steps = Anew(stamp), Pull(stamp, self.parts.within(0, LARGEST)), Ended(stamp), Marked(self.mark)
+        self._condensed = self._size
+        try:
+            size = fresh.write_bytes(b"".join(_framed(encode(step)) for step in steps))
+            file = os.open(fresh, os.O_RDWR | os.O_CLOEXEC)
+            try:
+                fresh.rename(self._path)
+                self._file, file, self._size, self._condensed = file, self._file, size, size
+            finally:
+                os.close(file)
+        finally:
+            fresh.unlink(missing_ok=True)
 
     def _take(self, step: Step) -> None:
         if isinstance(step, Anew):

@@ -275,9 +275,20 @@ class Draft:
         for part in await self._content.parts():
             parts.cover(*part)
         old: Parts = self._base.parts if self._base.known else Extents()
-        return Pull(stamp._replace(size=max(stamp.size, parts.end)), differing(old, parts))
+        changes = differing(old, parts)
+        for low, high, _ in self._base.begun.parts if isinstance(self._base.begun, Pull) else ():  # merged in part
+            changes += [(low, high, None), *parts.within(low, high)]
+        return Pull(stamp._replace(size=max(stamp.size, parts.end)), changes)
 
     async def _merge(self, pull: Pull) -> None:
+        """An object that has gone may have been replaced since the pull was noted: a new one takes its place."""
+        with suppress(NotFound):
+            return await self._merge_once(pull)
+        await self._content.refresh()
+        self._note(pull := await self._pull())
+        return await self._merge_once(pull)
+
+    async def _merge_once(self, pull: Pull) -> None:
         size, before, untouched = pull.stamp.size, self._base.stamp.size, not self._unscanned
         self._unscanned = True  # a write of this time cannot be told from these changes by the mtime
         try:
@@ -305,11 +316,12 @@ class Draft:
                 self._sums.pop(at, None)
             return
         old = await asyncio.to_thread(self.file.read, start, end - start)
-        if any(self._sums.get(at) != sum_of(old[at - start : at - start + PIECE]) for at in places):
+        if unsure := [at for at in places if self._sums.get(at) != sum_of(old[at - start : at - start + PIECE])]:
             try:
                 old = await self._overlaid(bytearray(end - start), start, self._base.parts)
-            except NotFound:  # replaced long ago and deleted: only where it has zeros was nothing written here
-                old = bytes(end - start)
+            except NotFound:  # replaced long ago and deleted: in those pieces all but zeros counts as written here
+                pieces = ((at, old[at - start : at - start + PIECE]) for at in places)
+                old = b"".join(bytes(len(piece)) if at in unsure else piece for at, piece in pieces)
         new = await self._overlaid(bytearray(old), start, theirs)
         await asyncio.to_thread(self.file.merge, start, old, new)
         self._sums.update((at, sum_of(new[at - start : at - start + PIECE])) for at in places)
