@@ -1,7 +1,8 @@
 """What a metaserver's replica costs with many files: `python -m bench.files_memory --files 10000000`.
 
 One replica with the default cache gets its commands as from the log, and its checkpoints at its own pace: each file is
-made, and has one record. The daemon's modules are loaded; its log, which is bounded, and its connections are not there.
+made in a mount's journal, and has one record. The daemon's modules are loaded; its log, which is bounded, and its
+connections are not there.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from curve_storage.client.files.lease import Numbers
 from curve_storage.files import dump
 from curve_storage.files import requests as r
 from curve_storage.files.model import ROOT, Inode, Objects, Record
@@ -32,6 +34,7 @@ from curve_storage.units import GiB, KiB, MiB
 GOAL = GiB
 """Resident bytes with ten million files."""
 _IN_A_DIRECTORY = 1000
+_IN_A_BATCH = 250
 _LOOKUPS = 200_000
 _RANDOM_INODES = 100_000
 
@@ -49,7 +52,7 @@ async def fill(replica: Machine, files: int) -> list[int]:
     """The directories."""
     rng, numbers, directories, logged = random.Random(1), itertools.count(1), [], 0
 
-    def do(command: r.Command, session: int = 1) -> int:
+    def do(command: r.Command, session: int = 1) -> r.Reply:
         nonlocal logged
         number, payload = next(numbers), r.encode(command)
         header = machine.header(r.Head(1, 1, 0, session, 1, number, number).pack(), time.time())
@@ -58,20 +61,33 @@ async def fill(replica: Machine, files: int) -> list[int]:
         reply = r.decode_reply(result)
         assert not reply.errno, reply
         logged += len(header) + len(payload)
-        return reply.inode.node if reply.inode else 0
+        return reply
 
     do(r.Format(time.time_ns(), 600), 0)
-    for number in range(files):
-        now = time.time_ns()
-        if number % _IN_A_DIRECTORY == 0:
-            directories.append(do(r.Make(ROOT, b"%d" % number, stat.S_IFDIR | 0o755, 0, 0, 0, now)))
-        node = do(r.Make(directories[-1], name(number), stat.S_IFREG | 0o644, 0, 0, 0, now))
-        do(r.Write(node, [Record(0, 100_000, Objects(1 << 62, number, rng.randbytes(8)))], now))
+    grant, nodes, sent = do(r.Acquire(ROOT, numbers=True)).grant, Numbers(), 0
+
+    def make(parent: int, called: bytes, mode: int) -> int:
+        node = nodes.next
+        nodes.used()
+        changes.append(r.Make(parent, called, mode, 0, 0, 0, now, node=node))
+        return node
+
+    for first in range(0, files, _IN_A_BATCH):
+        assert grant is not None
+        nodes.add(grant)
+        now, changes = time.time_ns(), list[r.Journaled]()
+        for number in range(first, min(first + _IN_A_BATCH, files)):
+            if number % _IN_A_DIRECTORY == 0:
+                directories.append(make(ROOT, b"%d" % number, stat.S_IFDIR | 0o755))
+            node = make(directories[-1], name(number), stat.S_IFREG | 0o644)
+            changes.append(r.Write(node, [Record(0, 100_000, Objects(1 << 62, number, rng.randbytes(8)))], now))
+        grant = do(r.Replay(grant.lease, sent, changes, first + _IN_A_BATCH >= files, nodes.scarce)).grant
+        sent += len(changes)
         if logged >= replica.pace().after_bytes:
             logged = 0
             await replica.checkpoint()
-        if number and number % 1_000_000 == 0:
-            print(f"  {number:,} files: {peak() / MiB:.0f} MiB", flush=True)
+        if first and first % 1_000_000 == 0:
+            print(f"  {first:,} files: {peak() / MiB:.0f} MiB", flush=True)
     await replica.checkpoint()
     return directories
 
