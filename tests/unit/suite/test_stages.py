@@ -4,7 +4,8 @@ import suite
 
 
 def test_every_test_is_in_a_stage() -> None:
-    folders = [suite.ROOT / path for stage in suite.STAGES if not stage.compiled for path in stage.paths]
+    """Beside the one that only repeats some."""
+    folders = [suite.ROOT / path for stage in suite.STAGES if stage.name != "compiled" for path in stage.paths]
     files = [file for top in ("tests", "e2e") for file in (suite.ROOT / top).rglob("test_*.py")]
     assert len(files) > 100
     assert [file for file in files if not any(file.is_relative_to(folder) for folder in folders)] == []
