@@ -7,12 +7,13 @@ import itertools
 import os
 import stat
 import time
-from collections.abc import Callable, Iterator
-from contextlib import chdir, contextmanager
+from collections.abc import Callable
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
 import pytest
+from test_files_posix import as_user
 
 pytestmark = [
     pytest.mark.etcd,
@@ -96,20 +97,6 @@ OF_FILES: dict[str, Callable[[int], object]] = {
 }
 
 
-@contextmanager
-def acting_as(user: int) -> Iterator[None]:
-    groups = os.getgroups()
-    os.setgroups([SECOND_GROUP])
-    os.setegid(user)
-    os.seteuid(user)
-    try:
-        yield
-    finally:
-        os.seteuid(0)
-        os.setegid(0)
-        os.setgroups(groups)
-
-
 def prepare(kind: int) -> None:
     os.mkdir("sticky")
     os.chown("sticky", 0, 123)
@@ -133,7 +120,7 @@ def outcome(folder: Path, kind: int, call: Callable[[int], object], user: int) -
         before, now = {each.st_ino: each for each in look().values()}, time.time_ns()
         while time.clock_gettime_ns(_CLOCK_REALTIME_COARSE) <= now:  # the kernel's times are of this clock
             time.sleep(0.001)
-        with acting_as(user):
+        with as_user(user, SECOND_GROUP):
             try:
                 found = {"result": call(kind)}
             except OSError as error:

@@ -32,9 +32,9 @@ FLOCK = struct.Struct("hhqqi4x")
 
 
 @contextmanager
-def as_user(uid: int) -> Iterator[None]:
+def as_user(uid: int, *more_groups: int) -> Iterator[None]:
     groups = os.getgroups()
-    os.setgroups([])
+    os.setgroups(more_groups)
     os.setegid(uid)
     os.seteuid(uid)
     try:
