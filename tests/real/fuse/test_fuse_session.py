@@ -223,7 +223,7 @@ async def test_hand_over_answers_each_request_once(tmp_path: Path) -> None:
         again = {request.unique for request in ops.asked if request.repeated}
         assert again == {request.unique for request in before}, "a request keeps its name"
         assert not any(request.repeated for request in before)
-        assert {request[2:4] for request in ops.asked} == {(os.getuid(), os.getgid())}
+        assert {(request.uid, request.gid) for request in ops.asked} == {(os.getuid(), os.getgid())}
         assert all(Path(f"/proc/{request.pid}").exists() for request in ops.asked)
         assert second.statistics.errors == 0
 
