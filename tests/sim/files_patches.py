@@ -3,6 +3,7 @@ the disk."""
 
 from __future__ import annotations
 
+import io
 import os
 import shutil
 import warnings
@@ -94,6 +95,10 @@ def _remove_tree(path: SimPath, ignore_errors: bool = False) -> None:
     path.rmdir()
 
 
+def _opened(for_writing: Any) -> Any:
+    return lambda path, mode="r", **_: io.BytesIO(path.read_bytes()) if mode == "rb" else for_writing(path, mode)
+
+
 def _disk_usage(path: SimPath) -> Any:
     found = os.statvfs(path)
     return SimpleNamespace(free=found.f_bavail * found.f_frsize, total=found.f_blocks * found.f_frsize)
@@ -121,6 +126,7 @@ def simulated_files(world: Any) -> Iterator[None]:
         disk = NodeOs(world)
         for name in disk.SIMULATED:
             patch.setattr(os, name, _inside(getattr(disk, name), getattr(os, name)))
+        patch.setattr(SimPath, "open", _opened(SimPath.open))
         patch.setattr(shutil, "rmtree", _remove_tree)
         patch.setattr(shutil, "disk_usage", _disk_usage)
         patch.setattr(engine, "Rdict", files_database.Database)
