@@ -119,6 +119,16 @@ class FileHistory:
             each.start < call.done and each.end != NEVER for each in self.silent(call.mount)
         )
 
+    def tells_old_loss(self, call: Call) -> bool:
+        """A close says that changes of its file were lost while the mount was silent: once, however late."""
+        since = max((each.end for each in self.silent(call.mount)), default=NEVER)
+        same = (call.mount, "close", call.arguments)
+        told = any(
+            each is not call and (each.mount, each.kind, each.arguments) == same and each.begun > since
+            for each in self.failures
+        )
+        return call.kind == "close" and call.error == errno.EIO and self.excused(call) and not told
+
     def check(self) -> None:
         """Raises Broken."""
         for call in self.failures:

@@ -174,7 +174,7 @@ class Program:
         found = await self.do(call, work, result)
         if call.error:
             self.history.failures.append(call)
-            if self.world.counts["verify"]:
+            if self.world.counts["verify"] and not self.history.tells_old_loss(call):
                 self.world.fail(f"without faults a call fails: {call}")
         return found
 
