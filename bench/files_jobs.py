@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import importlib.metadata
 import mmap
 import multiprocessing
@@ -57,6 +58,7 @@ def creates(folder: Path, count: int, at_once: int, sync: str) -> float:
     """Each process has a directory: the kernel makes one file at a time in each."""
     each = max(1, count // at_once)
     folder.mkdir()
+    gc.collect()  # a child that collects what is left of gRPC waits for ever for its thread
     with ProcessPoolExecutor(at_once, multiprocessing.get_context("fork")) as pool:
         jobs = [pool.submit(make, folder / str(number), each, sync=sync) for number in range(at_once)]
         starts, ends = zip(*(job.result() for job in jobs), strict=True)
