@@ -9,6 +9,8 @@ from typing import Final, Protocol
 
 MARK: Final = "filesystem"
 """The object that says whose the others are: without it this is not the right store."""
+VOLUME_LABEL: Final = "object-store"
+"""Of a volume on which object servers keep their objects."""
 
 
 class ObjectStore(Protocol):
