@@ -28,7 +28,16 @@ from e2e.box import control_plane, pki
 
 START = 120.0
 CONTROLLERS = ",".join(
-    f"{name}-controller" for name in ("garbage-collector", "statefulset", "serviceaccount", "namespace", "disruption")
+    f"{name}-controller"
+    for name in (
+        "garbage-collector",
+        "statefulset",
+        "deployment",
+        "replicaset",
+        "serviceaccount",
+        "namespace",
+        "disruption",
+    )
 )
 UNTHROTTLED = ("--kube-api-qps=1000", "--kube-api-burst=1000")
 

@@ -11,9 +11,9 @@ from curve_operator import names
 from curve_operator.actions import Apply
 from curve_operator.cluster import deletion
 from curve_operator.cluster.plan import make_plan
-from curve_operator.filesystem import object_server
+from curve_operator.filesystem import object_server, server_pair
 from curve_operator.filesystem.calls import FilesystemPlan
-from curve_operator.filesystem.seen import Answers, Seen
+from curve_operator.filesystem.seen import Answers, Seen, Volume
 from curve_operator.filesystem.settings import read
 from curve_operator.interpret import interpret
 from curve_operator.observed import MdsView, Observed
@@ -52,7 +52,7 @@ def cluster_objects(spec: Manifest, namespace: str, rounds: int = 3) -> list[Man
 
 
 def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
-    """Of a cluster, of its backups, of a file system in it, and of its deletion."""
+    """Of a cluster, of its backups, of a file system on a volume and one on a claim, and of its deletion."""
     folder = Path(curve_operator.__file__).with_name("templates")
     with_pods = {path.name.split(".")[0] for path in folder.iterdir() if "containers:" in path.read_text()}
     assert with_pods == TEMPLATES, "make the pods of a new template here, too"
@@ -61,6 +61,13 @@ def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
     made = cluster_objects(spec, namespace)
     filesystem = {"metadata": {**resource["metadata"], "name": "shared"}, "spec": {}}
     plan = FilesystemPlan()
+    answers = Answers(volume=Volume(1, "", 1 << 40, "shared"))
+    seen = Seen(filesystem, resource, settings, answers)
+    server_pair.plan_pair(read(filesystem), settings, seen, datetime.now(UTC), plan)
+    filesystem = {
+        "metadata": {**resource["metadata"], "name": "far"},
+        "spec": {"objectServer": {"storageClassName": "c"}},
+    }
     object_server.plan_store(read(filesystem), settings, Seen(filesystem, resource, settings, Answers()), plan)
     found = [
         *made,

@@ -36,7 +36,7 @@ filesystem:
   enabled: true
   name: shared
   # As in `kubectl explain curvefilesystem.spec`. Without s3 its data lie on a volume of 10Gi (objectServer.size) of
-  # the class curve-block, or of the first of storageClasses when none has that name.
+  # this cluster, behind two object servers.
   spec: {}
   storageClass:
     enabled: true

@@ -17,7 +17,7 @@ from curve_operator.metrics import WATCH_EVENTS
 Wake = Callable[[str, str, str], None]
 """Kind, namespace, name."""
 
-OWNED = (("apps", "v1", "statefulsets"), ("", "v1", "secrets"), ("", "v1", "configmaps"))
+OWNED = (("apps", "v1", "statefulsets"), ("apps", "v1", "deployments"), ("", "v1", "secrets"), ("", "v1", "configmaps"))
 
 
 class News:

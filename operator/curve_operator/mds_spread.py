@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from typing import Any
 
 from curve_operator import names
 from curve_operator.actions import Delete, Plan
-from curve_operator.observed import Observed, component_of, is_up, moment, ready_since
+from curve_operator.observed import Manifest, Observed, component_of, is_up, moment, ready_since
 from curve_operator.placement import Node, tolerated
-from curve_operator.settings import Settings
+from curve_operator.settings import PodOptions, Settings
 
 PACE = timedelta(seconds=15)
 """From the readiness of one to the next one's deletion."""
@@ -22,18 +23,17 @@ def plan_mds_spread(settings: Settings, observed: Observed, now: datetime, plan:
     """Deletes at most one, never the leader, and only while all are ready. True: some are still to move."""
     pods = [pod for pod in observed.pods if component_of(pod) == "mds"]
     on = Counter((pod.get("spec") or {}).get("nodeName") for pod in pods)
-    free = [node for node in observed.nodes if node.name not in on and _admits(node, settings)]
+    allowed = (node for node in observed.nodes if not settings.nodes or node.name in settings.nodes)
+    free = [node for node in allowed if node.name not in on and admits(node, settings.mds.pods)]
     if not free:
         return False
-    came = _latest_arrival(free, observed, now)
+    came = latest_arrival(free, observed.objects.values(), now)
     movable = []
     for pod in pods:
         metadata, node = pod["metadata"], (pod.get("spec") or {}).get("nodeName")
-        if node and on[node] > 1 and metadata["name"] != observed.mds.leader:
-            made = moment(metadata["creationTimestamp"]) if metadata.get("creationTimestamp") else now
-            # only the scheduler knows what a node affinity admits
-            if (came and made < came) or (now - made > AGAIN and not settings.mds.pods.node_affinity):
-                movable.append(metadata)
+        crowded = node and on[node] > 1 and metadata["name"] != observed.mds.leader
+        if crowded and may_move(metadata, settings.mds.pods, came, now):
+            movable.append(metadata)
     steady = sum(is_up(pod) and now - (ready_since(pod) or now) >= PACE for pod in pods) == settings.mds.count
     if movable and may_act and steady and observed.mds.leader:
         name = movable[0]["name"]
@@ -42,10 +42,17 @@ def plan_mds_spread(settings: Settings, observed: Observed, now: datetime, plan:
     return bool(movable)
 
 
-def _latest_arrival(nodes: Sequence[Node], observed: Observed, now: datetime) -> datetime | None:
+def may_move(metadata: Mapping[str, Any], pods: PodOptions, came: datetime | None, now: datetime) -> bool:
+    """Would the successor of this pod be placed otherwise? came: `latest_arrival` of the free nodes."""
+    made = moment(metadata["creationTimestamp"]) if metadata.get("creationTimestamp") else now
+    # only the scheduler knows what a node affinity admits
+    return bool(came and made < came) or (now - made > AGAIN and not pods.node_affinity)
+
+
+def latest_arrival(nodes: Sequence[Node], daemons: Iterable[Manifest], now: datetime) -> datetime | None:
     """When the last became ready, or got a daemon: Kubernetes does not say when a cordon or a taint went."""
     times, wanted = [node.ready_since for node in nodes], {node.name for node in nodes}
-    for item in observed.objects.values():
+    for item in daemons:
         metadata = item["metadata"]
         if (metadata.get("annotations") or {}).get(names.ANNOTATION_NODE) in wanted and metadata.get(
             "creationTimestamp"
@@ -54,12 +61,10 @@ def _latest_arrival(nodes: Sequence[Node], observed: Observed, now: datetime) ->
     return max((time for time in times if time and time <= now), default=None)
 
 
-def _admits(node: Node, settings: Settings) -> bool:
-    pods = settings.mds.pods
+def admits(node: Node, pods: PodOptions) -> bool:
     return (
         node.ready
         and not node.unschedulable
-        and (not settings.nodes or node.name in settings.nodes)
         and pods.node_selector.items() <= node.labels.items()
         and tolerated(node, pods.tolerations)
     )

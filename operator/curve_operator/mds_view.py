@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import tempfile
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from curve_operator import names
 from curve_operator.cluster.security import data
 from curve_operator.observed import ChunkserverView, MdsView, PoolView
 from curve_operator.settings import Settings
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.config import TlsFiles
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, NotFound
+from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.leader import MdsClient
@@ -85,12 +88,17 @@ async def look(client: MdsClient, *, want_names: bool, volumes: bool = True) -> 
             )
             paths = tuple(entry.path for entry in listing.entries if not entry.directory)[:NAMES_SHOWN]
         filesystems: tuple[str, ...] = ()
+        stores: tuple[str, ...] = ()
         if any(pool.kind == pb.POOL_KIND_META for pool in status.pools):  # an older MDS knows of none
             listed = await client.filesystems.List(filesystems_pb2.ListRequest(), timeout=TIMEOUT)
             filesystems = tuple(item.name for item in listed.filesystems)
+            with suppress(NotFound):
+                request = pb.ListDirectoryRequest(path=names.STORE_FOLDER)
+                entries = (await client.namespace.ListDirectory(request, timeout=TIMEOUT)).entries
+                stores = tuple(entry.path for entry in entries if VOLUME_LABEL in entry.labels)
     except CurveError as error:
         return MdsView(error=str(error))
-    found = replace(view(status, servers, paths), filesystems=filesystems)
+    found = replace(view(status, servers, paths), filesystems=filesystems, store_volumes=stores)
     if volumes:
         return found
     reasons = tuple(reason.message for reason in status.reasons if reason.code != "no_pool")

@@ -25,6 +25,8 @@ ETCD_CLIENT = "etcd-client"
 """The role of the certificate with which MDS and operator speak to etcd."""
 META_POOL = "fs_meta"
 """No pool of volumes can have this name."""
+STORE_FOLDER = "/object-stores"
+"""Of the volumes of stores, at the MDS; the driver has its own in /csi."""
 
 LABEL_NAME = "app.kubernetes.io/name"
 LABEL_COMPONENT = "app.kubernetes.io/component"
@@ -32,6 +34,7 @@ LABEL_INSTANCE = "app.kubernetes.io/instance"
 LABEL_MANAGED_BY = "app.kubernetes.io/managed-by"
 LABEL_DAEMON = f"{GROUP}/daemon"
 LABEL_CLUSTER = f"{GROUP}/cluster"
+LABEL_REVISION = f"{GROUP}/revision"
 ANNOTATION_TEMPLATE = f"{GROUP}/template-hash"
 ANNOTATION_TRUST = f"{GROUP}/trust-hash"
 ANNOTATION_ZONE = f"{GROUP}/zone"
@@ -43,6 +46,7 @@ ANNOTATION_DRAINED = f"{GROUP}/drained"
 ANNOTATION_KEYRING = f"{GROUP}/keyring"
 ANNOTATION_CLUSTER_ID = f"{GROUP}/cluster-id"
 ANNOTATION_FILESYSTEM_ID = f"{GROUP}/filesystem-id"
+ANNOTATION_STORE_VOLUME = f"{GROUP}/store-volume"
 ANNOTATION_CONFIRM = f"{GROUP}/confirm-deletion"
 ANNOTATION_ETCD_ANEW = f"{GROUP}/start-etcd-anew"
 ANNOTATION_ETCD_MEMBERS = f"{GROUP}/etcd-members"
@@ -89,13 +93,17 @@ def metaserver_name(cluster: str, node: str, path: str) -> str:
 
 
 def store_name(filesystem: str) -> str:
-    """Of the object server of a file system: its StatefulSet, Service and ConfigMap."""
+    """Of the object servers of a file system: their Deployment or StatefulSet, Service and ConfigMap."""
     return f"{filesystem}-objects"
 
 
 def store_claim(filesystem: str) -> str:
     """Its beginning tells a store's PersistentVolume from others when the claim is gone."""
     return f"curve-objects-{filesystem}"
+
+
+def store_volume(filesystem: str) -> str:
+    return f"{STORE_FOLDER}/{filesystem}"
 
 
 def _disk_name(cluster: str, role: str, node: str, path: str) -> str:

@@ -68,7 +68,7 @@ class ChunkserverView:
 @dataclass(frozen=True)
 class MdsView:
     """The MDS's answers of one moment; `error` says why there are none. retired: ids, not in `chunkservers`.
-    lost: its etcd is empty, and disks with data ask for theirs."""
+    lost: its etcd is empty, and disks with data ask for theirs. store_volumes: paths of those of object servers."""
 
     error: str = ""
     cluster_id: str = ""
@@ -92,6 +92,7 @@ class MdsView:
     filesystems: tuple[str, ...] = ()
     retired: frozenset[int] = frozenset()
     lost: bool = False
+    store_volumes: tuple[str, ...] = ()
 
     def pool(self, name: str) -> PoolView | None:
         return next((item for item in self.pools if item.name == name), None)
@@ -258,6 +259,11 @@ class Observed(OfResource):
     def mds(self) -> MdsView:
         """What the MDS says of this cluster: nothing while it serves another one."""
         return MdsView(error=self.another_cluster) if self.another_cluster else self.mds_view
+
+    @property
+    def store_volumes(self) -> set[str]:
+        """Paths of the volumes that go with their CurveFilesystems, beside `stores`."""
+        return {names.store_volume(item.name) for item in self.filesystems}.intersection(self.mds.store_volumes)
 
     def pods_of(self, daemon: str) -> list[Manifest]:
         return self._pods_by_daemon.get(daemon, [])

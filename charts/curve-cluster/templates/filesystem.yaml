@@ -4,10 +4,12 @@
 {{- fail (printf "filesystem.spec.clusterName is %s, but the file system lies in this chart's cluster, %s. Remove that value" $filesystem.spec.clusterName .Values.name) }}
 {{- end }}
 {{- $spec := set $filesystem.spec "clusterName" .Values.name }}
+{{- $class := "" }}
 {{- if .Capabilities.APIVersions.Has "operator.curve.io/v1/CurveFilesystem" }}
 {{- range (lookup "operator.curve.io/v1" "CurveFilesystem" .Release.Namespace "").items }}
 {{- $owner := include "curve-cluster.owner" . }}
 {{- $own := eq $owner (printf "%s/%s" $.Release.Namespace $.Release.Name) }}
+{{- if eq .metadata.name $filesystem.name }}{{ $class = dig "spec" "objectServer" "storageClassName" "" . }}{{ end }}
 {{- if and $own (ne .metadata.name $filesystem.name) (not .metadata.deletionTimestamp) }}
 {{- fail (printf "filesystem.name cannot change from %s: a file system cannot be renamed, and this one would be deleted. Set it back. To replace it, delete the CurveFilesystem and its StorageClass first" .metadata.name) }}
 {{- else if and $owner (not $own) (eq .metadata.name $filesystem.name) }}
@@ -15,7 +17,8 @@
 {{- end }}
 {{- end }}
 {{- end }}
-{{- if and (not $spec.s3) $filesystem.storeClass }}
+{{- /* The chart once named this class by itself: a file system that lies on such a claim stays there. */}}
+{{- if and $class (eq $class ($filesystem.storeClass | default "")) }}
 {{- $_ := set $spec "objectServer" (merge ($spec.objectServer | default dict) (dict "storageClassName" $filesystem.storeClass)) }}
 {{- end }}
 apiVersion: operator.curve.io/v1

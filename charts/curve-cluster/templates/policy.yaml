@@ -9,6 +9,8 @@
 {{- $operator := dict "namespaceSelector" $place "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-operator")) }}
 {{- $driver := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-csi")) }}
 {{- $clients := concat (list $operator $driver) (.Values.networkPolicy.clientsFrom | default list) }}
+{{- $stores := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-objectserver" "operator.curve.io/cluster" .Values.name)) }}
+{{- $clients = append $clients $stores }}
 {{- $own := dict "app.kubernetes.io/name" "curve" "app.kubernetes.io/instance" .Values.name }}
 # Ports go by their names in the pods: the resource chooses the numbers.
 apiVersion: networking.k8s.io/v1

@@ -141,26 +141,24 @@ spec:
                       maxLength: 4096
                       type: string
                   storageClassName:
-                    default: curve-block
-                    description: Of its claim
                     maxLength: 253
                     minLength: 1
                     type: string
+                    description: One pod on a claim of this class, in place of two on a volume of the cluster
                   size:
                     default: 10Gi
-                    description: 'Of its claim: all that the file system can hold. It can only grow'
+                    description: 'Of its volume or claim: all that the file system can hold. It can only grow'
                     maxLength: 16
                     pattern: ^[1-9][0-9]{0,5}(\.[0-9]+)?[MGT]i?$
                     type: string
                 type: object
                 x-kubernetes-validations:
-                - message: 'objectServer.config: its addresses and its folder are the operator''s to set. Leave
-                    them out'
-                  rule: '!has(self.config) || self.config.all(k, !k.matches(''^(data|listen|http)$''))'
+                - message: 'objectServer.config: its addresses and where its data lie are the operator''s to set.
+                    Leave them out'
+                  rule: '!has(self.config) || self.config.all(k, !k.matches(''^(data|volume|advertise|listen|http)$''))'
                 default:
-                  storageClassName: curve-block
                   size: 10Gi
-                description: 'Without s3: the pod that keeps the data, on a PersistentVolumeClaim'
+                description: 'Without s3: the pods that keep the data, and where'
               quota:
                 properties:
                   size:
@@ -184,8 +182,9 @@ spec:
             - message: 'a file system cannot move between S3 and its own store: the data would be left behind. Set
                 s3 back'
               rule: has(self.s3) == has(oldSelf.s3)
-            - message: 'objectServer.storageClassName cannot change: the data lie on its claim. Set it back; a file
-                system without data can be deleted and made again'
+            - message: 'objectServer.storageClassName cannot change, come or go: the data would be left behind.
+                Set it back to what kubectl get shows (curve-block was once the default); a file system without
+                data can be deleted and made again'
               rule: has(self.s3) || has(self.objectServer.storageClassName) == has(oldSelf.objectServer.storageClassName)
                 && (!has(self.objectServer.storageClassName) || self.objectServer.storageClassName == oldSelf.objectServer.storageClassName)
           status:
@@ -221,6 +220,10 @@ spec:
                 type: string
               store:
                 type: string
+              volumeId:
+                description: Of the volume with its data, if any
+                format: int64
+                type: integer
               usedBytes:
                 format: int64
                 type: integer

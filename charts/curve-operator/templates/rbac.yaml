@@ -25,7 +25,7 @@ metadata:
   resources: [configmaps, secrets, services]
   verbs: [get, list, watch, create, patch, update, delete]
 - apiGroups: [apps]
-  resources: [statefulsets]
+  resources: [deployments, statefulsets]
   verbs: [get, list, watch, create, patch, update, delete]
 - apiGroups: [policy]
   resources: [poddisruptionbudgets]

@@ -22,10 +22,14 @@ def _volumes(observed: Observed) -> list[str]:
             return [f"the MDS does not answer, so nobody knows which volumes exist ({mds.error})"]
         return []
     stores = {store.volume for store in observed.stores}
-    others = mds.volumes - len(stores)
+    others = mds.volumes - len(stores) - len(observed.store_volumes)
     if others <= 0 or observed.persistent_volumes:
         return []
-    named = [path for path in mds.volume_names if path.rpartition("/")[2] not in stores]
+    named = [
+        path
+        for path in mds.volume_names
+        if path.rpartition("/")[2] not in stores and path not in observed.store_volumes
+    ]
     return [f"{others} volume(s) exist: {some(named)}"]
 
 

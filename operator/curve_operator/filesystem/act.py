@@ -4,7 +4,19 @@ from __future__ import annotations
 
 from curve_operator import names
 from curve_operator.actions import Apply, Delete, MarkClaim, SetFinalizers
-from curve_operator.filesystem.calls import Call, Create, FilesystemPlan, Remove, SetLimits, SetOptions
+from curve_operator.filesystem import volume_calls
+from curve_operator.filesystem.calls import (
+    Call,
+    Create,
+    FilesystemPlan,
+    GrowVolume,
+    MakeVolume,
+    MarkVolume,
+    Remove,
+    RemoveVolume,
+    SetLimits,
+    SetOptions,
+)
 from curve_operator.filesystem.observe import connect, within
 from curve_operator.filesystem.seen import Seen
 from curve_operator.kube import Kube
@@ -20,7 +32,16 @@ log = logs.get("curve_operator.filesystem")
 
 TIMEOUT = 60.0
 """Seconds for a call. One that is cut short, such as the emptying of a large bucket, goes on in the next round."""
-_TITLES = {Create: "create", SetOptions: "change the store of", SetLimits: "set the quota of", Remove: "delete"}
+_TITLES = {
+    Create: "create",
+    SetOptions: "change the store of",
+    SetLimits: "set the quota of",
+    Remove: "delete",
+    MakeVolume: "make the volume of",
+    GrowVolume: "extend the volume of",
+    MarkVolume: "label the volume of",
+    RemoveVolume: "delete the volume of",
+}
 
 
 async def act(kube: Kube, mds: MdsConnection, seen: Seen, plan: FilesystemPlan) -> tuple[list[str], bool]:
@@ -68,7 +89,10 @@ async def act(kube: Kube, mds: MdsConnection, seen: Seen, plan: FilesystemPlan) 
         except CurveError as error:
             way_out = isinstance(call, Remove) and not call.leave_objects
             todo = f". To go on without its store: curve fs delete {call.name} --yes --leave-objects" if way_out else ""
-            return [*errors, f"{title}: {error}{todo}"], different
+            errors.append(f"{title}: {error}{todo}")
+            if isinstance(call, GrowVolume):
+                continue
+            return errors, different
         different = True
     return errors, different
 
@@ -91,3 +115,5 @@ async def _call(cluster: Cluster, seen: Seen, call: Call) -> None:
                 for mount in (await service.Get(pb.NameRequest(name=call.name))).mounts:
                     await service.ReleaseMount(pb.ReleaseRequest(mount_id=mount.id))
             await administration.delete(cluster, call.name, leave_objects=call.leave_objects)
+        case _:
+            await volume_calls.change(cluster.mds, call)

@@ -44,12 +44,49 @@ class Remove:
     reason: str
 
 
-Call = Create | SetOptions | SetLimits | Remove
+@dataclass(frozen=True)
+class MakeVolume:
+    """Of the store of file system `name`, as the next ones. size: bytes."""
+
+    name: str
+    size: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class GrowVolume:
+    name: str
+    id: int
+    size: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class MarkVolume:
+    """Label it as this store's. data: as in `seen.Volume`."""
+
+    name: str
+    id: int
+    data: str
+    reason: str
+
+
+@dataclass(frozen=True)
+class RemoveVolume:
+    """Into the recycle bin, whoever holds it."""
+
+    name: str
+    id: int
+    reason: str
+
+
+VolumeCall = MakeVolume | GrowVolume | MarkVolume | RemoveVolume
+Call = Create | SetOptions | SetLimits | Remove | VolumeCall
 
 
 @dataclass
 class FilesystemPlan(Plan):
-    """calls: after the actions, in order, up to the first that fails."""
+    """calls: after the actions, in order, up to the first that fails; nothing waits for a volume to grow."""
 
     calls: list[Call] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)

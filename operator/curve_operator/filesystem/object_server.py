@@ -1,4 +1,4 @@
-"""The store of a file system without S3: one pod, its Service, and a claim that nothing owns. Pure."""
+"""The store on a claim that nothing owns: one pod and its Service. Also what every object server needs. Pure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from curve_operator.manifests import Manifest
 from curve_operator.models.spec import Daemon
 from curve_operator.observed import ready_replicas, trouble
 from curve_operator.rollout import keep, roll
-from curve_operator.settings import Settings, options_of
+from curve_operator.settings import PodOptions, Settings, options_of
 from curve_storage.errors import InvalidArgument
 from curve_storage.units import parse_size
 
@@ -26,13 +26,15 @@ def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPl
     """What is wrong with it; None: its pod is ready."""
     name, claim_name = names.store_name(wanted.name), names.store_claim(wanted.name)
     claim = seen.get("PersistentVolumeClaim", claim_name)
-    record = seen.own(wanted.store)
-    has_data = bool(seen.status.get("id")) or (record is not None and record.state == "ready")
+    has_data = seen.has_data(wanted.store)
     if claim is None and has_data:
         text = (
             f"PersistentVolumeClaim {claim_name} with the file system's data is gone. If its volume is left, make the "
             f"claim again with that volumeName and the labels of StatefulSet {name}; else delete this resource"
         )
+        return Finding("StoreReady", False, "ClaimLost", text)
+    if claim is None and not wanted.spec.object_server.storage_class_name:
+        text = f"StatefulSet {name} is left of a store on a claim: bring back {claim_name}, or delete the StatefulSet"
         return Finding("StoreReady", False, "ClaimLost", text)
     if claim is None and seen.answers.error:  # an empty one would stand in the way of the one that is being restored
         return Finding("StoreReady", False, "Starting", f"PersistentVolumeClaim {claim_name} waits for the cluster")
@@ -53,19 +55,17 @@ def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPl
         return Finding("StoreReady", False, "ClaimOfAnother", seen.answers.error or text)
     _plan_claim(wanted, cluster, claim, owner, plan)
     labels = names.store_labels(cluster.name, wanted.name)
-    config = configuration(wanted, cluster)
-    files = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": labels}}
+    config = configuration(wanted, cluster, {"data": daemon_config.DATA})
     ports = [{"name": "data", "port": PORT}, {"name": "http", "port": HTTP_PORT}]
     service = manifests.render(cluster, "service.yaml.j2", name=name, labels=labels, selector=labels, ports=ports)
-    keep(plan, [manifests.complete(cluster, {**files, "data": {FILE: config}}), service], seen.get)
-    busy = cluster.paused or seen.cluster_status.get("phase") == "Updating"
-    behind = seen.cluster_status.get("observedGeneration") != cluster.generation
+    keep(plan, [files(wanted, cluster, config), service], seen.get)
+    values = pod_values(wanted, cluster, pod_options(wanted, seen), config)
     roll(
         plan,
         "object server",
-        [_workload(wanted, cluster, seen, config)],
+        [manifests.render(cluster, "objectserver.yaml.j2", **values, claim=claim_name)],
         lambda each: seen.get("StatefulSet", each),
-        gate="the cluster's daemons come first" if busy or behind else "",
+        gate=gate(cluster, seen),
         pods=lambda _: seen.pods,
     )
     if ready_replicas(seen.get("StatefulSet", name)):
@@ -74,10 +74,14 @@ def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPl
     if claim is None or (claim.get("status") or {}).get("phase") != "Bound":
         why = (
             f"PersistentVolumeClaim {claim_name} is not bound. It needs StorageClass "
-            f"{wanted.spec.object_server.storage_class_name}, its driver, and room for "
+            f"{_class_of(wanted, claim)}, its driver, and room for "
             f"{wanted.spec.object_server.size}: kubectl describe pvc {claim_name} -n {wanted.namespace}"
         ) + (f" ({why})" if why else "")
     return Finding("StoreReady", False, "NotReady", f"pod {name}-0 is not ready" + (f": {why}" if why else ""))
+
+
+def _class_of(wanted: Wanted, claim: Mapping[str, Any] | None) -> str | None:
+    return wanted.spec.object_server.storage_class_name or (claim["spec"].get("storageClassName") if claim else None)
 
 
 def _plan_claim(
@@ -86,7 +90,7 @@ def _plan_claim(
     server, name = wanted.spec.object_server, names.store_claim(wanted.name)
     spec = {
         "accessModes": ["ReadWriteOnce"],
-        "storageClassName": server.storage_class_name,
+        "storageClassName": _class_of(wanted, claim),
         "resources": {"requests": {"storage": server.size}},
     }
     labels = names.store_labels(cluster.name, wanted.name)
@@ -115,10 +119,11 @@ def _plan_claim(
         plan.add(Apply(manifest, f"PersistentVolumeClaim {name} grows to {server.size}"))
 
 
-def configuration(wanted: Wanted, cluster: Settings) -> str:
+def configuration(wanted: Wanted, cluster: Settings, place: Mapping[str, Any]) -> str:
+    """place: the keys that say where the objects lie."""
     config: dict[str, Any] = {
         "name": names.store_name(wanted.name),
-        "data": daemon_config.DATA,
+        **place,
         "listen": f"0.0.0.0:{PORT}",
         "http": f"0.0.0.0:{HTTP_PORT}",
         "keyring": daemon_config.KEYRING,
@@ -129,22 +134,37 @@ def configuration(wanted: Wanted, cluster: Settings) -> str:
     return daemon_config.dump(daemon_config.merge(config, wanted.config))
 
 
-def _workload(wanted: Wanted, cluster: Settings, seen: Seen, config: str) -> Manifest:
-    name = names.store_name(wanted.name)
+def files(wanted: Wanted, cluster: Settings, config: str) -> Manifest:
+    metadata = {"name": names.store_name(wanted.name), "labels": names.store_labels(cluster.name, wanted.name)}
+    manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {FILE: config}}
+    return manifests.complete(cluster, manifest)
+
+
+def gate(cluster: Settings, seen: Seen) -> str:
+    """Why no object server may be restarted now; empty: they may."""
+    busy = cluster.paused or seen.cluster_status.get("phase") == "Updating"
+    behind = seen.cluster_status.get("observedGeneration") != cluster.generation
+    return "the cluster's daemons come first" if busy or behind else ""
+
+
+def pod_options(wanted: Wanted, seen: Seen) -> PodOptions:
     common = Daemon.model_validate({"placement": (seen.cluster_resource or {}).get("spec", {}).get("placement")})
-    pods = options_of(wanted.spec.object_server, common, wanted.config)
-    return manifests.render(
-        cluster,
-        "objectserver.yaml.j2",
-        name=name,
-        labels=names.store_labels(cluster.name, wanted.name),
-        pod_annotations={f"{names.GROUP}/config-hash": names.short_hash(config, 16)},
-        image=cluster.image,
-        pods=pods,
-        affinity={"nodeAffinity": pods.node_affinity} if pods.node_affinity else {},
-        resources=pods.resources or REQUESTS,
-        port=PORT,
-        http_port=HTTP_PORT,
-        claim=names.store_claim(wanted.name),
-        sources=manifests.sources(cluster, name, FILE, names.OBJECT_SERVER),
-    )
+    return options_of(wanted.spec.object_server, common, wanted.config)
+
+
+def pod_values(wanted: Wanted, cluster: Settings, pods: PodOptions, config: str) -> dict[str, Any]:
+    """For the template, but for `claim`."""
+    name, labels = names.store_name(wanted.name), names.store_labels(cluster.name, wanted.name)
+    return {
+        "name": name,
+        "labels": labels,
+        "pod_labels": labels,
+        "pod_annotations": {f"{names.GROUP}/config-hash": names.short_hash(config, 16)},
+        "image": cluster.image,
+        "pods": pods,
+        "affinity": {"nodeAffinity": pods.node_affinity} if pods.node_affinity else {},
+        "resources": pods.resources or REQUESTS,
+        "port": PORT,
+        "http_port": HTTP_PORT,
+        "sources": manifests.sources(cluster, name, FILE, names.OBJECT_SERVER),
+    }

@@ -10,9 +10,11 @@ from typing import Any, TypeVar
 
 from curve_operator import names
 from curve_operator.cluster.dependents import of_cluster
+from curve_operator.cluster.observe import node_of
 from curve_operator.cluster.reconcile import cluster_named
 from curve_operator.filesystem.seen import Answers, Record, Seen, made_for
 from curve_operator.filesystem.settings import Wanted
+from curve_operator.filesystem.volume_calls import with_volume
 from curve_operator.interpret import interpret
 from curve_operator.kube import Kube
 from curve_operator.mds_view import MdsConnection
@@ -25,7 +27,14 @@ from curve_storage.proto import mds_pb2
 
 T = TypeVar("T")
 
-KINDS = (("v1", "ConfigMap"), ("v1", "Service"), ("v1", "PersistentVolumeClaim"), ("apps/v1", "StatefulSet"))
+KINDS = (
+    ("v1", "ConfigMap"),
+    ("v1", "Service"),
+    ("v1", "PersistentVolumeClaim"),
+    ("apps/v1", "StatefulSet"),
+    ("apps/v1", "Deployment"),
+    ("policy/v1", "PodDisruptionBudget"),
+)
 TIMEOUT = 15.0
 """Seconds for an answer of metaservers or store."""
 _STATES = {pb.FILESYSTEM_STATUS_CREATING: "creating", pb.FILESYSTEM_STATUS_READY: "ready"}
@@ -73,11 +82,19 @@ async def observe(kube: Kube, mds: MdsConnection, wanted: Wanted, resource: Mapp
         seen = replace(seen, options=wanted.options(secret))
     except CurveError as error:
         seen = replace(seen, options=None, options_error=str(error))
+    if seen.shared_node:
+        nodes = await kube.list("v1", "Node", keep=lambda item: {"node": node_of(item)})
+        daemons = await kube.list("apps/v1", "StatefulSet", namespace, names.selector(cluster_name), keep=_metadata)
+        seen = replace(seen, nodes=[item["node"] for item in nodes], daemons=daemons)
     if not seen.deleting:
         return seen
     cluster_id = str(seen.status.get("clusterId") or "")
     volumes = [item for item in await kube.list("v1", "PersistentVolume") if lies_in(item, cluster_id, wanted.name)]
     return replace(seen, persistent_volumes=tuple(sorted(item["metadata"]["name"] for item in volumes)))
+
+
+def _metadata(item: Mapping[str, Any]) -> dict[str, Any]:
+    return {"metadata": {key: item["metadata"].get(key) for key in ("annotations", "creationTimestamp")}}
 
 
 def lies_in(volume: Mapping[str, Any], cluster_id: str, filesystem: str) -> bool:
@@ -119,6 +136,11 @@ async def _ask(kube: Kube, cluster: Cluster, wanted: Wanted, seen: Seen) -> Answ
         resources = await kube.list_known(names.FILESYSTEM_KIND, wanted.namespace)
         sharing = [each for each in sharing if each.name not in {item["metadata"]["name"] for item in resources}]
     answers = Answers(cluster_id=cluster_id, record=record, sharing=tuple(sharing))
+    if wanted.spec.s3 is None and wanted.spec.object_server.storage_class_name is None:
+        try:
+            answers = await with_volume(cluster.mds, answers, wanted.name, int(seen.status.get("volumeId") or 0))
+        except CurveError as error:
+            return Answers(error=f"the MDS does not answer: {error}")
     if record is None or record.store != wanted.store or record.state != "ready":
         return answers
     try:

@@ -7,10 +7,12 @@ from datetime import datetime
 from curve_operator import names
 from curve_operator.actions import Finding, MarkClaim, SetFinalizers
 from curve_operator.filesystem import deletion
-from curve_operator.filesystem.calls import Create, FilesystemPlan, SetLimits, SetOptions
+from curve_operator.filesystem.calls import Create, FilesystemPlan, MarkVolume, SetLimits, SetOptions
 from curve_operator.filesystem.object_server import plan_store
 from curve_operator.filesystem.seen import Record, Seen, data_of
+from curve_operator.filesystem.server_pair import plan_pair
 from curve_operator.filesystem.settings import Wanted
+from curve_operator.filesystem.store_volume import whereabouts
 
 
 def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
@@ -27,6 +29,8 @@ def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
     refusal = _refusal(wanted, seen)
     plan.findings.append(refusal or Finding("Accepted", True, "Valid"))
     if refusal is not None:
+        if seen.forgotten and seen.on_volume and seen.volume and seen.cluster and started and not wanted.paused:
+            plan_pair(wanted, seen.cluster, seen, now, plan)  # who adopts the file system asks its store
         return plan
     if wanted.paused:
         plan.wait(f"annotation {names.ANNOTATION_PAUSE} to be removed: nothing is changed meanwhile")
@@ -40,7 +44,11 @@ def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
     if not started:
         finalizers = (*seen.finalizers, names.FILESYSTEM_FINALIZER)
         plan.add(SetFinalizers(finalizers, "deletion must ask first whether it holds anything"))
-    wrong = plan_store(wanted, seen.cluster, seen, plan) if wanted.spec.s3 is None else None
+    if seen.on_volume:
+        told = plan_pair(wanted, seen.cluster, seen, now, plan)
+    else:
+        told = plan_store(wanted, seen.cluster, seen, plan) if wanted.spec.s3 is None else None
+    wrong = None if told is None or told.ok else told
     record = seen.own(wanted.store)
     made = record is not None and record.state == "ready"
     if wrong is None and seen.answers.store_error:
@@ -48,7 +56,7 @@ def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
     if seen.options is None:  # one that was made goes on with those it has
         _tell(plan, Finding("CredentialsRead", False, "BadSecret", seen.options_error))
     if wrong is not None or made:
-        _tell(plan, wrong or Finding("StoreReady", True, "Answers", wanted.store))
+        _tell(plan, wrong or told or Finding("StoreReady", True, "Answers", wanted.store))
     if silent:
         return plan
     if record is not None and made:
@@ -81,9 +89,11 @@ def _refusal(wanted: Wanted, seen: Seen) -> Finding | None:
         return Finding("Accepted", False, "NameTaken", text)
     if seen.forgotten and wanted.spec.s3 is None:
         text = (
-            f"the file system was deleted at the MDS, or etcd was restored from before it. PersistentVolumeClaim "
-            f"{names.store_claim(wanted.name)} still has its objects: restore a later etcd, or {anew}"
+            f"the file system was deleted at the MDS, or etcd was restored from before it. Its {seen.place} still has "
+            f"its objects: adopt it (curve metadata status), restore a later etcd, or {anew}"
         )
+        if seen.on_volume and seen.volume is None:
+            text += f". Before it is adopted, {whereabouts(wanted, seen)}"
         return Finding("Accepted", False, "Lost", text)
     if (record is None and seen.status.get("id")) or (record is not None and record.state == "deleting"):
         return Finding("Accepted", False, "Lost", f"the file system was deleted at the MDS: {anew}")
@@ -94,7 +104,11 @@ def _keep(wanted: Wanted, seen: Seen, record: Record, plan: FilesystemPlan) -> N
     answers = seen.answers
     usage = answers.usage
     _tell(plan, Finding("MetadataReady", usage is not None, "Answers" if usage else "NotReached", answers.usage_error))
-    if wanted.spec.s3 is None and seen.claim is not None and data_of(seen.claim) != str(record.id):
+    if seen.on_volume:
+        volume = seen.volume
+        if volume is not None and volume.store_of == wanted.name and volume.data != str(record.id):
+            plan.calls.append(MarkVolume(wanted.name, volume.id, str(record.id), "it must tell that it has data"))
+    elif wanted.spec.s3 is None and seen.claim is not None and data_of(seen.claim) != str(record.id):
         plan.add(MarkClaim(names.store_claim(wanted.name), str(record.id), "its claim must tell that it has data"))
     if usage is not None and (usage.most_bytes, usage.most_files) != wanted.limits:
         plan.calls.append(SetLimits(record.name, *wanted.limits, "its quota is not as wanted"))

@@ -58,6 +58,7 @@ def make_status(
             else "; ".join(in_use(wanted, seen)) or (before.in_use if unknown else ""),
             "conditions": conditions(findings, seen.status.get("conditions") or [], generation, now),
             **({"id": made.id, "cluster_id": answers.cluster_id, "mounts": len(made.mounts)} if made else {}),
+            **({"volume_id": seen.volume.id} if made and seen.volume else {}),
             **(
                 {"used_bytes": usage.bytes, "used": format_size(usage.bytes), "files": usage.files - 1} if usage else {}
             ),

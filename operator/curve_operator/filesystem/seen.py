@@ -8,11 +8,12 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.observed import Manifest, OfResource
+from curve_operator.placement import Node
 from curve_operator.settings import Settings
 from curve_storage.files.model import Usage
 
 DELETED = "deleted"
-"""In the place of a file system's id on its store's claim, before the operator has the MDS forget it."""
+"""In the place of a file system's id on its store's claim or volume, before the operator has the MDS forget it."""
 
 
 def made_for(claim: Manifest | None) -> str:
@@ -38,11 +39,27 @@ class Record:
 
 
 @dataclass(frozen=True)
+class Volume:
+    """As the MDS has it. size: bytes. holder: to whom it is attached.
+
+    By its labels, '' without them: store_of, the name of a file system; data, its id once it is made, or DELETED."""
+
+    id: int
+    path: str
+    size: int
+    store_of: str = ""
+    data: str = ""
+    holder: str = ""
+    recycled: bool = False
+
+
+@dataclass(frozen=True)
 class Answers:
     """Of MDS, metaservers and store; each `…error` says why there are none.
 
     record: of this name, whatever its store. sharing: those in its store that are no CurveFilesystem themselves.
-    options: of its store, as the MDS has them."""
+    options: of its store, as the MDS has them. volume: at the path of its store's, whosever it is.
+    While there is none: stray, the one that was there; found and found_filesystems, ids that a restore has found."""
 
     error: str = ""
     cluster_id: str = ""
@@ -52,6 +69,10 @@ class Answers:
     usage: Usage | None = None
     usage_error: str = ""
     store_error: str = ""
+    volume: Volume | None = None
+    stray: Volume | None = None
+    found: tuple[int, ...] = ()
+    found_filesystems: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -59,7 +80,8 @@ class Seen(OfResource):
     """cluster_resource None: there is none of that name; cluster None: or it cannot be read.
 
     objects: of the store by (kind, name), its claim too. options: that the store shall have; None: `options_error`.
-    persistent_volumes: that lie in this file system (deletion only)."""
+    persistent_volumes: that lie in this file system (deletion only).
+    nodes, and the cluster's daemons (their metadata): only with a `shared_node`."""
 
     cluster_resource: Manifest | None
     cluster: Settings | None
@@ -69,6 +91,8 @@ class Seen(OfResource):
     options: Mapping[str, str] | None = field(default_factory=dict, repr=False)
     options_error: str = ""
     persistent_volumes: tuple[str, ...] = ()
+    nodes: Sequence[Node] = ()
+    daemons: Sequence[Manifest] = ()
 
     @property
     def cluster_status(self) -> dict[str, Any]:
@@ -93,12 +117,60 @@ class Seen(OfResource):
         return claim
 
     @property
-    def forgotten(self) -> bool:
-        """Its claim has data that the MDS knows nothing of, and not by the operator's doing: etcd may be an old one."""
-        record = self.answers.record
-        if self.claim is None or self.answers.error or self.elsewhere or (record and record.state != "creating"):
+    def volume(self) -> Volume | None:
+        """Of its store, unless that is somebody else's. A restore may lose labels, never the id."""
+        volume, metadata = self.answers.volume, self.resource["metadata"]
+        if volume is None or self.elsewhere:
+            return None
+        known = self.status.get("volumeId")
+        named = (metadata.get("annotations") or {}).get(names.ANNOTATION_STORE_VOLUME) == str(volume.id)
+        return volume if named or (volume.id == known if known else volume.store_of == metadata["name"]) else None
+
+    @property
+    def on_volume(self) -> bool:
+        """Without S3. One that names no class still stays on a claim that it finds, as when it is made again."""
+        name, spec = self.resource["metadata"]["name"], self.resource.get("spec") or {}
+        if spec.get("s3") or (spec.get("objectServer") or {}).get("storageClassName"):
             return False
-        return (data_of(self.claim) or self.status.get("id") or DELETED) != DELETED
+        if self.volume or self.status.get("volumeId") or self.get("Deployment", names.store_name(name)):
+            return True
+        claim = self.get("PersistentVolumeClaim", names.store_claim(name))
+        return not claim and not self.get("StatefulSet", names.store_name(name))
+
+    @property
+    def place(self) -> str:
+        """Of the data of its own store, for people."""
+        name = self.resource["metadata"]["name"]
+        return (
+            f"volume {names.store_volume(name)}"
+            if self.on_volume
+            else f"PersistentVolumeClaim {names.store_claim(name)}"
+        )
+
+    @property
+    def shared_node(self) -> str:
+        """The one that both of two pods are on; '' when there is none."""
+        nodes = [str((pod.get("spec") or {}).get("nodeName") or "") for pod in self.pods]
+        return nodes[0] if len(nodes) == 2 and nodes[0] == nodes[1] else ""
+
+    @property
+    def forgotten(self) -> bool:
+        """Its store has data that the MDS knows nothing of, and not by the operator's doing: etcd may be an old one."""
+        record = self.answers.record
+        if self.answers.error or self.elsewhere or (record and record.state != "creating"):
+            return False
+        if self.on_volume:
+            stray = self.answers.stray
+            volume = self.volume or (stray if stray and not stray.recycled else None)
+            mark = volume.data if volume else None
+        else:
+            mark = data_of(self.claim) if self.claim else None
+        return mark is not None and (mark or self.status.get("id") or DELETED) != DELETED
+
+    def has_data(self, store: str) -> bool:
+        """It was made: an empty store must not take the place of its own."""
+        record = self.own(store)
+        return bool(self.status.get("id")) or (record is not None and record.state == "ready")
 
     def get(self, kind: str, name: str) -> Manifest | None:
         return self.objects.get((kind, name))

@@ -42,13 +42,20 @@ class ObjectServer(Daemon):
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
-                "!has(self.config) || self.config.all(k, !k.matches('^(data|listen|http)$'))",
-                "objectServer.config: its addresses and its folder are the operator's to set. Leave them out",
+                "!has(self.config) || self.config.all(k, !k.matches('^(data|volume|advertise|listen|http)$'))",
+                "objectServer.config: its addresses and where its data lie are the operator's to set. Leave them out",
             )
         )
     )
-    storage_class_name: str = Field(default="curve-block", min_length=1, max_length=253, description="Of its claim")
-    size: SIZE = Field(default="10Gi", description="Of its claim: all that the file system can hold. It can only grow")
+    storage_class_name: str | None = Field(
+        default=None,
+        min_length=1,
+        max_length=253,
+        description="One pod on a claim of this class, in place of two on a volume of the cluster",
+    )
+    size: SIZE = Field(
+        default="10Gi", description="Of its volume or claim: all that the file system can hold. It can only grow"
+    )
 
 
 class Quota(ApiModel):
@@ -72,7 +79,8 @@ class FilesystemSpec(ApiModel):
             ),
             rule(
                 f"has(self.s3) || {fixed('storageClassName', within='objectServer.')}",
-                "objectServer.storageClassName cannot change: the data lie on its claim. Set it back; "
+                "objectServer.storageClassName cannot change, come or go: the data would be left behind. Set it back "
+                "to what kubectl get shows (curve-block was once the default); "
                 "a file system without data can be deleted and made again",
             ),
         )
@@ -85,7 +93,7 @@ class FilesystemSpec(ApiModel):
     )
     s3: S3 | None = Field(default=None, description="Keep the data in this bucket")
     object_server: ObjectServer = Field(
-        default=ObjectServer(), description="Without s3: the pod that keeps the data, on a PersistentVolumeClaim"
+        default=ObjectServer(), description="Without s3: the pods that keep the data, and where"
     )
     quota: Quota | None = Field(default=None, description="Of the whole file system; claims have their own besides")
 
@@ -99,6 +107,7 @@ class FilesystemStatus(ApiModel):
     id: int = Field(default=0, description="At the MDS, from its creation on", json_schema_extra=_INT64)
     cluster_id: str = Field(default="", description="Of the cluster that it was made in")
     store: str = ""
+    volume_id: int = Field(default=0, description="Of the volume with its data, if any", json_schema_extra=_INT64)
     used_bytes: int = Field(default=0, json_schema_extra=_INT64)
     used: str = ""
     files: int = Field(default=0, description="And directories, without its root", json_schema_extra=_INT64)

@@ -22,7 +22,7 @@ from operator_pods import cluster_objects
 from curve_csi import options
 from curve_csi.block import parameters as block_parameters
 from curve_csi.fs import parameters as fs_parameters
-from curve_operator.filesystem import object_server
+from curve_operator.filesystem import object_server, server_pair
 from curve_operator.filesystem.settings import read
 from curve_operator.interpret import interpret
 from curve_operator.main import _parser
@@ -165,8 +165,12 @@ def test_operator_daemons_and_drivers_accept_what_a_cluster_is_given() -> None:
         for item in items:
             if item["kind"] == "CurveFilesystem":
                 assert read(item).problems == ()
-                text = object_server.configuration(read(item), interpret(cluster, default_image="i"))
-                parse(ObjectServerConfig, yaml.safe_load(text), where="the object server's file")
+                wanted, of = read(item), interpret(cluster, default_image="i")
+                for text in (
+                    object_server.configuration(wanted, of, {"data": "/d"}),
+                    server_pair.configuration(wanted, of),
+                ):
+                    parse(ObjectServerConfig, yaml.safe_load(text), where="the object server's file")
             elif item["kind"] == "StorageClass":
                 driver = fs_parameters if item["provisioner"].startswith("fs.") else block_parameters
                 driver.parse(item.get("parameters", {}))

@@ -357,7 +357,7 @@ def test_a_shared_file_system_comes_by_default_and_can_be_turned_off() -> None:
     assert (files["metadata"]["name"], files["parameters"]) == ("curve-fs", {"filesystem": "shared"})
     assert files["allowVolumeExpansion"] is True
     found = parts("storageClasses[0].name=fast", "spec.metaserver.count=5", "filesystem.spec.objectServer.size=1Ti")
-    assert found["CurveFilesystem"]["spec"]["objectServer"] == {"size": "1Ti", "storageClassName": "fast"}
+    assert found["CurveFilesystem"]["spec"]["objectServer"] == {"size": "1Ti"}
     assert found["CurveCluster"]["spec"]["metaserver"] == {"count": 5}
     assert found["fs.csi.curve.io"]["metadata"]["name"] == "fast-fs"
     assert "fs.csi.curve.io" not in parts("filesystem.storageClass.enabled=false")

@@ -92,7 +92,7 @@ def connections(policy: Manifest, cluster: Manifest, operator: str = "storage") 
 
 
 def expected(scrapers: set[str], clients: set[str]) -> dict[str, set[str]]:
-    users = {"curve-operator", *DRIVER, *clients}
+    users = {"curve-operator", "objectserver", *DRIVER, *clients}
     alone = ("objectserver", "curve-operator", *(DRIVER - {"keeper"}))
     found = {
         "etcd:client": {"etcd", "mds", "curve-operator"},

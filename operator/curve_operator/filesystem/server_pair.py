@@ -1,0 +1,114 @@
+"""The store on a volume of the cluster: two pods, of which one holds the volume and the other takes over. Pure."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+
+from curve_operator import manifests, mds_spread, names
+from curve_operator.actions import Delete, Finding
+from curve_operator.filesystem import object_server
+from curve_operator.filesystem.calls import FilesystemPlan
+from curve_operator.filesystem.seen import Seen
+from curve_operator.filesystem.settings import PORT, Wanted
+from curve_operator.filesystem.store_volume import plan_volume
+from curve_operator.manifests import Manifest
+from curve_operator.observed import is_up, ready_replicas, ready_since, trouble
+from curve_operator.roles.base import MISSING
+from curve_operator.rollout import keep, roll
+from curve_operator.settings import PodOptions, Settings
+
+PODS = 2
+REQUESTS = {"requests": {"cpu": "50m", "memory": "192Mi"}}
+LOST_AFTER = 30
+"""Seconds that a pod stays on a node that does not answer. Its successor is safe at any time: the MDS fences."""
+_LOST = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
+
+
+def plan_pair(wanted: Wanted, cluster: Settings, seen: Seen, now: datetime, plan: FilesystemPlan) -> Finding | None:
+    """What is wrong with it, or what it lacks while it serves; None: both pods are ready."""
+    wrong = plan_volume(wanted, cluster, seen, plan)
+    if wrong is not None:
+        return wrong
+    name, labels = names.store_name(wanted.name), names.store_labels(cluster.name, wanted.name)
+    config = configuration(wanted, cluster)
+    service = {
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"name": name, "labels": labels},
+        "spec": {"selector": labels, "ports": [{"name": "data", "port": PORT, "targetPort": PORT, "protocol": "TCP"}]},
+    }
+    budget = manifests.render(
+        cluster, "disruption.yaml.j2", name=name, labels=labels, selector={"matchLabels": labels}, away=1
+    )
+    keep(plan, [object_server.files(wanted, cluster, config), manifests.complete(cluster, service), budget], seen.get)
+    pods, gate = object_server.pod_options(wanted, seen), object_server.gate(cluster, seen)
+    workload = _workload(wanted, cluster, pods, config)
+    if roll(plan, "object server", [workload], lambda each: seen.get("Deployment", each), gate=gate) and not gate:
+        _plan_spread(seen, pods, now, plan)
+    ready = ready_replicas(seen.get("Deployment", name))
+    if ready >= PODS:
+        return None
+    why = next((f" ({pod['metadata']['name']}: {text})" for pod in seen.pods if (text := trouble(pod))), "")
+    if not ready:
+        return Finding("StoreReady", False, "NotReady", f"no pod of Deployment {name} is ready{why}")
+    text = f"{ready}/{PODS} object servers ready: none could take over{why}"
+    plan.notes.append(text)
+    return Finding("StoreReady", True, MISSING, text)
+
+
+def configuration(wanted: Wanted, cluster: Settings) -> str:
+    """Each pod's environment overrides `advertise`."""
+    volume = {
+        "path": names.store_volume(wanted.name),
+        "mds": cluster.mds_addresses,
+        "service": wanted.store.removeprefix("curve://"),
+    }
+    return object_server.configuration(wanted, cluster, {"volume": volume, "advertise": f"127.0.0.1:{PORT}"})
+
+
+def _plan_spread(seen: Seen, options: PodOptions, now: datetime, plan: FilesystemPlan) -> None:
+    """As for the MDS: the one that does not hold the volume leaves a node that both are on."""
+    holder = seen.volume.holder if seen.volume else ""
+    others = [pod for pod in seen.pods if (pod.get("status") or {}).get("podIP") != _host(holder)]
+    steady = sum(is_up(pod) and now - (ready_since(pod) or now) >= mds_spread.PACE for pod in seen.pods)
+    if not seen.shared_node or steady != PODS or len(others) != 1:
+        return
+    free = [node for node in seen.nodes if node.name != seen.shared_node and mds_spread.admits(node, options)]
+    metadata = others[0]["metadata"]
+    if free and mds_spread.may_move(metadata, options, mds_spread.latest_arrival(free, seen.daemons, now), now):
+        why = f"{metadata['name']} shares its node with the other object server, and {free[0].name} has none"
+        plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", "")))
+
+
+def _host(holder: str) -> str:
+    """Of `objects@HOST:PORT/NONCE`."""
+    return holder.partition("@")[2].rpartition(":")[0].strip("[]")
+
+
+def _workload(wanted: Wanted, cluster: Settings, pods: PodOptions, config: str) -> Manifest:
+    labels = names.store_labels(cluster.name, wanted.name)
+    given = {each.get("key") for each in pods.tolerations}
+    short = [
+        {"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": LOST_AFTER}
+        for key in _LOST
+        if key not in given
+    ]
+    values = object_server.pod_values(wanted, cluster, pods, config) | {
+        "claim": "",
+        "replicas": PODS,
+        "resources": pods.resources or REQUESTS,
+        "pods": {**vars(pods), "tolerations": [*pods.tolerations, *short]},
+    }
+    # In a rollout the old pods may fill all nodes: above all, a new one avoids the other new one. The label is ours,
+    # since `matchLabelKeys` needs Kubernetes 1.31.
+    plain = manifests.render(cluster, "objectserver.yaml.j2", **values)
+    own = {**labels, names.LABEL_REVISION: plain["metadata"]["annotations"][names.ANNOTATION_TEMPLATE]}
+    apart = {"preferredDuringSchedulingIgnoredDuringExecution": [_avoid(own, 100), _avoid(labels, 20)]}
+    values |= {"pod_labels": own, "affinity": {**values["affinity"], "podAntiAffinity": apart}}
+    return manifests.render(cluster, "objectserver.yaml.j2", **values)
+
+
+def _avoid(labels: dict[str, str], weight: int) -> dict[str, Any]:
+    term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": labels}}
+    return {"weight": weight, "podAffinityTerm": term}
