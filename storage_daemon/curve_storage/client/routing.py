@@ -101,7 +101,7 @@ class Router:
             route.search = asyncio.get_running_loop().create_task(self._search(route, pool))
         return route.search
 
-    async def load(self, route: Route) -> None:
+    async def load(self, route: Route, pool: ChannelPool) -> None:
         """Members from the MDS; CurveError when it does not answer in time."""
         route.refreshed = self._clock.monotonic()
         pool_id, copyset_id = split_group(route.group)
@@ -115,19 +115,20 @@ class Router:
             before, route.members = route.members, members
             if route.leader not in members:
                 route.leader = copyset.leader if copyset.leader in members else 0
-            if moved := {node: now for node, now in members.items() if before.get(node, now) != now}:
-                self._readdress(moved)
+            for node, now in members.items():
+                if before.get(node, now) != now:
+                    self._start(self._readdress(route, node, before[node], now, pool))
             if before and before != members:
                 self._tell(route)
 
-    def _readdress(self, moved: dict[int, str]) -> None:
+    async def _readdress(self, told: Route, node: int, old: str, new: str, pool: ChannelPool) -> None:
         """A pod comes back at another address, and at the old one nothing answers or refuses: that is waited for in
-        one copyset, not in each."""
-        for route in self._routes.values():
-            members = {node: moved.get(node, address) for node, address in route.members.items()}
-            if members != route.members:
-                route.members = members
-                self._tell(route)
+        one copyset, not in each. An address that still serves is kept: the MDS's may be from a backup, or overtaken."""
+        if pool in self.links.pools and await self._ask(told, node, old, pool) is None:
+            for route in list(self._routes.values()):
+                if route.members.get(node) == old:
+                    route.members = {**route.members, node: new}
+                    self._tell(route)
 
     def _tell(self, route: Route) -> None:
         for listener in list(self.on_change):
@@ -143,7 +144,7 @@ class Router:
     async def _search(self, route: Route, pool: ChannelPool) -> None:
         before = route.leader
         if self._clock.monotonic() - route.refreshed >= REFRESH_INTERVAL:
-            refresh = self._start(self._refresh(route))
+            refresh = self._start(self._refresh(route, pool))
             # The MDS may be away, or be slow to notice: members that are known are asked meanwhile.
             if not route.members:
                 await asyncio.wait({refresh})
@@ -185,9 +186,9 @@ class Router:
         task.add_done_callback(self._background.discard)
         return task
 
-    async def _refresh(self, route: Route) -> None:
+    async def _refresh(self, route: Route, pool: ChannelPool) -> None:
         with contextlib.suppress(CurveError):
-            await self.load(route)
+            await self.load(route, pool)
 
     async def _ask(self, route: Route, node: int, address: str, pool: ChannelPool) -> LeaderAnswer | None:
         try:

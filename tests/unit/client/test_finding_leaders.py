@@ -154,3 +154,19 @@ async def test_a_leader_at_a_new_address_is_not_waited_for_at_its_old_one(fake: 
         for caller in callers:
             caller.close()
     await volume.close()
+
+
+async def test_an_outdated_address_stays_in_the_copyset_that_was_told_it(fake: FakeCluster) -> None:
+    """As from an MDS whose metadata were just restored, or in an answer that was overtaken."""
+    volume = await opened(fake)
+    for chunk in range(2):
+        await volume.write(chunk << 24, b"a" * 4096)
+    router = fake.cluster.router
+    told, other = router._routes.values()
+    fake.addresses[1], present = "127.0.0.1:1", fake.addresses[1]
+    told.refreshed = float("-inf")
+    await router.search(told, volume._calls._pool)
+    await until(lambda: not router._background)
+    assert (told.members[1], other.members[1]) == ("127.0.0.1:1", present)
+    await asyncio.wait_for(volume.write(1 << 24, b"b" * 4096), 10)
+    await volume.close()
