@@ -18,7 +18,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -158,7 +158,12 @@ def _ours(device: Path, *, wipe: bool) -> dict[str, str]:
             )
         if found:
             _run(["wipefs", "-a", str(device)])
-        _run(["mkfs.ext4", "-q", "-F", "-L", LABEL, "-m", "0", "-E", "lazy_itable_init=1", str(device)])
+        try:
+            _run(["mkfs.ext4", "-q", "-F", "-L", LABEL, "-m", "0", "-E", "lazy_itable_init=1", str(device)])
+        except (Refused, subprocess.TimeoutExpired):
+            with suppress(OSError):  # half a file system would be a stranger's data at the next start
+                _blank(device)
+            raise
         return probe(device)
 
 
@@ -312,7 +317,11 @@ def _wipe_device(device: Path, owner: Owner, scratch: Path, left: list[str]) -> 
     if foreign:
         left.append(foreign)
         return
-    # not only its signature: the next cluster must find it blank. O_EXCL refuses a device that is mounted anywhere
+    _blank(device)
+
+
+def _blank(device: Path) -> None:
+    """Not only its signature: `probe` must find it blank. O_EXCL refuses a device that is mounted anywhere."""
     with open(os.open(device, os.O_WRONLY | os.O_EXCL | os.O_SYNC), "wb") as file:
         file.write(bytes(HEAD))
 
@@ -410,27 +419,28 @@ def check_device(device: Path) -> None:
 
 def probe(device: Path) -> dict[str, str]:
     """What blkid sees on the device; empty when it is blank. Any doubt is an error, never "blank"."""
-    done = subprocess.run(
-        ["blkid", "-p", "-o", "export", str(device)],
-        capture_output=True,
-        text=True,
-        timeout=TOOL_TIMEOUT,
-        check=False,
-    )
-    if done.returncode == 2 and not done.stdout.strip():
-        return {} if _starts_blank(device) else {"TYPE": "unknown data"}
-    if done.returncode != 0:
-        raise Refused(f"{device} on {node()} cannot be examined: {done.stderr.strip() or done.stdout.strip()}")
-    return dict(line.split("=", 1) for line in done.stdout.splitlines() if "=" in line)
-
-
-def _starts_blank(device: Path) -> bool:
-    """No signature is known of raw data; the first MiB must be zeros before anything is written."""
+    if found := _signatures(device):
+        return found
+    # blkid is silent about read errors: it looks again at the two ends once they have been read, and are cached
     with device.open("rb", buffering=0) as file:
-        head = file.read(HEAD)
-    if len(head) < HEAD:
-        raise Refused(f"{device} on {node()} cannot be examined: it gives only {len(head)} bytes. Connect it")
-    return not any(head)
+        size = file.seek(0, os.SEEK_END)
+        try:
+            head, tail = (os.pread(file.fileno(), HEAD, offset) for offset in (0, max(0, size - HEAD)))
+        except OSError as error:
+            raise Refused(f"{device} on {node()} cannot be examined: {error.strerror}. Check or replace it") from None
+        if (least := min(len(head), len(tail))) < HEAD:
+            raise Refused(f"{device} on {node()} cannot be examined: it gives only {least} bytes. Connect it")
+        return _signatures(device) or ({"TYPE": "unknown data"} if any(head) else {})  # raw data have no signature
+
+
+def _signatures(device: Path) -> dict[str, str]:
+    """Without a partition's entry in the table of its disk, which says nothing of what it holds."""
+    command = ["blkid", "-p", "-o", "export", str(device)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TOOL_TIMEOUT, check=False)
+    if done.returncode != 0 and (done.returncode != 2 or done.stdout.strip()):
+        raise Refused(f"{device} on {node()} cannot be examined: {done.stderr.strip() or done.stdout.strip()}")
+    lines = [line for line in done.stdout.splitlines() if not line.startswith(("DEVNAME=", "PART_ENTRY_"))]
+    return dict(line.split("=", 1) for line in lines if "=" in line)
 
 
 def mount(device: Path, target: Path) -> None:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import stat
+import struct
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -37,8 +40,9 @@ class Disk:
         resource = {"metadata": {"name": cluster, "namespace": "ns", "uid": f"u-{cluster}"}, "spec": {}}
         self.owner.write_text(daemon_config.owner_json(interpret(resource, default_image=""), "c-1", served=served))
 
-    def attach(self) -> str:
-        self.devices.append(subprocess.check_output(["losetup", "--show", "-f", self.image], text=True).strip())
+    def attach(self, *options: str) -> str:
+        name = subprocess.check_output(["losetup", "--show", *options, "-f", self.image], text=True)
+        self.devices.append(name.strip())
         return self.devices[-1]
 
     def command(self, *arguments: str) -> list[str]:
@@ -119,3 +123,18 @@ def test_wipe_devices_is_for_the_first_disk_of_a_name_only(drive: Disk, served: 
         "prepare", "--cluster=u-demo", f"--mount={drive.data}", f"--device={drive.attach()}", "--wipe"
     )
     assert ("holds other data" in said(command)) == served
+
+
+@pytest.mark.parametrize("content", [b"", b"photos"])
+def test_a_partition_is_blank_as_a_disk_is(drive: Disk, content: bytes) -> None:
+    start, sectors = 2048, 16384
+    table = (bytes(446) + struct.pack("<4xB3xII", 0x83, start, sectors)).ljust(510, b"\0") + b"\x55\xaa"
+    drive.image.write_bytes((table.ljust(start * 512, b"\0") + content).ljust(SIZE, b"\0"))
+    device = drive.attach("--partscan")
+    numbers = Path(f"/sys/class/block/{Path(device).name}p1/dev")
+    if not numbers.exists():  # a kernel that reads no tables
+        subprocess.run(["addpart", device, "1", str(start), str(sectors)], check=True)
+    partition = drive.image.with_name("partition")
+    os.mknod(partition, stat.S_IFBLK | 0o600, os.makedev(*map(int, numbers.read_text().split(":"))))
+    assert "holds other data (PTTYPE dos)" in drive.serve(device)
+    assert ("holds other data" if content else "ns/demo") in drive.serve(str(partition))
