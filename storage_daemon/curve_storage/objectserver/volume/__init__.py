@@ -1,0 +1,5 @@
+"""Objects on a block volume, kept by one writer that may be fenced or killed at any moment.
+
+From the top: `objects` (the order of steps), `index` (tables of objects and free space), `database` (SQLite on pages in
+memory), `pages` (their journal and their homes), `device` (the volume and its errors). `layout` and `extents` are pure.
+"""

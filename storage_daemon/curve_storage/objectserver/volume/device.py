@@ -1,0 +1,114 @@
+"""The volume, in blocks, with errors that a store may pass on; and the end of all work on it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, Protocol, TypeVar
+
+from curve_storage.errors import Corruption, CurveError, Fenced, NoSpace, Unavailable
+from curve_storage.units import BLOCK_SIZE
+
+T = TypeVar("T")
+
+
+class Blocks(Protocol):
+    """Offsets and lengths are bytes, in whole blocks of 4 KiB. A write is durable when it returns, and atomic for each
+    block. Once another writer has the volume, reads and writes raise Fenced. `client.volume.BlockVolume` is one."""
+
+    @property
+    def size(self) -> int:
+        """May grow."""
+        ...
+
+    async def read(self, offset: int, length: int) -> bytes | bytearray | memoryview: ...
+
+    async def write(self, offset: int, data: bytes | memoryview) -> None: ...
+
+    async def discard(self, offset: int, length: int) -> None: ...
+
+
+class Device:
+    """Addresses and counts are blocks. Raises Fenced, NoSpace, Corruption and Unavailable, never NotFound."""
+
+    def __init__(self, blocks: Blocks, where: str) -> None:
+        self._blocks = blocks
+        self.where = where
+        self.broken: CurveError | None = None
+        self._running: dict[asyncio.Task[Any], asyncio.Future[Any]] = {}
+
+    @property
+    def size(self) -> int:
+        return self._blocks.size // BLOCK_SIZE
+
+    async def read(self, start: int, count: int) -> memoryview:
+        return memoryview(await self._call(lambda: self._blocks.read(start * BLOCK_SIZE, count * BLOCK_SIZE)))
+
+    async def write(self, start: int, data: bytes | memoryview) -> None:
+        await self._call(lambda: self._blocks.write(start * BLOCK_SIZE, data))
+
+    async def discard(self, start: int, count: int) -> None:
+        await self._call(lambda: self._blocks.discard(start * BLOCK_SIZE, count * BLOCK_SIZE))
+
+    async def _call(self, call: Callable[[], Awaitable[T]]) -> T:
+        self.check()
+        try:
+            return await call()
+        except Fenced as error:
+            self.end(error)
+            raise
+        except (NoSpace, Corruption, Unavailable):
+            raise
+        except Exception as error:
+            raise self.unusable(error) from error
+
+    def unusable(self, cause: BaseException) -> Unavailable:
+        return Unavailable(f"the store cannot be used: {cause}", where=self.where, todo="See `curve status`")
+
+    def check(self) -> None:
+        if self.broken is not None:
+            raise self.broken.with_traceback(None)
+
+    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+        """Runs `work` to its end also if the future is cancelled: only `end` stops it half-way."""
+        if self.broken is not None:
+            work.close()
+            self.check()
+        loop = asyncio.get_running_loop()
+        task = loop.create_task(work)
+        answer = self._running[task] = loop.create_future()
+        task.add_done_callback(self._done)
+        return answer
+
+    def _done(self, task: asyncio.Task[Any]) -> None:
+        if task.cancelled():  # from below, as when the volume is closed: nobody knows what has been written
+            self.end(Unavailable("the volume was closed", where=self.where, todo="Retry in a moment"))
+        answer = self._running.pop(task)
+        error = None if task.cancelled() else task.exception()
+        if answer.done():
+            return
+        if error is None:
+            answer.set_result(task.result())
+        else:
+            answer.set_exception(error)
+
+    def end(self, error: CurveError) -> None:
+        """For good: what runs and all that comes later raises the first such error. Waits for nothing."""
+        if self.broken is None:
+            self.broken = error
+            for task, answer in self._running.items():
+                task.cancel()
+                if not answer.done():
+                    answer.set_exception(error)
+
+
+async def together(parts: Sequence[Awaitable[T]]) -> list[T]:
+    """All have ended when it returns or raises."""
+    if len(parts) == 1:
+        return [await parts[0]]
+    results: list[T] = []
+    for result in await asyncio.gather(*parts, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        results.append(result)
+    return results

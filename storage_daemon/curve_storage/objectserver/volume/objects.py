@@ -1,0 +1,317 @@
+"""The objects of file systems on one volume.
+
+Data go to free blocks first, then the index names them: nothing acknowledged is ever overwritten. Blocks that the index
+calls free are *held* in memory, and given to no put, while they are being written, read or discarded, and until the
+delete that freed them is durable. What is answered from the index alone waits for `Pages.settle`: a writer that was
+fenced without noticing has an old one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import accumulate, chain
+from typing import Final, TypeVar
+
+from crc32c import crc32c
+
+from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, NotFound, Unavailable
+from curve_storage.objectserver.volume.database import Database
+from curve_storage.objectserver.volume.device import Blocks, Device, together
+from curve_storage.objectserver.volume.extents import Extent, whole_chunks, window, without
+from curve_storage.objectserver.volume.index import Entry, Index
+from curve_storage.objectserver.volume.layout import Layout
+from curve_storage.objectserver.volume.pages import Pages
+from curve_storage.objectstore.api import MARK, ObjectStore
+from curve_storage.units import BLOCK_SIZE
+
+T = TypeVar("T")
+PAGE: Final = 2000
+"""Names in a listing."""
+_BATCH: Final = 128
+"""Objects that are deleted before others get their turn."""
+_STANDARD: Final = Layout()
+
+
+class VolumeObjects:
+    """Made by `open`. A call that is cancelled goes on to its end by itself."""
+
+    def __init__(self, device: Device, pages: Pages) -> None:
+        self._device = device
+        self._pages = pages
+        self._layout = pages.layout
+        self._database = Database(device, pages)
+        self._index = Index(self._database.sql)
+        self._end = self._free = 0
+        self._held: dict[object, list[Extent]] = {}
+        self._extending = asyncio.Lock()
+
+    @classmethod
+    async def open(cls, blocks: Blocks, where: str, layout: Layout = _STANDARD) -> VolumeObjects:
+        """Formats a blank volume, with `layout`; writes to no other. Every earlier writer must have been fenced.
+
+        Raises FailedPrecondition for a volume with other content, NewerVersion, Corruption, Fenced, Unavailable."""
+        device, store = Device(blocks, where), None
+        try:
+            pages = await Pages.open(device, layout)
+            if pages.count:
+                await pages.load(0)
+            store = cls(device, pages)
+            await device.start(store._begin())
+        except BaseException:
+            if store is not None:
+                await store.close()
+            raise
+        return store
+
+    async def _begin(self) -> None:
+        if not self._pages.count:
+            await self._database.change(self._index.create)
+            await self._pages.settle()
+        self._end, self._free = await self._database.run(self._index.totals)
+        if self._end > self._device.size:
+            raise Corruption(
+                f"the volume is smaller than the {self._end * BLOCK_SIZE} bytes that it has had",
+                where=self._device.where,
+                todo="Restore it, or extend it to that size",
+            )
+
+    @property
+    def broken(self) -> CurveError | None:
+        """What every call raises since the volume was fenced (Fenced), a write to the index failed, or `close`."""
+        return self._device.broken
+
+    def folder(self, filesystem: int) -> ObjectStore:
+        return _Folder(self, self._device, filesystem)
+
+    def space(self) -> tuple[int, int]:
+        """Total and free bytes for objects, each of which takes whole blocks of 4 KiB."""
+        total = self._layout.capacity(self._device.size)
+        return total * BLOCK_SIZE, (total - self._layout.capacity(self._end) + self._free) * BLOCK_SIZE
+
+    async def close(self) -> None:
+        """Writes nothing and waits for nothing; calls under way raise Unavailable. Idempotent."""
+        self._device.end(Unavailable("the store has been closed", where=self._device.where, todo="Retry in a moment"))
+        self._database.close()
+
+    # ---- the operations; each runs by Device.start
+
+    async def _prepare(self, folder: int) -> None:
+        await self._change(partial(self._index.add_folder, folder))
+        await self._pages.settle()
+
+    async def _put(self, folder: int, name: str, data: bytes) -> None:
+        count = -(-len(data) // BLOCK_SIZE)
+        try:
+            extents = await self._with_room(partial(self._database.run, partial(self._choose, count)))
+            with self._holding(extents):
+                await self._write(extents, memoryview(data.ljust(count * BLOCK_SIZE, b"\0")))
+                replace = partial(self._replace, folder, name, Entry(len(data), crc32c(data), extents))
+                replaced = await self._with_room(partial(self._change, replace))
+        except NoSpace:
+            with suppress(NotFound, Corruption):
+                if await self._get(folder, name, 0, len(data) + 1) == data:  # a repetition needs no room
+                    return await self._pages.settle()
+            raise
+        with self._holding(replaced or []):
+            await self._pages.settle()
+        if replaced is None:
+            raise self._no_folder(folder)
+
+    async def _get(self, folder: int, name: str, offset: int, length: int) -> bytes:
+        entry, there = await self._database.run(partial(self._find, folder, name))
+        if entry is None:
+            await self._pages.settle()
+            if not there:
+                raise self._no_folder(folder)
+            raise NotFound("there is no such object", where=self._where(folder, name))
+        end = min(entry.size, offset + length)
+        if end <= offset:
+            if name != MARK or length:  # that is asked before other calls, which find out for themselves
+                await self._pages.settle()
+            return b""
+        first, within = divmod(offset, BLOCK_SIZE)
+        extents = window(entry.extents, first, -(-end // BLOCK_SIZE) - first)
+        try:
+            with self._holding(extents):
+                parts = await together([self._device.read(*extent) for extent in extents])
+            data = bytes((parts[0] if len(parts) == 1 else memoryview(b"".join(parts)))[within : within + end - offset])
+            if len(data) == entry.size and crc32c(data) != entry.checksum:
+                await self._pages.settle()
+                raise Corruption(
+                    "an object is not as it was written", where=self._where(folder, name), todo="Restore the volume"
+                )
+        except Corruption as error:
+            if name == MARK:
+                raise self._device.unusable(error) from error
+            raise
+        return data
+
+    async def _delete(self, folder: int, names: list[str]) -> None:
+        if not await self._database.run(partial(self._index.has_folder, folder)):
+            await self._pages.settle()
+            raise self._no_folder(folder)
+        for at in range(0, len(names) or 1, _BATCH):
+            freed: list[Extent] = []
+            with self._holding(freed):
+                try:
+                    for name in names[at : at + _BATCH]:
+                        freed += await self._change(partial(self._index.remove, folder, name))
+                finally:
+                    await self._pages.settle()
+            with suppress(CurveError):  # they are deleted all the same
+                await self._discard(freed)
+
+    async def _listing(self, folder: int, after: str) -> list[tuple[str, int]]:
+        names, there = await self._database.run(
+            lambda: (self._index.names(folder, after, PAGE), self._index.has_folder(folder))
+        )
+        await self._pages.settle()
+        if not there:
+            raise self._no_folder(folder)
+        return names
+
+    async def _clear(self, folder: int) -> None:
+        def rest() -> list[str]:
+            names = [name for name, _ in self._index.names(folder, "", _BATCH)]
+            if not names:
+                self._index.remove_folder(folder)
+            return names
+
+        while names := await self._change(rest):
+            try:
+                await self._delete(folder, names)
+            except Unavailable:
+                if await self._database.run(partial(self._index.has_folder, folder)):  # else another call was faster
+                    raise
+        await self._pages.settle()
+
+    # ---- transactions
+
+    async def _change(self, work: Callable[[], T]) -> T:
+        result, (self._end, self._free) = await self._database.change(lambda: (work(), self._index.totals()))
+        return result
+
+    def _find(self, folder: int, name: str) -> tuple[Entry | None, bool]:
+        """The object, and whether its folder is there."""
+        entry = self._index.find(folder, name)
+        return entry, entry is not None or self._index.has_folder(folder)
+
+    def _choose(self, count: int) -> list[Extent]:
+        extents = self._index.lowest_free(count, self._all_held())
+        if sum(length for _, length in extents) < count:
+            raise self._full("the store is full")
+        return extents
+
+    def _replace(self, folder: int, name: str, entry: Entry) -> list[Extent] | None:
+        """The extents that the name had before; None: there is no such folder."""
+        if not self._index.has_folder(folder):
+            return None
+        # The last quarter is for deletes: each may add rows of free space.
+        allowed = self._layout.pages(self._end) * 3 // 4
+        if self._pages.count >= allowed and self._pages.count - self._index.spare_pages() >= allowed:
+            raise self._full("the store's index is full: it has very many small objects")
+        replaced = self._index.remove(folder, name)
+        self._index.add(folder, name, entry)
+        return replaced
+
+    # ---- space
+
+    async def _with_room(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Takes more of the volume into use for as long as `attempt` raises NoSpace."""
+        while True:
+            end = self._end
+            try:
+                return await attempt()
+            except NoSpace:
+                async with self._extending:
+                    if self._end != end:
+                        continue
+                    extent = self._layout.next_data(end, self._device.size)
+                    if extent is None:
+                        raise
+                    if end and end % self._layout.stripe == 0:
+                        await self._pages.begin_stripe(end // self._layout.stripe)
+                    await self._change(partial(self._index.extend, extent))
+
+    @contextmanager
+    def _holding(self, extents: list[Extent]) -> Iterator[None]:
+        self._held[key := object()] = extents
+        try:
+            yield
+        finally:
+            del self._held[key]
+
+    def _all_held(self) -> list[Extent]:
+        return sorted(chain.from_iterable(self._held.values()))
+
+    async def _overwrite(self, extents: list[Extent], operations: list[Awaitable[None]]) -> None:
+        try:
+            await together(operations)
+        except BaseException:
+            self._held[object()] = extents  # it may yet land, until the next writer has fenced this one
+            raise
+
+    async def _write(self, extents: list[Extent], data: memoryview) -> None:
+        offsets = accumulate((count * BLOCK_SIZE for _, count in extents), initial=0)
+        parts = [(start, data[at : at + n * BLOCK_SIZE]) for (start, n), at in zip(extents, offsets, strict=False)]
+        await self._overwrite(extents, [self._device.write(*part) for part in parts])
+
+    async def _discard(self, freed: list[Extent]) -> None:
+        """Gives back the chunks that have become free with these extents."""
+
+        def unused() -> list[Extent]:
+            runs = ((self._index.free_run(extent[0]), extent) for extent in freed)
+            chunks = {chunk for run, extent in runs for chunk in whole_chunks(run, extent, self._layout.chunk)}
+            return sorted(chunks.intersection(without(sorted(chunks), self._all_held())))
+
+        chunks = await self._database.run(unused)
+        with self._holding(chunks):
+            await self._overwrite(chunks, [self._device.discard(*chunk) for chunk in chunks])
+
+    # ---- errors
+
+    def _where(self, folder: int, name: str = "") -> str:
+        return f"{self._device.where}/{folder}/{name}".rstrip("/")
+
+    def _full(self, what: str) -> NoSpace:
+        return NoSpace(what, where=self._device.where, todo="Extend its volume, or delete files")
+
+    def _no_folder(self, folder: int) -> Unavailable:
+        return Unavailable(
+            "the volume has no folder of this file system",
+            where=self._where(folder),
+            todo="Check that it is the volume which the file system was made with",
+        )
+
+
+class _Folder:
+    """Implements api.ObjectStore. Only `prepare` makes it, and `clear` removes it."""
+
+    def __init__(self, store: VolumeObjects, device: Device, folder: int) -> None:
+        self._store = store
+        self._start = device.start
+        self._folder = folder
+        self.where = store._where(folder)
+
+    async def prepare(self) -> None:
+        await self._start(self._store._prepare(self._folder))
+
+    async def put(self, name: str, data: bytes | memoryview) -> None:
+        await self._start(self._store._put(self._folder, name, bytes(data)))
+
+    async def get(self, name: str, offset: int, length: int) -> bytes:
+        if offset < 0 or length < 0:
+            raise InvalidArgument(f"{length} bytes from {offset} on", where=name, todo="Upgrade the client")
+        return await self._start(self._store._get(self._folder, name, offset, length))
+
+    async def delete(self, names: list[str]) -> None:
+        await self._start(self._store._delete(self._folder, names))
+
+    async def listing(self, after: str) -> list[tuple[str, int]]:
+        return await self._start(self._store._listing(self._folder, after))
+
+    async def clear(self) -> None:
+        await self._start(self._store._clear(self._folder))

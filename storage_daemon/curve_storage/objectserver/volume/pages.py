@@ -1,0 +1,185 @@
+"""The pages of the index: changed in memory, made durable together by one write to a journal, later moved home.
+
+A record of the journal is a header (checksum, the lap's name, the number of pages that the index has, and which ones
+follow) and those pages. One is written at a time, so only the last can be torn. When a lap is full its pages go
+to their homes, and then the superblock names a new lap: all records so far are void.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import struct
+from collections import OrderedDict
+from contextlib import suppress
+from typing import Final
+
+from crc32c import crc32c
+
+from curve_storage.errors import CurveError, FailedPrecondition, Internal, NoSpace
+from curve_storage.objectserver.volume.device import Device, together
+from curve_storage.objectserver.volume.layout import Layout, Superblock
+from curve_storage.units import BLOCK_SIZE
+
+CACHED: Final = 8192
+"""Pages that are kept as they are at home."""
+_READ_TOGETHER: Final = 16
+_STRIPES_PROBED: Final = 16
+_HEADER: Final = struct.Struct("<I16sQI")
+
+
+class Pages:
+    """Made by `open`. count: the length of the index. A failed write ends the device."""
+
+    def __init__(self, device: Device, superblock: Superblock) -> None:
+        self._device = device
+        self._superblock = superblock
+        self.layout = superblock.layout
+        self.count = superblock.pages
+        self._dirty: dict[int, bytes] = {}
+        self._writing: dict[int, bytes] = {}
+        self._journaled: dict[int, bytes] = {}
+        self._journaled_count = superblock.pages
+        self._cached: OrderedDict[int, bytes] = OrderedDict()
+        self._used = 0
+        """Blocks of the journal."""
+        self._waiting: list[asyncio.Future[None]] = []
+        self._settling = False
+
+    @classmethod
+    async def open(cls, device: Device, layout: Layout) -> Pages:
+        """Writes only to a blank volume, which gets `layout`. Raises as Superblock.decode and the device do."""
+        block = bytes(await device.read(0, 1)) if device.size else bytes(BLOCK_SIZE)
+        if block == bytes(BLOCK_SIZE) and await _blank(device, layout):
+            block = Superblock(layout, os.urandom(16), 0).encode()
+            await device.write(0, block)
+        pages = cls(device, Superblock.decode(block, device.where))
+        await pages._replay()
+        return pages
+
+    async def _replay(self) -> None:
+        journal = await self._device.read(1, self.layout.lap)
+        while (at := self._used * BLOCK_SIZE) < len(journal):
+            checksum, lap, count, changed = _HEADER.unpack_from(journal, at)
+            if lap != self._superblock.lap:
+                return
+            first, blocks = at + _header_blocks(changed) * BLOCK_SIZE, _header_blocks(changed) + changed
+            end = at + blocks * BLOCK_SIZE
+            if end > len(journal):
+                journal = await self._device.read(1, min(self._used + blocks, self.layout.head - 1))
+            if crc32c(journal[at + 4 : end]) != checksum:
+                # No more in this lap: a part of another record in this place could complete the torn one.
+                self._used = self.layout.lap
+                return
+            for n, number in enumerate(struct.unpack_from(f"<{changed}I", journal, at + _HEADER.size)):
+                self._journaled[number] = bytes(journal[first + n * BLOCK_SIZE : first + (n + 1) * BLOCK_SIZE])
+            self.count = self._journaled_count = count
+            self._used += blocks
+
+    def get(self, number: int) -> bytes | None:
+        """None: it has to be loaded."""
+        page = self._dirty.get(number) or self._writing.get(number) or self._journaled.get(number)
+        if page is None and (page := self._cached.get(number)) is not None:
+            self._cached.move_to_end(number)
+        return page
+
+    def set(self, number: int, page: bytes) -> None:
+        """What is set without a wait between becomes durable as a whole or not at all."""
+        self._dirty[number] = page
+        self.count = max(self.count, number + 1)
+
+    @property
+    def crowded(self) -> bool:
+        """Further changes should wait for `settle`."""
+        return len(self._dirty) >= self.layout.lap // 4
+
+    async def load(self, number: int) -> None:
+        """Reads it and its neighbours. Now and then in vain: ask `get`."""
+        within = number % self.layout.index
+        before, first = self._superblock, number - within % _READ_TOGETHER
+        count = min(_READ_TOGETHER, self.layout.index - first % self.layout.index)
+        data = await self._device.read(self.layout.home(first), count)
+        if self._superblock is before:  # else their homes have been written meanwhile
+            self._keep({first + n: bytes(data[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE]) for n in range(count)})
+
+    def _keep(self, pages: dict[int, bytes]) -> None:
+        self._cached.update(pages)
+        while len(self._cached) > CACHED:
+            number, page = self._cached.popitem(last=False)
+            if number == 0:  # SQLite may want it in the middle of a commit
+                self._cached[0] = page
+
+    async def settle(self) -> None:
+        """When it returns, the pages as they were at the call are durable, and no other writer had the volume then."""
+        self._device.check()
+        if not self._settling:
+            self._settling = True
+            self._device.start(self._serve()).cancel()  # its answer, which nobody waits for
+        self._waiting.append(waiter := asyncio.get_running_loop().create_future())
+        await waiter
+
+    async def _serve(self) -> None:
+        while self._waiting:
+            waiting, self._waiting = self._waiting, []
+            failure: CurveError | None = None
+            try:
+                if self._dirty:
+                    await self._commit()
+                else:
+                    await self._device.read(0, 1)  # refused to a writer that has been fenced
+            except CurveError as error:
+                failure = error
+            for waiter in waiting:
+                with suppress(asyncio.InvalidStateError):
+                    waiter.set_exception(failure) if failure else waiter.set_result(None)
+        self._settling = False
+
+    async def _commit(self) -> None:
+        self._writing, self._dirty, count = self._dirty, {}, self.count
+        blocks = _header_blocks(len(self._writing)) + len(self._writing)
+        try:
+            if blocks >= self.layout.head:
+                raise Internal(f"a change of {blocks} blocks does not fit into the journal")
+            if self._used and self._used + blocks > self.layout.lap:
+                await self._begin_lap()
+            await self._device.write(1 + self._used, _record(self._superblock.lap, count, self._writing))
+        except Exception as error:
+            self._device.end(error if isinstance(error, NoSpace) else self._device.unusable(error))
+            self._device.check()
+        self._journaled.update(self._writing)
+        self._writing, self._journaled_count = {}, count
+        self._used += blocks
+
+    async def _begin_lap(self) -> None:
+        await together([self._device.write(self.layout.home(n), page) for n, page in self._journaled.items()])
+        superblock = Superblock(self.layout, os.urandom(16), self._journaled_count)
+        await self._device.write(0, superblock.encode())
+        self._keep(self._journaled)
+        self._superblock, self._journaled, self._used = superblock, {}, 0
+
+    async def begin_stripe(self, stripe: int) -> None:
+        """Before anything else is written to it."""
+        await self._device.write(stripe * self.layout.stripe, self._superblock.encode())
+
+
+def _header_blocks(changed: int) -> int:
+    return -(-(_HEADER.size + 4 * changed) // BLOCK_SIZE)
+
+
+def _record(lap: bytes, count: int, pages: dict[int, bytes]) -> bytes:
+    header = _HEADER.pack(0, lap, count, len(pages)) + struct.pack(f"<{len(pages)}I", *pages)
+    rest = b"".join([header.ljust(_header_blocks(len(pages)) * BLOCK_SIZE, b"\0")[4:], *pages.values()])
+    return crc32c(rest).to_bytes(4, "little") + rest
+
+
+async def _blank(device: Device, layout: Layout) -> bool:
+    """Zeros wherever a store, or another kind of content, would have left a trace."""
+    if layout.next_data(0, device.size) is None:
+        raise FailedPrecondition(
+            f"the volume is too small for objects: it needs more than {layout.data(0) * BLOCK_SIZE} bytes",
+            where=device.where,
+            todo="Extend it",
+        )
+    stripes = range(layout.stripe, device.size, layout.stripe)[:_STRIPES_PROBED]
+    places = [(0, layout.lap), (layout.home(0), 1), (layout.data(0), 1), *((start, 1) for start in stripes)]
+    return all(bytes(data) == bytes(len(data)) for data in await together([device.read(*place) for place in places]))

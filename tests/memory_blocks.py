@@ -1,0 +1,74 @@
+"""A volume in memory, for what keeps objects on one."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+
+from curve_storage.errors import Fenced
+from curve_storage.units import BLOCK_SIZE
+
+ZEROS = bytes(BLOCK_SIZE)
+
+
+class MemoryBlocks:
+    """One writer's view (objectserver.volume.device.Blocks). With `chance`, operations overtake each other.
+
+    before: awaited with (kind, offset, length) while an operation is in flight; it may wait, or raise."""
+
+    def __init__(self, size: int, chance: random.Random | None = None, content: dict[int, bytes] | None = None) -> None:
+        self.size = size
+        self.content = {} if content is None else content
+        self.log: list[tuple[str, int, int]] = []
+        self.before: Callable[[str, int, int], Awaitable[None]] | None = None
+        self.fenced = False
+        self._chance = chance
+        self._flying: dict[object, dict[int, bytes]] = {}
+
+    def successor(self) -> MemoryBlocks:
+        """Fences this writer."""
+        self.fenced = True
+        return MemoryBlocks(self.size, self._chance, self.content)
+
+    def after_crash(self, chance: random.Random) -> MemoryBlocks:
+        """A copy, in which some of the blocks in flight have landed."""
+        content, share = dict(self.content), chance.choice([0.0, 0.5, 0.9, 1.0])
+        for blocks in self._flying.values():
+            content.update({number: block for number, block in blocks.items() if chance.random() < share})
+        return MemoryBlocks(self.size, self._chance, content)
+
+    async def read(self, offset: int, length: int) -> bytes:
+        await self._travel("read", offset, length)
+        numbers = range(offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE)
+        data = b"".join(self.content.get(number, ZEROS) for number in numbers)
+        await self._dawdle()
+        return data
+
+    async def write(self, offset: int, data: bytes | memoryview) -> None:
+        await self._change("write", offset, data)
+
+    async def discard(self, offset: int, length: int) -> None:
+        await self._change("discard", offset, bytes(length))
+
+    async def _change(self, kind: str, offset: int, data: bytes | memoryview) -> None:
+        blocks = {
+            (offset + at) // BLOCK_SIZE: bytes(data[at : at + BLOCK_SIZE]) for at in range(0, len(data), BLOCK_SIZE)
+        }
+        self._flying[key := object()] = blocks
+        await self._travel(kind, offset, len(data))
+        self.content.update(self._flying.pop(key))
+
+    async def _travel(self, kind: str, offset: int, length: int) -> None:
+        assert length > 0 and offset % BLOCK_SIZE == length % BLOCK_SIZE == 0 and 0 <= offset <= self.size - length
+        self.log.append((kind, offset, length))
+        await asyncio.sleep(0)
+        await self._dawdle()
+        if self.before is not None:
+            await self.before(kind, offset, length)
+        if self.fenced:
+            raise Fenced("a newer writer has the volume")
+
+    async def _dawdle(self) -> None:
+        for _ in range(self._chance.choice([0, 0, 1, 3, 20]) if self._chance else 0):
+            await asyncio.sleep(0)
