@@ -155,7 +155,7 @@ spec:
                 x-kubernetes-validations:
                 - message: 'objectServer.config: its addresses and where its data lie are the operator''s to set.
                     Leave them out'
-                  rule: '!has(self.config) || self.config.all(k, !k.matches(''^(data|volume|advertise|listen|http)$''))'
+                  rule: '!has(self.config) || self.config.all(k, !k.matches(''^(data|volume([.].*)?|advertise|listen|http)$''))'
                 default:
                   size: 10Gi
                 description: 'Without s3: the pods that keep the data, and where'

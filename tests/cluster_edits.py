@@ -175,6 +175,8 @@ FILESYSTEM_EDITS: dict[str, tuple[Any, Any, str]] = {
     "s3.region": ({"s3": _S3}, {"s3": {**_S3, "region": "north"}}, ""),
     "s3.secretRef": ({"s3": _S3}, {"s3": {**_S3, "secretRef": {"name": "b"}}}, ""),
     "objectServer.storageClassName": ({}, {"objectServer": {"storageClassName": "fast"}}, "storageClassName cannot"),
+    "from-a-claim": ({"objectServer": {"storageClassName": "fast"}}, {}, "storageClassName cannot"),
+    "objectServer.config.volume": ({}, {"objectServer": {"config": {"volume.path": "/a"}}}, "Leave them out"),
     "objectServer.config.data": ({}, {"objectServer": {"config": {"data": "/tmp"}}}, "Leave them out"),
     "objectServer.config": ({}, {"objectServer": {"config": {"log_level": "debug"}}}, ""),
     "objectServer.resources": ({}, {"objectServer": {"resources": {"requests": {"cpu": "1"}}}}, ""),

@@ -37,17 +37,23 @@ class RunningPods:
         self._network = f"127.{random.randrange(100, 250)}.{random.randrange(250)}"
         self._addresses: dict[str, str] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._serving: list[str] = []
         self.dead: set[str] = set()
         """Members of etcd whose node is gone."""
 
     def address(self, pod: str) -> str:
         return self._addresses.setdefault(pod, f"{self._network}.{len(self._addresses) + 1}")
 
+    def behind(self, service: str) -> str:
+        """The address of a pod of the Deployment of this name, else of the first of such a StatefulSet."""
+        return self.address(next((name for name in self._serving if name.startswith(f"{service}-")), f"{service}-0"))
+
     async def sync(self) -> None:
         selector = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
         pods = {pod["metadata"]["uid"]: pod for pod in await self._kube.list("v1", "Pod", self._namespace, selector)}
         for uid in self._processes.keys() - pods.keys():
             self._end(uid)
+        self._serving = [pod["metadata"]["name"] for pod in pods.values() if ready_since(pod)]
         for uid, pod in pods.items():
             name = pod["metadata"]["name"]
             with suppress(NotFound):  # it was deleted meanwhile, or its files are not there yet
@@ -61,6 +67,7 @@ class RunningPods:
                 assert self._processes[uid].poll() is None, (self.folder / f"{name}.log").read_text()[-3000:]
                 if ready_since(pod) is None and await self._ready(pod):
                     await self._tell(pod, ready=True)
+                    self._serving.append(name)
 
     def empty(self, member: str) -> None:
         """As when the node of a member of etcd is installed anew."""

@@ -42,7 +42,7 @@ class ObjectServer(Daemon):
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
-                "!has(self.config) || self.config.all(k, !k.matches('^(data|volume|advertise|listen|http)$'))",
+                "!has(self.config) || self.config.all(k, !k.matches('^(data|volume([.].*)?|advertise|listen|http)$'))",
                 "objectServer.config: its addresses and where its data lie are the operator's to set. Leave them out",
             )
         )

@@ -74,3 +74,13 @@ def test_what_cannot_change_is_refused_before_anything_has(
     assert names(kubernetes, "curvefilesystems") == {"shared"}
     kubernetes.kubectl("delete", "curvefilesystem/shared", "storageclass/curve-fs")
     assert install("first", "filesystem.name=renamed") == ""
+
+
+def test_a_file_system_stays_on_the_claim_that_it_was_made_on(
+    kubernetes: ControlPlane, install: Callable[..., str]
+) -> None:
+    """The chart once gave it the first of its classes."""
+    first = ("first", "storageClasses[0].name=fast")
+    assert install(*first, "filesystem.spec.objectServer.storageClassName=fast") == install(*first) == ""
+    query = "--output=jsonpath={.spec.objectServer.storageClassName}"
+    assert kubernetes.kubectl("get", "curvefilesystem/shared", query).stdout == "fast"

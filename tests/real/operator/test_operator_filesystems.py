@@ -43,6 +43,7 @@ from curve_storage.units import GiB
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
 FILESYSTEM, CURVEFS = names.FILESYSTEM_KIND, names.CURVEFS_KIND
+ON_CLAIM = {"clusterName": "files", "objectServer": {"storageClassName": "curve-block"}}
 
 
 class Site:
@@ -138,7 +139,7 @@ async def site(
 
             def resolved(host: Any, *more: Any, **named: Any) -> Any:
                 service = isinstance(host, str) and host.endswith(suffix)
-                return resolve(pods.address(f"{host.removesuffix(suffix)}-0") if service else host, *more, **named)
+                return resolve(pods.behind(host.removesuffix(suffix)) if service else host, *more, **named)
 
             monkeypatch.setattr(socket, "getaddrinfo", resolved)
             monkeypatch.setattr(Settings, "mds_host", lambda self, index: pods.address(f"files-mds-{index}"))
@@ -219,7 +220,7 @@ DISKS = [{"path": f"/d{number}", "size": "128Mi"} for number in range(3)]
 )
 async def test_one_node_grows_to_three(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replicas, "CATCH_UP", timedelta(seconds=2))
-    await site.apply(FILESYSTEM, "shared", spec={"clusterName": "files"})
+    await site.apply(FILESYSTEM, "shared", spec=ON_CLAIM)
     await site.until(FILESYSTEM, "shared", ready)
     await site.until(site.kind, "files", lambda status: status["health"] == "Healthy")
     await trees.create(await site.cluster(), "shared", "before", most_bytes=GiB)
@@ -249,7 +250,7 @@ async def test_every_edit_of_a_file_system_that_is_accepted_ends_ready(site: Sit
         if not refused and not before:
             edited = merge(edited, after)
     for generation, spec in enumerate(({}, edited, {}), 1):
-        await site.apply(FILESYSTEM, "shared", spec={**spec, "clusterName": "files"})
+        await site.apply(FILESYSTEM, "shared", spec=merge(ON_CLAIM, spec))
         status = await site.until(FILESYSTEM, "shared", partial(_has_ended, generation))
         assert condition(status, "Reconciled")["status"] == "True", status
         usage = await administration.usage(await site.cluster(), "shared")
@@ -266,9 +267,9 @@ def _has_ended(generation: int, status: Any) -> bool:
     )
 
 
-async def test_a_file_system_with_its_own_store_from_nothing_to_nothing(site: Site) -> None:
-    await site.apply(FILESYSTEM, "shared", spec={"clusterName": "files", "quota": {"size": "2Gi"}})
-    await site.apply(FILESYSTEM, "empty", spec={"clusterName": "files"})
+async def test_a_file_system_on_a_claim_from_nothing_to_nothing(site: Site) -> None:
+    await site.apply(FILESYSTEM, "shared", spec={**ON_CLAIM, "quota": {"size": "2Gi"}})
+    await site.apply(FILESYSTEM, "empty", spec=ON_CLAIM)
     status = await site.until(CURVEFS, "files", lambda status: status["health"] == "Healthy")
     assert status["ready"] == "4/4" and condition(status, "Ready")["status"] == "True"
     assert sorted(item["zone"] for item in status["metaservers"]) == ["zone1", "zone2", "zone3"]
@@ -309,11 +310,55 @@ async def test_a_file_system_with_its_own_store_from_nothing_to_nothing(site: Si
         assert await site.left(api, kind) == []
 
 
+@pytest.mark.turns(3, "operator/curve_operator/filesystem")
+@pytest.mark.parametrize(
+    "site",
+    [{"directories": [{"path": "/d", "size": "512Mi"}], "nodes": ["n0"], "pool": {"replicas": 1, "copysets": 1}}],
+    indirect=True,
+    ids=["one-directory"],
+)
+async def test_a_file_system_on_a_volume_from_nothing_to_nothing(site: Site) -> None:
+    reference = mds_pb2.VolumeRef(path="/object-stores/shared")
+
+    async def sized(size: str) -> None:
+        await site.apply(FILESYSTEM, "shared", spec={"clusterName": "files", "objectServer": {"size": size}})
+
+    roomy = {"spec": {"mds": {"config": {"over_provisioning": "20"}}}}
+    await site.kube.patch(names.API, site.kind, "files", site.namespace, roomy)
+    await sized("500Mi")
+    status = await site.until(FILESYSTEM, "shared", lambda status: ready(status) and not status["notes"])
+    assert await site.left("v1", "PersistentVolumeClaim") == []
+    cluster = await site.cluster()
+    volumes = cluster.mds.namespace
+
+    # as a restore leaves one that it has found, and its adoption
+    labels = {"object-store": "", "filesystem-id": ""}
+    await volumes.UpdateVolume(mds_pb2.UpdateVolumeRequest(volume=reference, labels=labels))
+    await volumes.RenameVolume(mds_pb2.RenameVolumeRequest(volume=reference, target_path="/away"))
+    await site.until(FILESYSTEM, "shared", lambda status: "curve volume rename /away" in status["message"])
+    await sized("2Gi")
+    away = mds_pb2.VolumeRef(path="/away")
+    await volumes.RenameVolume(mds_pb2.RenameVolumeRequest(volume=away, target_path=reference.path))
+    await site.until(FILESYSTEM, "shared", ready)
+    volume = (await volumes.GetVolume(mds_pb2.GetVolumeRequest(volume=reference))).volume
+    assert (volume.id, volume.size, volume.labels["object-store"]) == (status["volumeId"], 2 * GiB, "shared")
+    assert volume.attached_node.startswith("objects@")
+
+    await site.until(site.kind, "files", lambda status: (status["volumes"], status["storeVolumes"]) == (1, 1))
+    await site.delete(site.kind, "files")
+    await site.until(FILESYSTEM, "shared", gone)  # its servers are killed: the volume is still held
+    (recycled,) = (await volumes.ListRecycleBin(mds_pb2.ListRecycleBinRequest())).entries
+    assert recycled.id == volume.id
+    await site.until(site.kind, "files", gone)
+    for api, kind in (("v1", "Service"), ("apps/v1", "Deployment"), ("policy/v1", "PodDisruptionBudget")):
+        assert await site.left(api, kind) == []
+
+
 @pytest.mark.turns(2, "operator/curve_operator/filesystem")
 async def test_deletions_without_a_record_and_without_metaservers(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     confirmed = {name: {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: name}}} for name in ("lost", "stuck")}
     for name in confirmed:
-        await site.apply(FILESYSTEM, name, spec={"clusterName": "files"})
+        await site.apply(FILESYSTEM, name, spec=ON_CLAIM)
     for name in confirmed:
         await site.until(FILESYSTEM, name, ready)
     cluster = await site.cluster()

@@ -199,6 +199,16 @@ class TestDeletion:
         files.stores = ()
         assert self.released(files)
 
+    @pytest.mark.parametrize(("other", "said"), [((), "file systems to be"), (("/object-stores/b",), "1 volume(s)")])
+    def test_nor_does_the_volume_of_a_store_keep_it(self, files: Any, other: tuple[str, ...], said: str) -> None:
+        """But one that no CurveFilesystem would take along."""
+        paths = ("/object-stores/shared", *other)
+        files.mds = replace(files.mds, volumes=len(paths), volume_names=paths, store_volumes=paths)
+        files.filesystems, files.stores = (FilesystemView("shared", deleting=True),), ()
+        assert not self.released(files)
+        status = files.status()
+        assert said in status.message and paths[0] not in status.message and status.store_volumes == 1
+
     def test_a_store_whose_driver_is_gone_is_named_and_not_waited_for(self, files: Any) -> None:
         serving(files, volumes=1)
         files.filesystems, files.stores = (), (StoreView("pvc-store", leaving=True, stranded=True),)
