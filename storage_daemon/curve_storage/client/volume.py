@@ -242,12 +242,12 @@ class BlockVolume:
         await self._session.renew_or_reopen(self._session.generation)
         return self.size
 
-    async def close(self) -> None:
-        """Waits a while for what is in flight, then gives the session back. Idempotent."""
+    async def close(self, grace: float = CLOSE_GRACE) -> None:
+        """Waits so many seconds for what is in flight, then gives the session back. Idempotent."""
         if self._closed:
             return
         self._closed = True
-        deadline = self._clock.monotonic() + CLOSE_GRACE
+        deadline = self._clock.monotonic() + grace
         while self._calls.dead is None and self._clock.monotonic() < deadline:
             if not (self._data.inflight or len(self._order) or self._segments.loading):
                 break

@@ -1,7 +1,7 @@
 """Which role may make which call. What is not listed is for administrators alone.
 
 A node's calls are narrowed further where they are served, to what was published to it: `attachment.check_node`,
-`Filesystems.open_mount`.
+`Filesystems.open_mount`; those of a server to the volumes of object servers: `check_server`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import grpc
 from grpc import aio
 
 from curve_storage.errors import PermissionDenied, Unavailable
+from curve_storage.mds.records import Entry
+from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.rpc import callers
 from curve_storage.rpc.callers import Caller, Role
 
@@ -27,12 +29,13 @@ def _rules(service: str, roles: frozenset[Role], methods: str) -> dict[str, froz
 
 
 RULES: Final[Mapping[str, frozenset[Role]]] = {
-    **_rules("mds.v1.Namespace", _NODES, "GetVolume OpenVolume RefreshSession CloseVolume"),
-    **_rules("mds.v1.Namespace", _NODES, "GetSegment DeallocateSegment ClaimVolume"),
+    **_rules("mds.v1.Namespace", _ALL, "GetVolume OpenVolume RefreshSession CloseVolume"),
+    **_rules("mds.v1.Namespace", _ALL, "GetSegment ClaimVolume"),
+    **_rules("mds.v1.Namespace", _NODES, "DeallocateSegment"),
     **_rules("mds.v1.Namespace", _NOBODY_ELSE, "CreateVolume CreateDirectory ListDirectory DeleteVolume RecoverVolume"),
     **_rules("mds.v1.Namespace", _NOBODY_ELSE, "RenameVolume ExtendVolume UpdateVolume ListRecycleBin PurgeRecycleBin"),
-    **_rules("mds.v1.Namespace", _NOBODY_ELSE, "AttachVolume ReleaseVolume"),
-    **_rules("mds.v1.Topology", _NODES, "GetCopysets"),
+    **_rules("mds.v1.Namespace", _SERVERS, "AttachVolume ReleaseVolume"),
+    **_rules("mds.v1.Topology", _ALL, "GetCopysets"),
     **_rules("mds.v1.Topology", _SERVERS, "RegisterChunkServer"),
     **_rules("mds.v1.Topology", _NOBODY_ELSE, "CreatePool ListPools ListServers ListChunkServers ListCopysets"),
     **_rules("mds.v1.Topology", _NOBODY_ELSE, "SetChunkServerState"),
@@ -68,6 +71,16 @@ def admit(peer: Caller, method: str, on_behalf: str | None) -> Caller:
             todo="Use an administrator's; on Kubernetes: kubectl exec deploy/curve-csi-controller -c driver -- curve …",
         )
     return caller
+
+
+def check_server(entry: Entry) -> None:
+    """Raises PermissionDenied when the call is a server's, and this volume no object server's."""
+    if callers.current.get().role is Role.SERVER and VOLUME_LABEL not in entry.labels:
+        raise PermissionDenied(
+            f"a server's certificate reaches only volumes with the label {VOLUME_LABEL}",
+            where=f"volume {entry.id}",
+            todo="Give it that label, if it is meant for the objects of file systems",
+        )
 
 
 class Gate(aio.ServerInterceptor):

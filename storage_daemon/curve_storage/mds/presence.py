@@ -16,6 +16,7 @@ from curve_storage.mds.attachment import Attachments
 from curve_storage.mds.core import Core
 from curve_storage.mds.records import Entry, MountRecord, Session
 from curve_storage.mds.sessions import Sessions
+from curve_storage.objectstore.protocol import address_of
 
 
 @dataclass(slots=True)
@@ -56,7 +57,7 @@ class Presence:
         """By node. The silence of one that was never heard begins when it is first found here."""
         now, found = self._core.clock.monotonic(), dict[str, Holder]()
         for entry in self._core.tables.entries.values():
-            if entry.attached_node and not entry.deleted_ms:
+            if entry.attached_node and not entry.deleted_ms and not address_of(entry.attached_node):  # no node
                 found.setdefault(entry.attached_node, Holder()).volumes.append(entry)
         for mount in self._core.tables.mounts.values():
             found.setdefault(mount.node, Holder()).mounts.append(mount)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
 import grpc.aio
 
-from curve_storage.errors import Unavailable
+from curve_storage.errors import NotFound, Unavailable
 from curve_storage.mds import health, messages
+from curve_storage.mds.access import check_server
 from curve_storage.mds.attachment import Opened, check_node
 from curve_storage.mds.records import Entry
 from curve_storage.mds.restore import claims
@@ -50,6 +52,13 @@ def time_left(context: Context[Any, Any]) -> float:
 def calling_node() -> str:
     """Empty unless the call is made with a node's certificate."""
     return callers.current.get().node
+
+
+def _narrow(term: Term, path: str, volume: int) -> None:
+    """`check_server`, if there is such a volume: what it means that there is none is the call's to say."""
+    if callers.current.get().role is callers.Role.SERVER:
+        with suppress(NotFound):
+            check_server(term.namespace.find(path, volume))
 
 
 class Service:
@@ -112,6 +121,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         term = await self._confirmed(context)
         entry = term.namespace.find(request.volume.path, request.volume.id)
         check_node(entry, calling_node())
+        check_server(entry)
         return pb.VolumeReply(volume=messages.volume(term.core, term.sessions, entry))
 
     async def ListDirectory(
@@ -176,6 +186,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
 
     async def AttachVolume(self, request: pb.AttachVolumeRequest, context: Context[Any, Any]) -> pb.AttachVolumeReply:
         term = await self._confirmed(context)
+        _narrow(term, request.volume.path, request.volume.id)
         entry: Entry = await term.run(
             term.attachments.attach(
                 request.volume.path,
@@ -191,12 +202,14 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         return pb.AttachVolumeReply(volume=volume, epoch=entry.attach_epoch or entry.epoch)
 
     async def ReleaseVolume(self, request: pb.ReleaseVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        _narrow(await self._confirmed(context), request.volume.path, request.volume.id)
         return await self._entry(
             context, lambda term: term.attachments.release(request.volume.path, request.volume.id, node=request.node)
         )
 
     async def OpenVolume(self, request: pb.OpenVolumeRequest, context: Context[Any, Any]) -> pb.OpenVolumeReply:
         term = await self._in_use(context)
+        _narrow(term, request.volume.path, request.volume.id)
         opened: Opened = await term.run(
             term.attachments.open(
                 request.volume.path,
@@ -235,6 +248,8 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         if not term.recovery.running:
             await self._in_use(context)
         claim = claims.proven(term.core, term.sessions, request, calling_node())
+        _narrow(term, "", request.volume.id)
+        check_server(claim.entry)
         await term.run(term.recovery.claim(claim, time_left(context)))
         return await self._refreshed(request.volume.id, request.session, context)
 
@@ -250,6 +265,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
 
     async def _refreshed(self, volume: int, session: str, context: Context[Any, Any]) -> pb.RefreshSessionReply:
         term = await self._of_volume(volume, context)
+        _narrow(term, "", volume)
         opened = await term.run(term.attachments.refresh(volume, session, calling_node()))
         term.presence.hear_session(opened.entry, opened.session)
         return pb.RefreshSessionReply(
@@ -259,11 +275,13 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         )
 
     async def CloseVolume(self, request: pb.CloseVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
+        _narrow(await self._confirmed(context), "", request.volume_id)
         await self._run(context, lambda term: term.attachments.close(request.volume_id, request.session))
         return pb.Empty()
 
     async def GetSegment(self, request: pb.GetSegmentRequest, context: Context[Any, Any]) -> pb.GetSegmentReply:
         term = await self._of_volume(request.volume_id, context)
+        _narrow(term, "", request.volume_id)
         found = term.segments.get(request.volume_id, request.offset, calling_node())
         if found is None and request.allocate:
             found = await term.run(

@@ -1,18 +1,21 @@
-"""An object server assembled: its directory, its data port, its HTTP port."""
+"""An object server assembled: the place of its objects, its data port, its HTTP port."""
 
 from __future__ import annotations
 
-import fcntl
+import math
 import os
-import shutil
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from pathlib import Path
+from functools import partial
 from typing import Final
 
-from curve_storage.errors import ConfigError, InUse
-from curve_storage.objectserver.config import ObjectServerConfig
-from curve_storage.objectserver.service import ObjectService
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
+from curve_storage.objectserver.config import ObjectServerConfig, VolumeConfig
+from curve_storage.objectserver.disk import Disk
+from curve_storage.objectserver.holder import Holder
+from curve_storage.objectserver.service import ObjectService, Place
+from curve_storage.replica.cluster_token import ClusterToken
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.units import MiB
@@ -28,67 +31,70 @@ log = logs.get("objectserver")
 
 
 class ObjectServer:
-    def __init__(self, config: ObjectServerConfig) -> None:
+    """cluster: makes the connection of a server on a volume."""
+
+    def __init__(self, config: ObjectServerConfig, cluster: Callable[[ClientConfig], Cluster] = Cluster) -> None:
         self._config = config
+        self._cluster = cluster
         self._closing = AsyncExitStack()
+        self.holder: Holder | None = None
         self.port = 0
         self.http_port = 0
 
     async def start(self) -> None:
         """Raises CurveError: a directory that is missing or another server's, an address in use."""
         config = self._config
-        self._closing.callback(os.close, _locked(config.data))
-        verifier = None if config.keyring is None else TokenVerifier(Keyring.load(config.keyring))
+        keyring = None if config.keyring is None else Keyring.load(config.keyring)
+        verifier = None if keyring is None else TokenVerifier(keyring)
         server = Server(verifier=verifier, tls=config.tls, max_inflight=_IN_HAND, max_inflight_bytes=_IN_HAND_BYTES)
-        service = ObjectService(config.data)
+        place: Place
+        if config.volume is not None:
+            place = self.holder = self._on_volume(config.volume, keyring)
+            trouble: Callable[[], str | None] = _no_trouble
+        else:
+            assert config.data is not None
+            place = disk = Disk(config.data)
+            self._closing.callback(os.close, disk.lock())
+            trouble = disk.trouble
+        service = ObjectService(place)
         service.register(server)
         self._closing.push_async_callback(service.finish)
+        if self.holder is not None:
+            service.register_peers(server, self.holder.answer)
+            self._closing.push_async_callback(self.holder.close)
+            text = "1 while this server has the volume"
+            metrics.gauge("curve_objectserver_holder", text).set_function(lambda: place.space() is not None)
         self.port = await server.start(*split_address(config.listen))
         self._closing.push_async_callback(server.stop)
-        for name, text in (("total", "Size of the disk of the objects"), ("free", "What is left of it")):
-            metrics.gauge(f"curve_objectserver_disk_{name}_bytes", text).set_function(_space(config.data, name))
+        for index, (name, text) in enumerate((("total", "Room for objects"), ("free", "What is left of it"))):
+            metrics.gauge(f"curve_objectserver_disk_{name}_bytes", text).set_function(partial(_space, place, index))
         host, port = split_address(config.http)
-        http = HttpEndpoint(host, port, metrics.registry(), self._trouble, self._trouble)
+        http = HttpEndpoint(host, port, metrics.registry(), trouble, trouble)
         self.http_port = await http.start()
         self._closing.push_async_callback(http.stop)
-        log.info("serving", port=self.port, data=str(config.data))
+        log.info("serving", port=self.port, data=config.volume.path if config.volume else str(config.data))
 
-    def _trouble(self) -> str | None:
-        """A full disk is none: reading and deleting go on."""
-        try:
-            self._config.data.stat()
-        except OSError as error:
-            return f"{self._config.data}: {error.strerror}"
-        return None
+    def _on_volume(self, volume: VolumeConfig, keyring: Keyring | None) -> Holder:
+        cluster = self._cluster(ClientConfig(mds=volume.mds, tls=self._config.tls))
+        self._closing.push_async_callback(cluster.close)
+        peers = cluster.channels(bytes if keyring is None else ClusterToken(keyring, cluster.clock))
+        self._closing.push_async_callback(peers.close)
+        return Holder(cluster, peers, path=volume.path, address=self._config.advertise, service=volume.service)
+
+    async def hand_over(self) -> None:
+        """Before `stop`, so that no client has to wait."""
+        if self.holder is not None:
+            await self.holder.hand_over()
 
     async def stop(self) -> None:
         """Safe after a failed start."""
         await self._closing.aclose()
 
 
-def _locked(data: Path) -> int:
-    """It is not made here: its disk may just not be mounted."""
-    try:
-        descriptor = os.open(data, os.O_RDONLY | os.O_DIRECTORY)
-    except OSError as error:
-        raise ConfigError(
-            f"`data` is no directory: {error.strerror}", where=str(data), todo="Make it, or mount its disk"
-        ) from error
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        os.close(descriptor)
-        raise InUse(
-            f"it cannot be locked: {error.strerror}", where=str(data), todo="End the object server that uses it"
-        ) from error
-    return descriptor
+def _no_trouble() -> None:
+    """A server on a volume: what is wrong with MDS or chunkservers no restart mends, and clients are told of it."""
 
 
-def _space(data: Path, what: str) -> Callable[[], float]:
-    def measure() -> float:
-        try:
-            return float(getattr(shutil.disk_usage(data), what))
-        except OSError:
-            return float("nan")
-
-    return measure
+def _space(place: Place, index: int) -> float:
+    space = place.space()
+    return math.nan if space is None else space[index]

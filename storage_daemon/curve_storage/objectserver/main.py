@@ -43,6 +43,7 @@ async def _run(config: ObjectServerConfig) -> None:
     try:
         await server.start()
         await stop.wait()
+        await server.hand_over()
     finally:
         await server.stop()
 

@@ -1,4 +1,4 @@
-"""The data port of an object server. The objects of a file system lie in `<data>/<its id>`.
+"""The data port of an object server.
 
 A token reaches the folder of its own file system. A mount makes objects under its own session alone, and touches
 neither folder nor mark. Where the mark is missing nothing is said about any object: the disk may be another one.
@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager
 from functools import partial
-from pathlib import Path
-from typing import Final
+from typing import Any, Final, Protocol
 from weakref import WeakValueDictionary
 
 from crc32c import crc32c
@@ -27,12 +27,12 @@ from curve_storage.errors import (
 )
 from curve_storage.files.requests import SCOPE
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.api import MARK
-from curve_storage.objectstore.directory import DirectoryStore
+from curve_storage.objectstore.api import MARK, ObjectStore
 from curve_storage.objectstore.protocol import Ask
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server, ServerConnection
+from curve_storage.wire.token import CLUSTER_SCOPE
 
 _NAME: Final = re.compile(r"[0-9a-f]{16}/[0-9a-z_]{1,128}", re.ASCII)
 _OWED_TO_ALL: Final = 128 * MiB
@@ -41,17 +41,28 @@ _OWED_TO_ONE: Final = 64 * MiB
 _ALWAYS_GRANTED: Final = 8 * MiB
 """To each connection: those that do not read hold up no other."""
 
-Work = Callable[[Request, Ask, DirectoryStore], Awaitable[bytes | None]]
+Work = Callable[[Request, Ask, ObjectStore], Awaitable[bytes | None]]
 
 log = logs.get("objectserver")
 
 
-class ObjectService:
-    """The disk is waited for in the loop's threads; the server bounds what is in hand."""
+class Place(Protocol):
+    """Where a server has its objects."""
 
-    def __init__(self, data: Path) -> None:
-        self._data = data
-        self._stores: dict[int, DirectoryStore] = {}
+    def folder(self, ask: Ask) -> AbstractAsyncContextManager[ObjectStore]:
+        """Of that file system, for one request."""
+        ...
+
+    def space(self) -> tuple[int, int] | None:
+        """Total and free bytes; None: not known here."""
+        ...
+
+
+class ObjectService:
+    """The server bounds what is in hand."""
+
+    def __init__(self, place: Place) -> None:
+        self._place = place
         self._tasks: set[asyncio.Task[None]] = set()
         self._putting: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
         self._reading: dict[ServerConnection, int] = {}
@@ -65,6 +76,15 @@ class ObjectService:
         for kind, work in routes.items():
             server.handle(kind, partial(self._begin, work), scope=SCOPE)
 
+    def register_peers(self, server: Server, answer: Callable[[int, str], Coroutine[Any, Any, None]]) -> None:
+        """answer: gets the type of a request of another server, and the name in it."""
+
+        def begin(request: Request) -> None:
+            self._start(request, answer(request.type, bytes(request.meta).decode(errors="replace")))
+
+        for kind in (protocol.PROBE, protocol.RELIEVE):
+            server.handle(kind, begin, scope=CLUSTER_SCOPE)
+
     async def finish(self) -> None:
         """Waits for what is in hand."""
         await asyncio.gather(*self._tasks)
@@ -73,14 +93,18 @@ class ObjectService:
         ask = protocol.decode_ask(request.meta)
         if request.identity is not None:
             request.identity.check(SCOPE, ask.filesystem, write=request.type not in (protocol.GET, protocol.LIST))
-        store = self._stores.get(ask.filesystem)
-        if store is None:
-            store = self._stores[ask.filesystem] = DirectoryStore(self._data / str(ask.filesystem))
-        task = asyncio.get_running_loop().create_task(_answer(work, request, ask, store))
+        self._start(request, self._in_folder(work, request, ask))
+
+    async def _in_folder(self, work: Work, request: Request, ask: Ask) -> bytes | None:
+        async with self._place.folder(ask) as store:
+            return await work(request, ask, store)
+
+    def _start(self, request: Request, work: Awaitable[bytes | None]) -> None:
+        task = asyncio.get_running_loop().create_task(_answer(request, work))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _put(self, request: Request, ask: Ask, store: DirectoryStore) -> None:
+    async def _put(self, request: Request, ask: Ask, store: ObjectStore) -> None:
         if ask.name == MARK:
             _administrators_only(request)
         else:
@@ -94,7 +118,7 @@ class ObjectService:
         async with self._putting.setdefault((ask.filesystem, ask.name), asyncio.Lock()):
             await store.put(ask.name, request.payload)
 
-    async def _get(self, request: Request, ask: Ask, store: DirectoryStore) -> bytes:
+    async def _get(self, request: Request, ask: Ask, store: ObjectStore) -> bytes:
         if ask.name != MARK:
             _check_name(ask.name)
         connection, reading = request.connection, self._reading
@@ -115,9 +139,9 @@ class ObjectService:
             reading[connection] = reading.get(connection, 0) - ask.length  # one of no bytes does not keep it
 
 
-async def _answer(work: Work, request: Request, ask: Ask, store: DirectoryStore) -> None:
+async def _answer(request: Request, work: Awaitable[bytes | None]) -> None:
     try:
-        result = await work(request, ask, store)
+        result = await work
     except CurveError as error:
         request.fail(error)
     except STRUCTURE_ERRORS as error:
@@ -130,7 +154,7 @@ async def _answer(work: Work, request: Request, ask: Ask, store: DirectoryStore)
         request.flush()
 
 
-async def _delete(request: Request, ask: Ask, store: DirectoryStore) -> None:
+async def _delete(request: Request, ask: Ask, store: ObjectStore) -> None:
     names = protocol.decode_names(request.payload)
     for name in names:
         _check_name(name)
@@ -138,18 +162,18 @@ async def _delete(request: Request, ask: Ask, store: DirectoryStore) -> None:
     await store.delete(names)
 
 
-async def _list(request: Request, ask: Ask, store: DirectoryStore) -> bytes:
+async def _list(request: Request, ask: Ask, store: ObjectStore) -> bytes:
     _administrators_only(request)
     await _check_mark(store)
     return protocol.encode(await store.listing(ask.name))
 
 
-async def _prepare(request: Request, ask: Ask, store: DirectoryStore) -> None:
+async def _prepare(request: Request, ask: Ask, store: ObjectStore) -> None:
     _administrators_only(request)
     await store.prepare()
 
 
-async def _clear(request: Request, ask: Ask, store: DirectoryStore) -> None:
+async def _clear(request: Request, ask: Ask, store: ObjectStore) -> None:
     _administrators_only(request)
     await store.clear()
 
@@ -169,12 +193,12 @@ def _check_name(name: str) -> None:
         raise InvalidArgument(f"{name[:200]!r} is no name of an object", todo="Upgrade the client")
 
 
-async def _check_mark(store: DirectoryStore) -> None:
+async def _check_mark(store: ObjectStore) -> None:
     try:
         await store.get(MARK, 0, 0)
     except (NotFound, Unavailable) as error:
         raise Unavailable(
             f"the object server does not find this file system in {store.where}",
             where=error.where,
-            todo="Give it the disk that it had when the file system was made, and check that it can read it",
+            todo="Give it the disk or volume that it had when the file system was made, and check that it can read it",
         ) from error

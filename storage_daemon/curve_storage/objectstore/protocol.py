@@ -1,4 +1,4 @@
-"""What `remote` asks of an object server. Meta of all requests: `Ask`, as MessagePack."""
+"""What `remote` asks of an object server. Meta of its requests: `Ask`, as MessagePack."""
 
 from __future__ import annotations
 
@@ -20,25 +20,43 @@ PREPARE: Final = 83
 CLEAR: Final = 84
 LIST: Final = 85
 """Payload of the reply: names after `Ask.name`, with their sizes."""
+PROBE: Final = 86
+"""Between the servers of one volume; meta: a holder's name. Are you that one, and do you serve?"""
+RELIEVE: Final = 87
+"""The same. Take the volume from that one, which is leaving."""
 
 LARGEST_OBJECT: Final = 4 * MiB
 MOST_NAMES: Final = 1000
 """In one DELETE."""
+_HOLDER: Final = "objects@"
 
 for _kind in (PUT, GET, DELETE, LIST):
     frame.declare(_kind, payload=LARGEST_OBJECT)
-for _kind in (PREPARE, CLEAR):
+for _kind in (PREPARE, CLEAR, PROBE, RELIEVE):
     frame.declare(_kind)
 
 
 class Ask(msgspec.Struct, array_like=True):
-    """checksum: CRC32C of a PUT's payload. New fields go to the end, with a default."""
+    """checksum: CRC32C of a PUT's payload. holder: the name that a NotLeader has given, when this goes to its address.
+    doubt: the last request had no answer. New fields go to the end, with a default."""
 
     filesystem: Annotated[int, Meta(gt=0)]
     name: str = ""
     offset: Annotated[int, Meta(ge=0, le=LARGEST_OBJECT)] = 0
     length: Annotated[int, Meta(ge=0, le=LARGEST_OBJECT)] = 0
     checksum: int = 0
+    holder: str = ""
+    doubt: bool = False
+
+
+def holder_name(address: str, nonce: str) -> str:
+    """Of the server that has a volume, at the MDS and in a NotLeader. nonce: of its process."""
+    return f"{_HOLDER}{address}/{nonce}"
+
+
+def address_of(holder: str) -> str:
+    """host:port; empty when that is no object server."""
+    return holder.removeprefix(_HOLDER).partition("/")[0] if holder.startswith(_HOLDER) else ""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

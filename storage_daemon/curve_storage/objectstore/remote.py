@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 from crc32c import crc32c
+from msgspec.structs import replace
 
 from curve_storage.errors import (
     Corruption,
@@ -15,17 +16,19 @@ from curve_storage.errors import (
     InvalidArgument,
     NoSpace,
     NotFound,
+    NotLeader,
     PermissionDenied,
     Unauthenticated,
     Unavailable,
 )
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.protocol import MOST_NAMES, Ask, encode
-from curve_storage.wire.channel import ChannelPool
+from curve_storage.objectstore.protocol import MOST_NAMES, Ask, address_of, encode
+from curve_storage.wire.channel import Channel, ChannelPool
 
 TIMEOUT = 10.0
 """Seconds for an answer at first; after each one that was too late twice as many."""
 _LONGEST: Final = 160.0
+_HOPS: Final = 5
 
 
 class RemoteStore:
@@ -41,6 +44,8 @@ class RemoteStore:
         self._channels = channels
         self._renew = renew
         self._timeout = TIMEOUT
+        self._holder = ""
+        self._doubt = False
 
     async def prepare(self) -> None:
         await self._call(protocol.PREPARE, Ask(self._filesystem))
@@ -80,14 +85,40 @@ class RemoteStore:
             ) from error
 
     async def _attempt(self, kind: int, ask: Ask, payload: bytes | memoryview, least: float) -> memoryview:
-        channel, timeout = self._channels.channel(self._address), self._timeout
-        try:
-            reply = await channel.call(kind, encode(ask), payload, timeout=max(timeout, least))
-        except DeadlineExceeded:
-            # Its machine may be gone without a word, and the name another's by now.
-            self._timeout = min(2 * timeout, _LONGEST)
-            if self._channels.channel(self._address) is channel:
-                await self._channels.drop(self._address)
-            raise
-        self._timeout = TIMEOUT
-        return reply.payload
+        """Follows the servers of a volume to its holder."""
+        if self._holder and not self._channels.channel(address_of(self._holder)).connected:
+            # It has ended. Its address may be nobody's by now, and a connection to that takes seconds to fail.
+            gone, self._holder = self._holder, ""
+            await self._channels.drop(address_of(gone))
+        holder, hops = self._holder, _HOPS
+        while True:
+            address, hops = address_of(holder) or self._address, hops - 1
+            channel, timeout = self._channels.channel(address), self._timeout
+            connected, meta = channel.connected, encode(replace(ask, holder=holder, doubt=self._doubt))
+            try:
+                reply = await channel.call(kind, meta, payload, timeout=max(timeout, least))
+            except NotLeader as error:
+                if holder or not error.leader:  # the next connection may lead to another server
+                    await self._forget(holder, channel)
+                if not hops:
+                    raise
+                holder = error.leader
+            except (Unavailable, DeadlineExceeded) as error:
+                if error.where != address:  # an answer
+                    raise
+                self._doubt, late = True, isinstance(error, DeadlineExceeded)
+                if late:  # its machine may be gone without a word, and the name another's by now
+                    self._timeout = min(2 * timeout, _LONGEST)
+                if late or holder:
+                    await self._forget(holder, channel)
+                if late or not hops or not (holder or connected):
+                    raise
+                holder = ""
+            else:
+                self._holder, self._doubt, self._timeout = holder, False, TIMEOUT
+                return reply.payload
+
+    async def _forget(self, holder: str, channel: Channel) -> None:
+        if self._holder == holder:
+            self._holder = ""
+        await self._channels.drop(channel.address, channel)

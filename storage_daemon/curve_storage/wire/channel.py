@@ -453,8 +453,10 @@ class ChannelPool:
             self._channels[address] = found
         return found
 
-    async def drop(self, address: str) -> None:
-        """Closes the channel to an address that is not needed any more."""
+    async def drop(self, address: str, only: Channel | None = None) -> None:
+        """Closes the channel to an address that is not needed any more. only: this one, not one made since."""
+        if only is not None and self._channels.get(address) is not only:
+            return
         channel = self._channels.pop(address, None)
         if channel is not None:
             await channel.close()

@@ -18,6 +18,7 @@ from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, Fenced, PermissionDenied, Unauthenticated, Unavailable
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds.access import RULES
+from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import filesystems_pb2 as files
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.leader import MdsClient
@@ -86,6 +87,7 @@ async def test_each_certificate_reaches_what_is_its_own(
     """`storage` has registered and reported with a server's certificate."""
     await calls_by_role(trio, clients)
     await volumes(trio, clients)
+    await volumes_of_object_servers(clients)
     await storage.stop()
     for each in storage.chunkservers:  # file systems need their feature level
         await clients["chunkserver"].heartbeat.Report(_at_level(each.heartbeat()))
@@ -114,7 +116,8 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
     open_to = {
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment DeallocateSegment GetCopysets Admin/GetLeader "
         "ClaimVolume Filesystems/Get OpenMount ReleaseMount",
-        "chunkserver": "RegisterChunkServer Report Admin/GetStatus Admin/GetLeader",
+        "chunkserver": "RegisterChunkServer Report Admin/GetStatus Admin/GetLeader GetCopysets "
+        "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment ClaimVolume",
     }
     for method in RULES.keys() - {RELAY}:
         assert await refusal(clients["shared"].ask(leader, method, b"", 10)) is Unauthenticated, method
@@ -184,6 +187,27 @@ async def volumes(trio: Any, clients: dict[str, MdsClient]) -> None:
         b.DeallocateSegment(pb.DeallocateSegmentRequest(volume_id=number, session=made_up, epoch=reading.epoch)),
     ):
         assert await refusal(call) is PermissionDenied
+
+
+async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
+    admin, server = clients["admin"].namespace, clients["chunkserver"].namespace
+    for path, labels, expected in (("/other", {}, PermissionDenied), ("/store", {VOLUME_LABEL: "f"}, None)):
+        number = (await admin.CreateVolume(pb.CreateVolumeRequest(path=path, size=GiB, labels=labels))).volume.id
+        ref = pb.VolumeRef(path=path)
+        await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, node="s"))
+        opened = await admin.OpenVolume(pb.OpenVolumeRequest(volume=ref, rights=pb.RIGHTS_READ_WRITE))
+        opened.volume.labels[VOLUME_LABEL] = "it says so itself"
+        for call in (
+            server.GetVolume(pb.GetVolumeRequest(volume=ref)),
+            server.RefreshSession(pb.RefreshSessionRequest(volume_id=number, session=opened.session)),
+            server.ClaimVolume(pb.ClaimVolumeRequest(volume=opened.volume, session=opened.session, token=opened.token)),
+            server.GetSegment(pb.GetSegmentRequest(volume_id=number)),
+            server.CloseVolume(pb.CloseVolumeRequest(volume_id=number, session=opened.session)),
+            server.OpenVolume(pb.OpenVolumeRequest(volume=ref)),
+            server.ReleaseVolume(pb.ReleaseVolumeRequest(volume=ref)),
+            server.AttachVolume(pb.AttachVolumeRequest(volume=ref, node="t")),
+        ):
+            assert await refusal(call) is expected
 
 
 async def filesystems(clients: dict[str, MdsClient]) -> None:

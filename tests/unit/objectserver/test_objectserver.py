@@ -25,6 +25,7 @@ from curve_storage.errors import (
 )
 from curve_storage.objectserver.config import ObjectServerConfig
 from curve_storage.objectserver.daemon import ObjectServer
+from curve_storage.objectserver.disk import Disk
 from curve_storage.objectserver.service import ObjectService
 from curve_storage.objectstore import directory, location, protocol, remote
 from curve_storage.objectstore.api import MARK
@@ -190,7 +191,7 @@ async def test_requests_that_want_no_answer_get_past_no_bound(rig: Rig, monkeypa
 async def test_who_does_not_read_its_replies_holds_little_memory_and_hinders_nobody(rig: Rig) -> None:
     large = bytes(4 * MiB)
     await rig.store(5).put(NAME, large)
-    service = ObjectService(rig.data)
+    service = ObjectService(Disk(rig.data))
     service.register(server := Server(verifier=None))
     port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))
     with ExitStack() as sockets:
@@ -214,7 +215,7 @@ async def test_who_does_not_read_its_replies_holds_little_memory_and_hinders_nob
 async def test_who_does_not_read_at_all_is_dropped(rig: Rig) -> None:
     """Else two machines that have stopped would leave all others the least that is granted, for ever."""
     await rig.store(5).put(NAME, bytes(4 * MiB))
-    ObjectService(rig.data).register(server := Server(verifier=None, stall_timeout=0.5))
+    ObjectService(Disk(rig.data)).register(server := Server(verifier=None, stall_timeout=0.5))
     port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))
     try:
         with socket.create_connection(("127.0.0.1", port)), socket.create_connection(("127.0.0.1", port)) as slow:
