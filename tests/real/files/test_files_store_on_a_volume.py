@@ -38,6 +38,14 @@ pytestmark = [
 ]
 
 
+MDS = {"over_provisioning": 4}
+
+
+@pytest.fixture
+def files(own_files: Files) -> Files:
+    return own_files
+
+
 class Service:
     """As one of Kubernetes: each connection goes to any server that listens."""
 
