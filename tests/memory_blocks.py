@@ -23,25 +23,29 @@ class MemoryBlocks:
         self.log: list[tuple[str, int, int]] = []
         self.before: Callable[[str, int, int], Awaitable[None]] | None = None
         self.fenced = False
-        self._chance = chance
-        self._flying: dict[object, dict[int, bytes]] = {}
+        self.lingering = 0
+        """Turns of the loop for which the answer of a read is on its way."""
+        self.chance = chance
+        self.flying: dict[object, dict[int, bytes]] = {}
 
     def successor(self) -> MemoryBlocks:
         """Fences this writer."""
         self.fenced = True
-        return MemoryBlocks(self.size, self._chance, self.content)
+        return MemoryBlocks(self.size, self.chance, self.content)
 
     def after_crash(self, chance: random.Random) -> MemoryBlocks:
         """A copy, in which some of the blocks in flight have landed."""
         content, share = dict(self.content), chance.choice([0.0, 0.5, 0.9, 1.0])
-        for blocks in self._flying.values():
+        for blocks in self.flying.values():
             content.update({number: block for number, block in blocks.items() if chance.random() < share})
-        return MemoryBlocks(self.size, self._chance, content)
+        return MemoryBlocks(self.size, self.chance, content)
 
     async def read(self, offset: int, length: int) -> bytes:
         await self._travel("read", offset, length)
         numbers = range(offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE)
         data = b"".join(self.content.get(number, ZEROS) for number in numbers)
+        for _ in range(self.lingering):
+            await asyncio.sleep(0)
         await self._dawdle()
         return data
 
@@ -55,9 +59,9 @@ class MemoryBlocks:
         blocks = {
             (offset + at) // BLOCK_SIZE: bytes(data[at : at + BLOCK_SIZE]) for at in range(0, len(data), BLOCK_SIZE)
         }
-        self._flying[key := object()] = blocks
+        self.flying[key := object()] = blocks
         await self._travel(kind, offset, len(data))
-        self.content.update(self._flying.pop(key))
+        self.content.update(self.flying.pop(key))
 
     async def _travel(self, kind: str, offset: int, length: int) -> None:
         assert length > 0 and offset % BLOCK_SIZE == length % BLOCK_SIZE == 0 and 0 <= offset <= self.size - length
@@ -70,5 +74,5 @@ class MemoryBlocks:
             raise Fenced("a newer writer has the volume")
 
     async def _dawdle(self) -> None:
-        for _ in range(self._chance.choice([0, 0, 1, 3, 20]) if self._chance else 0):
+        for _ in range(self.chance.choice([0, 0, 1, 3, 20]) if self.chance else 0):
             await asyncio.sleep(0)

@@ -4,6 +4,7 @@ back, and run again when that has been read. What makes it atomic and durable is
 from __future__ import annotations
 
 import uuid
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -100,15 +101,21 @@ class Database:
         """One transaction, durable after the next `Pages.settle`. `work` may be called several times, and must have no
         effect but on `sql`. Nothing else runs between its last call and the return. Raises what it raises, and
         Unavailable for an index that cannot be read."""
-        while True:
-            self._device.check()
-            try:
+        needed: list[int] = []
+        try:
+            while True:
+                self._device.check()
                 try:
                     return self._attempt(work)
                 except _Missing as missing:
-                    await self._pages.load(missing.page)
-            except (apsw.Error, Corruption) as error:  # not Corruption, which would say that one object is lost
-                raise self._device.unusable(error) from error
+                    needed.append(missing.page)
+                self._pages.pinned[needed[-1]] += 1  # else one may push out the other for ever
+                await self._pages.load(needed[-1])
+        except (apsw.Error, Corruption) as error:  # not Corruption, which would say that one object is lost
+            raise self._device.unusable(error) from error
+        finally:
+            if needed:
+                self._pages.pinned -= Counter(needed)
 
     async def change(self, work: Callable[[], T]) -> T:
         """`run`, once the journal's next record has room."""

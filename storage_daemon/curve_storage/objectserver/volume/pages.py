@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import os
 import struct
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 from crc32c import crc32c
@@ -41,6 +42,8 @@ class Pages:
         self._journaled: dict[int, bytes] = {}
         self._journaled_count = superblock.pages
         self._cached: OrderedDict[int, bytes] = OrderedDict()
+        self.pinned = Counter([0])
+        """These stay in memory once they are there. SQLite may want the first in the middle of a commit."""
         self._used = 0
         """Blocks of the journal."""
         self._waiting: list[asyncio.Future[None]] = []
@@ -104,10 +107,9 @@ class Pages:
 
     def _keep(self, pages: dict[int, bytes]) -> None:
         self._cached.update(pages)
-        while len(self._cached) > CACHED:
-            number, page = self._cached.popitem(last=False)
-            if number == 0:  # SQLite may want it in the middle of a commit
-                self._cached[0] = page
+        unwanted = (number for number in self._cached if number not in self.pinned)
+        for number in list(islice(unwanted, max(0, len(self._cached) - CACHED))):
+            del self._cached[number]
 
     async def settle(self) -> None:
         """When it returns, the pages as they were at the call are durable, and no other writer had the volume then."""
