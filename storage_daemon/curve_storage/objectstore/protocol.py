@@ -38,7 +38,8 @@ for _kind in (PREPARE, CLEAR, PROBE, RELIEVE):
 
 class Ask(msgspec.Struct, array_like=True):
     """checksum: CRC32C of a PUT's payload. holder: the name that a NotLeader has given, when this goes to its address.
-    doubt: the last request had no answer. New fields go to the end, with a default."""
+    doubt: the last request had no answer, or the holder that was named does not serve. New fields go to the end, with a
+    default."""
 
     filesystem: Annotated[int, Meta(gt=0)]
     name: str = ""

@@ -90,7 +90,7 @@ class RemoteStore:
             # It has ended. Its address may be nobody's by now, and a connection to that takes seconds to fail.
             gone, self._holder = self._holder, ""
             await self._channels.drop(address_of(gone))
-        holder, hops = self._holder, _HOPS
+        holder, hops, named = self._holder, _HOPS, False
         while True:
             address, hops = address_of(holder) or self._address, hops - 1
             channel, timeout = self._channels.channel(address), self._timeout
@@ -98,11 +98,13 @@ class RemoteStore:
             try:
                 reply = await channel.call(kind, meta, payload, timeout=max(timeout, least))
             except NotLeader as error:
+                if named and not error.leader:  # a new process at its address, or one that cannot open the volume
+                    self._doubt = True
                 if holder or not error.leader:  # the next connection may lead to another server
                     await self._forget(holder, channel)
                 if not hops:
                     raise
-                holder = error.leader
+                holder, named = error.leader, bool(error.leader)
             except (Unavailable, DeadlineExceeded) as error:
                 if error.where != address:  # an answer
                     raise
@@ -113,7 +115,7 @@ class RemoteStore:
                     await self._forget(holder, channel)
                 if late or not hops or not (holder or connected):
                     raise
-                holder = ""
+                holder, named = "", False
             else:
                 self._holder, self._doubt, self._timeout = holder, False, TIMEOUT
                 return reply.payload
