@@ -16,7 +16,7 @@ from typing import Final
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.volume import BlockVolume
-from curve_storage.errors import CurveError, InUse, NotLeader
+from curve_storage.errors import CurveError, InUse, NotLeader, Overloaded
 from curve_storage.objectserver.volume.objects import VolumeObjects
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import ObjectStore
@@ -186,6 +186,8 @@ class Holder:
         """On a connection of its own: the service may then lead to another server."""
         try:
             await self._peers.channel(address).call(kind, name.encode(), timeout=timeout)
+        except Overloaded:  # it has its hands full, as any other would
+            return kind == protocol.PROBE
         except CurveError:
             return False
         finally:

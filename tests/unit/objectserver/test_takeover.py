@@ -137,3 +137,15 @@ async def test_one_that_was_given_the_volume_and_cannot_open_it_does_not_keep_it
     assert holder is not None
     rig.attached, rig.blocks.fenced, rig.cut_off = holder.name, True, {rig.second}
     assert await read(rig.store(rig.first)) == b"old"
+
+
+async def test_a_holder_with_its_hands_full_keeps_the_volume(rig: Rig) -> None:
+    stall, store, epoch = rig.stall("read"), rig.store(rig.first), rig.epoch
+    reads = asyncio.gather(*(store.get(NAME, 0, 9) for _ in range(daemon._IN_HAND)), return_exceptions=True)
+    while stall.waiting < daemon._IN_HAND:
+        await asyncio.sleep(0.001)
+    ask = protocol.encode(protocol.Ask(1, NAME, 0, 9, doubt=True))
+    await asyncio.gather(rig.pool().channel(rig.second).call(protocol.GET, ask, timeout=30), return_exceptions=True)
+    assert rig.epoch == epoch
+    stall.over.set()
+    assert set(await reads) == {b"old"}
