@@ -40,6 +40,9 @@ _OWED_TO_ALL: Final = 128 * MiB
 _OWED_TO_ONE: Final = 64 * MiB
 _ALWAYS_GRANTED: Final = 8 * MiB
 """To each connection: those that do not read hold up no other."""
+_PUTS: Final = 96
+_PUT_BYTES: Final = 112 * MiB
+"""Less than the server takes in hand: while puts wait, as for a full pool, reading and deleting go on."""
 
 Work = Callable[[Request, Ask, ObjectStore], Awaitable[bytes | None]]
 
@@ -65,6 +68,7 @@ class ObjectService:
         self._place = place
         self._tasks: set[asyncio.Task[None]] = set()
         self._putting: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
+        self._puts = self._put_bytes = 0
         self._reading: dict[ServerConnection, int] = {}
         """Bytes. Not by weak references: one to a compiled class ends the process."""
 
@@ -114,9 +118,16 @@ class ObjectService:
             await _check_mark(store)
         if crc32c(request.payload) != ask.checksum:
             raise Unavailable("an object was damaged on its way", where=ask.name, todo="Check the network")
-        # One that fails removes its file, which a repetition beside it may have acknowledged.
-        async with self._putting.setdefault((ask.filesystem, ask.name), asyncio.Lock()):
-            await store.put(ask.name, request.payload)
+        size = len(request.payload)
+        if self._puts >= _PUTS or self._put_bytes + size > _PUT_BYTES:
+            raise Overloaded(f"{self._puts} objects wait to be written", todo="If that lasts, see `curve status`")
+        self._puts, self._put_bytes = self._puts + 1, self._put_bytes + size
+        try:
+            # One that fails removes its file, which a repetition beside it may have acknowledged.
+            async with self._putting.setdefault((ask.filesystem, ask.name), asyncio.Lock()):
+                await store.put(ask.name, request.payload)
+        finally:
+            self._puts, self._put_bytes = self._puts - 1, self._put_bytes - size
 
     async def _get(self, request: Request, ask: Ask, store: ObjectStore) -> bytes:
         if ask.name != MARK:

@@ -149,3 +149,19 @@ async def test_a_holder_with_its_hands_full_keeps_the_volume(rig: Rig) -> None:
     assert rig.epoch == epoch
     stall.over.set()
     assert set(await reads) == {b"old"}
+
+
+@pytest.mark.parametrize("size", [1, protocol.LARGEST_OBJECT])
+async def test_while_puts_wait_for_a_full_pool_objects_are_read_and_deleted(rig: Rig, size: int) -> None:
+    stall, store, data = rig.stall("write"), rig.store(rig.first), bytes(size)
+    puts: list[asyncio.Task[None]] = []
+    while not any(put.done() for put in puts):
+        puts.append(asyncio.create_task(store.put(f"{5:016x}/{len(puts)}", data)))
+        while stall.waiting < len(puts) and not puts[-1].done():
+            await asyncio.sleep(0)
+    try:
+        assert await store.get(NAME, 0, 9) == b"old"
+        await store.delete([NAME])
+    finally:
+        await rig.servers[rig.first].stop()
+        await asyncio.gather(*puts, return_exceptions=True)
