@@ -1285,6 +1285,9 @@ spec:
               metaPoolCreated:
                 description: From then on file systems may exist
                 type: boolean
+              featureLevel:
+                description: 'As the MDS said it last; 0: it has not yet'
+                type: integer
               lastBackup:
                 description: When etcd.backup last succeeded
                 type: string

@@ -45,6 +45,7 @@ rbac:
   create: true
 
 # Kubernetes refuses to delete a CurveCluster with volumes, or its namespace, unless that was confirmed (from 1.30 on).
+# It also refuses the charts of release 0.1.0 once the feature level has risen.
 deletionProtection:
   enabled: true
 

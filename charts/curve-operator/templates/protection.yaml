@@ -117,4 +117,55 @@ spec:
   paramRef: {selector: {}, parameterNotFoundAction: Allow}
   validationActions: [Deny]
 {{- end }}
+---
+# Once the feature level has risen, the charts of 0.1.0 would bring daemons that cannot run and delete the file system.
+# Helm removes this policy only after it has changed all else, and so never gets that far.
+apiVersion: admissionregistration.k8s.io/{{ $offered }}
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ .Release.Namespace }}-curve-way-back
+  labels: {{- include "curve-operator.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Ignore
+  paramKind: {apiVersion: operator.curve.io/v1, kind: CurveCluster}
+  matchConstraints:
+    objectSelector:
+      matchLabels: {app.kubernetes.io/managed-by: Helm}
+    resourceRules:
+    - apiGroups: ["", apiextensions.k8s.io, apps, networking.k8s.io, operator.curve.io, policy, rbac.authorization.k8s.io, storage.k8s.io]
+      apiVersions: ["*"]
+      operations: [UPDATE]
+      resources: ["*"]
+  variables:
+  - name: chart
+    expression: object.metadata.?labels[?'helm.sh/chart'].orValue('')
+  - name: home
+    expression: "variables.chart.startsWith('curve-operator-') ? '{{ .Release.Namespace }}' : params.metadata.namespace"
+  - name: olderChart
+    expression: >-
+      variables.chart.matches('^curve-(operator|cluster|csi)-0[.]1[.]')
+      && !oldObject.metadata.?labels[?'helm.sh/chart'].orValue('').matches('-0[.]1[.]')
+      && object.metadata.?annotations[?'meta.helm.sh/release-namespace'].orValue(variables.home) == variables.home
+  - name: olderDefinition
+    expression: >-
+      request.resource.resource == 'customresourcedefinitions' && request.name == 'curveclusters.operator.curve.io'
+      && !has(object.spec.versions[0].schema.openAPIV3Schema.properties.spec.properties.metaserver)
+  validations:
+  - expression: params.?status.?featureLevel.orValue(0) < 2 || !(variables.olderChart || variables.olderDefinition)
+    message: there is no way back to release 0.1.0
+    messageExpression: >-
+      'there is no way back to release 0.1.0: the feature level of CurveCluster ' + params.metadata.namespace + '/'
+      + params.metadata.name + ' has risen. Upgrade to the present chart again, with the values of the revision that ran last'
+{{- range $served | default (list .Release.Namespace) }}
+---
+apiVersion: admissionregistration.k8s.io/{{ $offered }}
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $.Release.Namespace }}-curve-way-back.{{ . }}
+  labels: {{- include "curve-operator.labels" $ | nindent 4 }}
+spec:
+  policyName: {{ $.Release.Namespace }}-curve-way-back
+  paramRef: {namespace: {{ . | quote }}, selector: {}, parameterNotFoundAction: Allow}
+  validationActions: [Deny]
+{{- end }}
 {{- end }}

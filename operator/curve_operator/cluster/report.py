@@ -115,6 +115,7 @@ def make_status(
         cluster_id=observed.cluster_id,
         pool_created=pool_created,
         meta_pool_created=meta_pool_created,
+        feature_level=mds.level or int(before.get("featureLevel") or 0),
         last_backup=last_success(settings, observed),
         mds_leader=mds.leader,
         version=", ".join(mds.versions) or str(before.get("version") or ""),

@@ -113,6 +113,7 @@ class ClusterStatus(ApiModel):
     cluster_id: str = Field(default="", description="Known once the MDS has answered")
     pool_created: bool = Field(default=False, description="From then on volumes may exist")
     meta_pool_created: bool = Field(default=False, description="From then on file systems may exist")
+    feature_level: int = Field(default=0, description="As the MDS said it last; 0: it has not yet")
     last_backup: str = Field(default="", description="When etcd.backup last succeeded")
     mds_leader: str = ""
     version: str = ""

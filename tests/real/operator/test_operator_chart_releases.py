@@ -1,15 +1,25 @@
-"""Releases of the chart curve-cluster on a real API server: a second one, and upgrades that cannot work."""
+"""Releases of the chart curve-cluster on a real API server: a second one, and changes that cannot work."""
 
 from __future__ import annotations
 
+import json
+import shutil
 import subprocess
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 from control_plane import ControlPlane, program
 
-pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.turns(3, "charts/curve-cluster")]
+from curve_operator import crd, resources
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.timeout(300),
+    pytest.mark.turns(3, "charts/curve-cluster", "charts/curve-operator/templates/protection.yaml"),
+]
 CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-cluster"
 
 
@@ -18,9 +28,9 @@ def install(kubernetes: ControlPlane) -> Iterator[Callable[..., str]]:
     """Installs or upgrades the release of this name; why that has failed, or nothing."""
     helm, made = [program("helm"), f"--kubeconfig={kubernetes.kubeconfig}"], set()
 
-    def one(name: str, *settings: str) -> str:
+    def one(name: str, *settings: str, chart: Path = CHART) -> str:
         made.add(name)
-        command = [*helm, "upgrade", "--install", name, CHART, *(f"--set={each}" for each in settings)]
+        command = [*helm, "upgrade", "--install", name, chart, *(f"--set={each}" for each in settings)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
         return done.stderr if done.returncode else ""
 
@@ -84,3 +94,45 @@ def test_a_file_system_stays_on_the_claim_that_it_was_made_on(
     assert install(*first, "filesystem.spec.objectServer.storageClassName=fast") == install(*first) == ""
     query = "--output=jsonpath={.spec.objectServer.storageClassName}"
     assert kubernetes.kubectl("get", "curvefilesystem/shared", query).stdout == "fast"
+
+
+def test_a_rollback_to_the_release_before_is_refused_once_the_level_has_risen(
+    kubernetes: ControlPlane, install: Callable[..., str], tmp_path: Path
+) -> None:
+    def helm(*arguments: object) -> subprocess.CompletedProcess[str]:
+        command = [program("helm"), f"--kubeconfig={kubernetes.kubeconfig}", *map(str, arguments)]
+        return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+
+    definition = yaml.safe_load(crd.render(resources.ALL[0]))
+    definition["metadata"]["labels"] = {"app.kubernetes.io/managed-by": "Helm"}
+    definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"] = {
+        "type": "object",
+        "properties": {"spec": {"type": "object", "properties": {"image": {"type": "string"}}}},
+    }
+
+    def rise_to(level: int) -> None:
+        """Until the API server goes by it: it refuses the older definition, or takes it."""
+        patch = json.dumps({"status": {"featureLevel": level}})
+        kubernetes.kubectl("patch", "curvecluster/curve", "--subresource=status", "--type=merge", f"--patch={patch}")
+        trial = ("apply", "--server-side", "--force-conflicts", "--dry-run=server", "-f", "-")
+        deadline, text = time.monotonic() + 60, json.dumps(definition)
+        while ("no way back" in (said := kubernetes.kubectl(*trial, text=text).stderr)) != (level > 1):
+            assert time.monotonic() < deadline, said
+            time.sleep(0.2)
+
+    older = shutil.copytree(CHART, tmp_path / "older")
+    (older / "Chart.yaml").write_text("{apiVersion: v2, name: curve-cluster, version: 0.1.0}")
+    assert install("first", "filesystem.enabled=false", chart=older) == ""
+    assert install("first", "filesystem.enabled=true") == ""
+    rendered = helm("template", CHART.with_name("curve-operator"), "--show-only=templates/protection.yaml").stdout
+    policy = [each for each in yaml.safe_load_all(rendered) if "way-back" in each["metadata"]["name"]]
+    kubernetes.make(*policy)
+    try:
+        rise_to(2)
+        assert "no way back" in helm("rollback", "first", 1).stderr
+        assert names(kubernetes, "curvefilesystems") == {"shared"}
+        assert install("first", "filesystem.enabled=true") == ""
+        rise_to(1)
+        assert helm("rollback", "first", 1).returncode == 0 and not names(kubernetes, "curvefilesystems")
+    finally:
+        kubernetes.kubectl("delete", "-f", "-", text=yaml.safe_dump_all(policy))

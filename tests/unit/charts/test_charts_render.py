@@ -188,7 +188,7 @@ def test_operator_is_restricted_and_may_do_what_it_does() -> None:
 )
 def test_deletion_is_protected_by_what_the_api_server_offers(flags: tuple[str, ...], version: str) -> None:
     found = [item for item in render("curve-operator", flags=flags) if "AdmissionPolicy" in item["kind"]]
-    assert [item["apiVersion"] for item in found] == [f"admissionregistration.k8s.io/{version}"] * 6 * bool(version)
+    assert [item["apiVersion"] for item in found] == [f"admissionregistration.k8s.io/{version}"] * 8 * bool(version)
     without = render("curve-operator", "deletionProtection.enabled=false", flags=flags)
     assert not [item for item in without if "AdmissionPolicy" in item["kind"]]
 

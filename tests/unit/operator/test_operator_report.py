@@ -193,3 +193,13 @@ def test_a_silent_disk_is_not_ready(world: Any) -> None:
     world.register(pool=True)
     world.step()
     assert [disk.state for disk in world.status().disks] == ["Failed", "Ready", "Ready"]
+
+
+def test_the_feature_level_stays_while_the_mds_is_silent(world: Any) -> None:
+    """By it Kubernetes refuses the release before, which is tried just when things are broken."""
+    world.settle()
+    world.register(pool=True, level=2)
+    world.step()
+    world.mds = NO_MDS
+    world.step()
+    assert world.status().feature_level == 2
