@@ -51,6 +51,11 @@ def test_the_status_follows_the_last_attempt(backed: Any) -> None:
     assert said(backed)[:2] == ("Healthy", "True")
 
 
+def test_a_job_with_a_pod_on_a_lost_node_holds_up_no_later_backup(backed: Any) -> None:
+    """Kubernetes does not end it. Nor may the next one replace it: one that is slow, or fails, would never tell."""
+    assert backed.objects["CronJob", "demo-backup"]["spec"]["concurrencyPolicy"] == "Allow"
+
+
 @pytest.mark.parametrize(("handle", "words"), [(None, "does not exist"), ("{}/7", "this very cluster"), ("nfs", "")])
 async def test_a_claim_that_is_no_good(backed: Any, handle: str | None, words: str) -> None:
     observed = backed.observed()
