@@ -20,7 +20,7 @@ from curve_csi.nodes import directory
 from curve_csi.options import Options, parse
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.recovery import rounds
-from curve_csi.registration import Registration
+from curve_csi.registration import Registration, complain_until_noticed
 from curve_csi.requestlog import RequestLog
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
@@ -91,6 +91,8 @@ class Driver:
             await registration.open()
             if self._services.topology:
                 self._chores.append(asyncio.create_task(registration.follow(self._segments)))
+        if self._registrations:
+            self._chores.append(asyncio.create_task(complain_until_noticed(self._registrations)))
         if options.http:
             host, _, port = options.http.rpartition(":")
             self._http = HttpEndpoint(host, int(port), metrics.registry(), lambda: None, self._lacking)

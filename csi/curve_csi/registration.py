@@ -4,7 +4,7 @@ pluginregistration.Registration on `<folder>/<driver>-reg.sock`, which the kubel
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ VERSIONS = ("1.0.0",)
 # fails for claims whose first pod is to run there, and it keeps what it has seen of the node for each of them.
 LOOK_EVERY = 15.0
 AGAIN = 1.0  # seconds until the next try while the kubelet does not know the driver
+UNNOTICED = 60.0  # seconds between complaints that no kubelet has come
 log = logs.get("curve_csi.registration")
 
 
@@ -58,6 +59,11 @@ class Registration:
         self._service = RegistrationService(driver, endpoint)
         self._server: aio.Server | None = None
 
+    @property
+    def noticed(self) -> bool:
+        """A kubelet has taken it, or has said why not."""
+        return self._service.registered or bool(self._service.error)
+
     async def open(self) -> None:
         server = make_server()
         pluginregistration_pb2_grpc.add_RegistrationServicer_to_server(self._service, server)
@@ -88,3 +94,15 @@ class Registration:
                 log.warning("what the node says of itself is not up to date", error=str(error))
                 told = told or {}  # nobody knows what the kubelet was told at first, so it is told again
             await asyncio.sleep(period if self._server is not None else min(period, AGAIN))
+
+
+async def complain_until_noticed(registrations: Sequence[Registration], period: float = UNNOTICED) -> None:
+    """Where several folders are offered all are made, so nothing else tells that the kubelet has none of them."""
+    while True:
+        await asyncio.sleep(period)
+        if any(each.noticed for each in registrations):
+            return
+        log.error(
+            "no kubelet has registered the driver: no volume can be used on this node",
+            todo="Add the --root-dir of its kubelet to otherKubeletDirs of the chart curve-csi",
+        )

@@ -15,7 +15,7 @@ from curve_csi.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import pluginregistration_pb2 as registration
 from curve_csi.proto import pluginregistration_pb2_grpc
-from curve_csi.registration import Registration
+from curve_csi.registration import Registration, complain_until_noticed, log
 from curve_storage.errors import Unavailable
 from curve_storage.rpc.channel import unix_channel
 
@@ -179,3 +179,22 @@ async def test_a_failed_registration_is_tried_again(tmp_path: Path) -> None:
     finally:
         following.cancel()
         await made.close()
+
+
+async def test_it_is_said_when_the_kubelet_has_none_of_the_folders(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said: asyncio.Queue[str] = asyncio.Queue()
+    monkeypatch.setattr(log, "error", lambda text, todo: said.put_nowait(todo))
+    made = [Registration(tmp_path / name, "d", "/csi/csi.sock") for name in "ab"]
+    await made[1].open()
+    complaining = asyncio.create_task(complain_until_noticed(made, period=0.001))
+    try:
+        async with asyncio.timeout(10), unix_channel(tmp_path / "b" / "d-reg.sock") as channel:
+            assert "otherKubeletDirs" in await said.get()
+            status = registration.RegistrationStatus(plugin_registered=True)
+            await pluginregistration_pb2_grpc.RegistrationStub(channel).NotifyRegistrationStatus(status)
+            await complaining
+    finally:
+        complaining.cancel()
+        await made[1].close()
