@@ -62,7 +62,7 @@ def configuration(wanted: Wanted, cluster: Settings) -> str:
     volume = {
         "path": names.store_volume(wanted.name),
         "mds": cluster.mds_addresses,
-        "service": wanted.store.removeprefix("curve://"),
+        "service": wanted.service,
     }
     return object_server.configuration(wanted, cluster, {"volume": volume, "advertise": f"127.0.0.1:{PORT}"})
 

@@ -34,11 +34,16 @@ class Wanted:
     problems: tuple[str, ...]
 
     @property
+    def service(self) -> str:
+        """host:port of its object servers."""
+        return f"{names.store_name(self.name)}.{self.namespace}.svc:{PORT}"
+
+    @property
     def store(self) -> str:
         """As the MDS has it."""
         s3 = self.spec.s3
         if s3 is None:
-            return f"curve://{names.store_name(self.name)}.{self.namespace}.svc:{PORT}"
+            return f"curve://{self.service}"
         return f"s3://{s3.bucket}/{(s3.path or '').strip('/')}".rstrip("/")
 
     @property
