@@ -491,3 +491,21 @@ async def test_close_waits_for_nothing_and_writes_nothing() -> None:
     assert all(isinstance(result, Unavailable) for result in await calls)
     await a_while()
     assert not blocks.log and asyncio.all_tasks() == {asyncio.current_task()}
+
+
+async def test_an_object_in_many_gaps_is_not_sent_all_at_once() -> None:
+    blocks, _, folder = await made(2 * STRIPE)
+    await folder.delete((await fill(folder))[::2])
+    data, flying, most = random.randbytes(150 * B), 0, 0
+
+    async def before(*_: object) -> None:
+        nonlocal flying, most
+        flying += 1
+        most = max(most, flying)
+        await asyncio.sleep(0)
+        flying -= 1
+
+    blocks.before = before
+    await folder.put("large", data)
+    assert await folder.get("large", 0, len(data)) == data
+    assert 1 < most <= 32

@@ -32,6 +32,8 @@ PAGE: Final = 2000
 """Names in a listing."""
 _BATCH: Final = 128
 """Objects that are deleted before others get their turn."""
+_AT_ONCE: Final = 32
+"""Extents of one object. It may have a thousand, and so many requests of each would hold up the event loop."""
 _STANDARD: Final = Layout()
 
 
@@ -136,7 +138,9 @@ class VolumeObjects:
         extents = window(entry.extents, first, -(-end // BLOCK_SIZE) - first)
         try:
             with self._holding(extents):
-                parts = await together([self._device.read(*extent) for extent in extents])
+                parts: list[memoryview] = []
+                for at in range(0, len(extents), _AT_ONCE):
+                    parts += await together([self._device.read(*extent) for extent in extents[at : at + _AT_ONCE]])
             data = bytes((parts[0] if len(parts) == 1 else memoryview(b"".join(parts)))[within : within + end - offset])
             if len(data) == entry.size and crc32c(data) != entry.checksum:
                 await self._pages.settle()
@@ -257,7 +261,8 @@ class VolumeObjects:
     async def _write(self, extents: list[Extent], data: memoryview) -> None:
         offsets = accumulate((count * BLOCK_SIZE for _, count in extents), initial=0)
         parts = [(start, data[at : at + n * BLOCK_SIZE]) for (start, n), at in zip(extents, offsets, strict=False)]
-        await self._overwrite(extents, [self._device.write(*part) for part in parts])
+        for at in range(0, len(parts), _AT_ONCE):
+            await self._overwrite(extents, [self._device.write(*part) for part in parts[at : at + _AT_ONCE]])
 
     async def _discard(self, freed: list[Extent]) -> None:
         """Gives back the chunks that have become free with these extents."""
