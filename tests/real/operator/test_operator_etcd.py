@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -48,7 +48,7 @@ class Site:
     def members(self) -> dict[str, str]:
         return {each["name"]: each["node"] for each in self.status["etcdMembers"]}
 
-    async def until(self, done: Callable[[], Any]) -> None:
+    async def until(self, done: Callable[[], Any], between: Callable[[], Awaitable[Any]] | None = None) -> None:
         try:
             async with asyncio.timeout(120):
                 while True:
@@ -59,6 +59,8 @@ class Site:
                     ]
                     if done():
                         return
+                    if between:
+                        await between()
                     await asyncio.sleep(0.5)
         except TimeoutError:
             shown = {key: self.status[key] for key in ("message", "reasons", "waitingFor", "etcdMembers")}
@@ -179,12 +181,14 @@ async def test_members_come_and_go_and_the_metadata_stay(site: Site, monkeypatch
     client = await site.client(names.ETCD_CLIENT)
     for size in (*[1 << 20] * 6, 1):
         revision = await client.put(b"ballast", bytes(size))
-    await client.call(lambda stubs: stubs.kv.Compact, rpc.CompactionRequest(revision=revision, physical=True))
-    await client.put(b"ballast", b"")  # pages count as free from the next write on
-    await client.close()
     databases = [site.pods.folder / f"{name}-0-data/member/member/snap/db" for name in site.members()]
-    assert all(each.stat().st_size > 6 << 20 for each in databases)
-    await site.until(lambda: all(each.stat().st_size < 2 << 20 for each in databases))
+    await site.until(lambda: all(each.stat().st_size > 6 << 20 for each in databases))
+    await client.call(lambda stubs: stubs.kv.Compact, rpc.CompactionRequest(revision=revision, physical=True))
+    # Each member compacts in its own time, and counts the pages of its last batch as free only after a later write.
+    await site.until(
+        lambda: all(each.stat().st_size < 2 << 20 for each in databases), between=lambda: client.put(b"ballast", b"")
+    )
+    await client.close()
 
     old = set(site.members())
     site.pods.dead.update(sorted(old)[:2])
