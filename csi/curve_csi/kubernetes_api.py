@@ -110,7 +110,9 @@ class Api:
         patience = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT, sock_read=SILENCE if kept else None)
         try:
             async with AsyncExitStack() as stack:
-                session = kept or await stack.enter_async_context(aiohttp.ClientSession())
+                session = kept or aiohttp.ClientSession()
+                if kept is None:
+                    stack.push_async_callback(session.close)
                 request = session.request(
                     method,
                     access.server + path,

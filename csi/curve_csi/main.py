@@ -10,7 +10,7 @@ import sys
 import uvloop
 from grpc import aio
 
-from curve_csi import kubernetes_api, topology
+from curve_csi import kubernetes_access, kubernetes_api, topology
 from curve_csi.block import services as block
 from curve_csi.certificate import NodeCertificate
 from curve_csi.fs import services as fs
@@ -76,7 +76,11 @@ class Driver:
         if options.signer:
             assert options.client is not None
             self._certificate = NodeCertificate(
-                kubernetes_api.in_pod(), options.node, options.signer, options.client, options.certificate
+                kubernetes_api.Api(kubernetes_access.in_pod()),
+                options.node,
+                options.signer,
+                options.client,
+                options.certificate,
             )
             self._chores.append(asyncio.create_task(self._certificate.keep()))
         identity = IdentityService(options.driver, self._ready, topology=self._services.topology)

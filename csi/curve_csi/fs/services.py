@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from curve_csi import kubernetes_api
+from curve_csi import kubernetes_access, kubernetes_api
 from curve_csi.fs.backend import FilesBackend
 from curve_csi.fs.controller import ControllerService
 from curve_csi.fs.node import NodeService
@@ -19,7 +19,7 @@ def _controller(options: Options, cluster: Cluster, nodes: NodeDirectory) -> tup
     backend = FilesBackend(cluster)
     chores: list[Chore] = [backend.collect]
     if options.publish and cluster.config.tls is not None:
-        chores.append(Publisher(kubernetes_api.in_pod(), cluster.mds, options.driver).run)
+        chores.append(Publisher(kubernetes_api.Api(kubernetes_access.in_pod()), cluster.mds, options.driver).run)
     return ControllerService(backend), chores
 
 

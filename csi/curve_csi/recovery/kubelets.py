@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from curve_csi.recovery.api import Manifest
+from curve_csi.kubernetes_api import Manifest
 
 LONGEST_GAP = 10.0
 """Seconds between two looks after which all begins anew."""

@@ -8,8 +8,8 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 
+from curve_csi.kubernetes_api import Api, Manifest
 from curve_csi.recovery import pods
-from curve_csi.recovery.api import Api, Manifest
 from curve_csi.recovery.pods import Pod
 from curve_storage.clock import Clock
 from curve_storage.errors import Aborted, CurveError
@@ -43,6 +43,9 @@ class Objects:
         self._name = drivers.get("block") or drivers["fs"]
         self._mark = f"{self._name}/fenced"
         self._told: tuple[int, set[str]] = (0, set())
+
+    async def close(self) -> None:
+        await self._api.close()
 
     async def node(self, name: str) -> Manifest | None:
         return await self._api.get(f"{_NODES}/{name}")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from curve_csi.block import volume_id as block_id
 from curve_csi.fs import volume_id as fs_id
-from curve_csi.recovery.api import Manifest
+from curve_csi.kubernetes_api import Manifest
 from curve_storage.errors import CurveError
 
 UNREACHABLE = "node.kubernetes.io/unreachable"

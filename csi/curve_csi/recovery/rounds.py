@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from curve_csi import kubernetes_access
+from curve_csi.kubernetes_api import Api
 from curve_csi.options import Options
 from curve_csi.recovery import holdings
-from curve_csi.recovery.api import Api
 from curve_csi.recovery.dead_mounts import DeadMounts
 from curve_csi.recovery.forgotten import Forgotten
 from curve_csi.recovery.lost_nodes import LostNodes
@@ -62,11 +63,14 @@ class Recovery:
             await asyncio.gather(*rounds)
         finally:
             lost.stop()
+            await objects.close()
 
 
 def assemble(options: Options, cluster: Cluster) -> Recovery:
     """Raises ConfigError without credentials for Kubernetes."""
-    return Recovery(options, cluster, Objects(Api(), options.recover, cluster.clock), Pace())
+    return Recovery(
+        options, cluster, Objects(Api(kubernetes_access.anywhere()), options.recover, cluster.clock), Pace()
+    )
 
 
 async def _repeat(what: str, pause: float, work: Callable[[], Awaitable[None]]) -> None:

@@ -19,9 +19,10 @@ import yaml
 from control_plane import ControlPlane, program
 
 from curve_csi.block.backend import BlockBackend
+from curve_csi.kubernetes_access import anywhere
+from curve_csi.kubernetes_api import Api
 from curve_csi.main import Driver
 from curve_csi.options import parse
-from curve_csi.recovery.api import Api
 from curve_csi.recovery.objects import Objects
 from curve_csi.recovery.pods import Pod
 from curve_csi.recovery.rounds import Pace, Recovery
@@ -121,7 +122,7 @@ class World:
         self.before_delete: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
 
     async def merge(self, path: str, changes: Any) -> None:
-        await self.api._call("PATCH", path, changes, headers={"Content-Type": "application/merge-patch+json"})
+        await self.api._ask("PATCH", path, changes, headers={"Content-Type": "application/merge-patch+json"})
 
     async def kubelets(self) -> None:
         for name in NODES:
@@ -213,7 +214,8 @@ async def world(
         cluster = Cluster(load_client_config(layout.client_file))
         stack.push_async_callback(cluster.close)
         monkeypatch.setenv("KUBECONFIG", str(plane.kubeconfig))
-        made = World(plane, Api(), cluster, stack)
+        made = World(plane, Api(anywhere()), cluster, stack)
+        stack.push_async_callback(made.api.close)
         monkeypatch.setenv("KUBECONFIG", str(own))
 
         class Observed(Objects):
@@ -231,9 +233,13 @@ async def world(
         stack.callback(attacher.kill)
         options = parse(["controller", *arguments, *given, f"--node-loss-after={AFTER}"])
         pace = Pace(lost=0.4, dead=0.7, forgotten=1.0, patience=1.0, gone=AFTER)
-        replicas = [Recovery(options, cluster, Observed(Api(), options.recover, cluster.clock), pace) for _ in "ab"]
+        replicas = [
+            Recovery(options, cluster, Observed(Api(anywhere()), options.recover, cluster.clock), pace) for _ in "ab"
+        ]
         for work in (made.kubelets(), *(each.run() for each in replicas)):
-            stack.callback(asyncio.create_task(work).cancel)
+            task = asyncio.create_task(work)
+            stack.push_async_callback(asyncio.wait, [task])
+            stack.callback(task.cancel)
         yield made
 
 

@@ -19,9 +19,10 @@ from control_plane import ControlPlane, program
 from cryptography import x509
 from ports import free_ports
 
-from curve_csi import kubernetes_api
+from curve_csi import kubernetes_access
 from curve_csi.certificate import NodeCertificate
 from curve_csi.fs import publishing
+from curve_csi.kubernetes_access import of_account
 from curve_csi.kubernetes_api import Api
 from curve_csi.main import Driver
 from curve_csi.options import parse
@@ -82,7 +83,7 @@ class Site:
         folder.mkdir(exist_ok=True)
         (folder / "ca.crt").write_bytes(base64.b64decode(cluster["certificate-authority-data"]))
         (folder / "token").write_text(self.token(account, bound_to))
-        return Api(cluster["server"], folder)
+        return Api(of_account(cluster["server"], folder))
 
     def plugin(self, api: Api, node: str, signer: str = SIGNER, days: int = 0) -> NodeCertificate:
         now = datetime.now(UTC) + timedelta(days=days)
@@ -154,7 +155,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
     finally:
         serving.cancel()
 
-    nowhere = Api("https://127.0.0.1:1", site.folder)
+    nowhere = Api(of_account("https://127.0.0.1:1", site.folder))
     await site.plugin(nowhere, "n0").look()  # a restart needs nobody
     late = site.plugin(nowhere, "n0", days=85)
     with pytest.raises(Unavailable):
@@ -176,7 +177,7 @@ async def test_the_node_plugin_as_its_chart_starts_it_is_ready_with_a_certificat
 ) -> None:
     (node,) = (each for each in site.objects if each["kind"] == "DaemonSet" and "csi-node" in each["metadata"]["name"])
     site.api("curve-csi-node", "plugin-1")
-    monkeypatch.setattr(kubernetes_api, "_ACCOUNT", site.folder / "curve-csi-node-plugin-1")
+    monkeypatch.setattr(kubernetes_access, "_ACCOUNT", site.folder / "curve-csi-node-plugin-1")
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", site.config["clusters"][0]["cluster"]["server"].rpartition(":")[2])
     (port,) = free_ports(1)
@@ -222,7 +223,9 @@ async def test_file_systems_are_published_to_the_nodes_of_their_pods(
         nodes[request.name] = (nodes[request.name] | {*request.add}) - {*request.remove}
 
     mds = cast(Any, SimpleNamespace(filesystems=SimpleNamespace(List=listing, Publish=publish)))
-    blind = asyncio.create_task(publishing.Publisher(Api("https://127.0.0.1:1", site.folder), mds, "fs").run())
+    blind = asyncio.create_task(
+        publishing.Publisher(Api(of_account("https://127.0.0.1:1", site.folder)), mds, "fs").run()
+    )
     await asyncio.sleep(1)
     blind.cancel()
     assert nodes["shared"] == {"n2"}, "who cannot see the pods takes nothing back"

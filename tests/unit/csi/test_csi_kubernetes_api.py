@@ -8,10 +8,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from aiohttp import test_utils, web
 
 from curve_csi import kubernetes_api
+from curve_csi.kubernetes_access import of_account
 from curve_operator import tls
-from curve_storage.errors import Unavailable
+from curve_storage.errors import PermissionDenied, Unavailable
 
 
 async def test_a_watch_does_not_wait_its_whole_time_for_a_connection(
@@ -22,7 +24,36 @@ async def test_a_watch_does_not_wait_its_whole_time_for_a_connection(
     (tmp_path / "ca.crt").write_bytes(tls.new_authority("kubernetes", datetime.now(UTC)).bundle())
     (tmp_path / "token").touch()
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        api = kubernetes_api.Api(f"https://127.0.0.1:{silent.getsockname()[1]}", tmp_path)
+        api = kubernetes_api.Api(of_account(f"https://127.0.0.1:{silent.getsockname()[1]}", tmp_path))
         with pytest.raises(Unavailable):
             async with asyncio.timeout(3):
                 await anext(api.watch("/api/v1/pods", {}, 60))
+
+
+async def test_a_connection_for_objects_is_kept_until_it_is_silent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "ca.crt").write_bytes(tls.new_authority("kubernetes", datetime.now(UTC)).bundle())
+    (tmp_path / "token").write_text("first")
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path == "/silent":
+            await asyncio.Event().wait()
+        assert request.transport is not None
+        seen = {"port": request.transport.get_extra_info("peername")[1], "as": request.headers["Authorization"]}
+        return web.json_response(seen, status=int(request.path[1:]))
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = kubernetes_api.Api(of_account(f"http://127.0.0.1:{server.port}", tmp_path))
+        first = await api.get("/200") or {}
+        (tmp_path / "token").write_text("renewed")
+        assert await api.get("/200") == {**first, "as": "Bearer renewed"}
+        assert await api.get("/404") is None
+        with pytest.raises(PermissionDenied):
+            await api.get("/403")
+        with pytest.raises(Unavailable):  # not to be taken for the operator's refusal of a certificate
+            await api.call("GET", "/403")
+        monkeypatch.setattr(kubernetes_api, "SILENCE", 0.05)
+        with pytest.raises(Unavailable):
+            await api.get("/silent")
+        await api.close()
