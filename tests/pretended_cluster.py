@@ -119,7 +119,7 @@ class PretendedCluster:
         self.restarts: list[set[tuple[str, str]]] = []
         self.may_start: Callable[[str], bool] = lambda role: True
         self.away: set[tuple[str, str]] = set()
-        self._ran: set[tuple[str, str]] = set()
+        self._ran: dict[tuple[str, str], tuple[str, str]] = {}
         self._started = 0
 
     async def apply(self, spec: Mapping[str, Any]) -> None:
@@ -147,7 +147,8 @@ class PretendedCluster:
 
     async def forget_gone(self) -> None:
         """A pod that comes after fewer were wanted is no restart, though it has the same name."""
-        self._ran &= {_identity(pod) for pod in await self.kube.list("v1", "Pod", self.namespace)}
+        there = {_identity(pod) for pod in await self.kube.list("v1", "Pod", self.namespace)}
+        self._ran = {each: domain for each, domain in self._ran.items() if each in there}
 
     async def kubelets(self) -> None:
         """A pod starts when it is seen for the second time: so those are seen together that went together."""
@@ -158,11 +159,29 @@ class PretendedCluster:
             self.away = {_domain(pod) for pod in pods if _identity(pod) in self._ran}
             due = [pod for pod in pods if pod["metadata"]["uid"] in seen and self.may_start(component_of(pod))]
             if any(_identity(pod) in self._ran for pod in due):
-                self.restarts.append(self.away)
+                if (missing := await self._missing()) is None:
+                    continue
+                self.restarts.append(self.away | missing)
             for pod in due:
                 with suppress(NotFound, Aborted):  # deleted meanwhile
                     await self._start(pod)
             seen = {pod["metadata"]["uid"] for pod in pods}
+
+    async def _missing(self) -> set[tuple[str, str]] | None:
+        """Those that have run, are wanted and do not run, also if they are not made anew yet. None: Kubernetes has
+        yet to act on a StatefulSet, which may take more away."""
+        before = await self.kube.list("apps/v1", "StatefulSet", self.namespace)
+        pods = await self.kube.list("v1", "Pod", self.namespace, fields="status.phase=Running")
+        after = await self.kube.list("apps/v1", "StatefulSet", self.namespace)
+        acted = {each["metadata"]["uid"]: each["status"].get("observedGeneration") for each in before}
+        if any(acted.get(each["metadata"]["uid"]) != each["metadata"]["generation"] for each in after):
+            return None
+        wanted = {
+            (each["metadata"]["uid"], f"{each['metadata']['name']}-{index}")
+            for each in after
+            for index in range(each["spec"]["replicas"])
+        }
+        return {self._ran[each] for each in (wanted & self._ran.keys()) - set(map(_identity, pods))}
 
     async def _start(self, pod: Mapping[str, Any]) -> None:
         metadata, role = pod["metadata"], component_of(pod)
@@ -182,7 +201,7 @@ class PretendedCluster:
             "status": {"phase": "Running", "podIP": address, "conditions": ready},
         }
         await self.kube.patch("v1", "Pod", metadata["name"], self.namespace, body, subresource="status")
-        self._ran.add(_identity(pod))
+        self._ran[_identity(pod)] = _domain(pod)
 
     async def serve(self) -> None:
         """With the certificate that the operator has made."""

@@ -7,6 +7,7 @@ import asyncio
 import json
 import subprocess
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime
@@ -114,11 +115,13 @@ async def until(what: str, found: Callable[[], Awaitable[Any]], patience: float 
 
 
 class World:
-    """running: nodes whose kubelet renews its Lease. before_delete: called before recovery deletes a pod."""
+    """running: nodes whose kubelet renews its Lease. before_delete: called before recovery deletes a pod.
+    asked: how often it has read each node, as it does to judge a silent one."""
 
     def __init__(self, plane: ControlPlane, api: Api, cluster: Cluster, stack: AsyncExitStack) -> None:
         self.plane, self.api, self.cluster, self.stack = plane, api, cluster, stack
         self.running = set(NODES)
+        self.asked = Counter[str]()
         self.before_delete: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
 
     async def merge(self, path: str, changes: Any) -> None:
@@ -219,6 +222,10 @@ async def world(
         monkeypatch.setenv("KUBECONFIG", str(own))
 
         class Observed(Objects):
+            async def node(self, name: str) -> Any:
+                made.asked[name] += 1
+                return await super().node(name)
+
             async def delete_pod(self, pod: Pod, *, force: bool) -> bool:
                 await made.before_delete()
                 return await super().delete_pod(pod, force=force)
@@ -288,7 +295,12 @@ async def test_a_lost_node_is_fenced_before_its_pods_go(world: World) -> None:
     world.before_delete = write_late
     cut_off(db)
     cut_off(bare)
-    await asyncio.sleep(AFTER + 2)
+    world.asked.clear()
+
+    async def judged() -> bool:
+        return bool(late) or world.asked["n1"] >= 10
+
+    await until("the silent node to be judged again and again", judged)
     assert not late, "a node whose kubelet runs was taken for lost"
     world.running -= {"n1", "n2"}  # of n2 only the kubelet
     stopped = time.monotonic()

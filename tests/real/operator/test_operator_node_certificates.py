@@ -110,6 +110,17 @@ async def until(done: Callable[[], Any]) -> None:
             await asyncio.sleep(0.05)
 
 
+async def asked(site: Site, *signers: str) -> list[Any]:
+    """The requests to these, once each has one."""
+    async with asyncio.timeout(60):
+        while True:
+            listed = await asyncio.to_thread(site.plane.kubectl, "get", "csr", "-o", "json")
+            found = [each for each in json.loads(listed.stdout)["items"] if each["spec"]["signerName"] in signers]
+            if {each["spec"]["signerName"] for each in found} == set(signers):
+                return found
+            await asyncio.sleep(0.1)
+
+
 async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator: Kube) -> None:
     (node,) = (
         each for each in site.objects if (each["kind"], each["metadata"]["name"]) == ("DaemonSet", "curve-csi-node")
@@ -118,8 +129,8 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
     first = site.api("curve-csi-node", "plugin-0")
     plugin = site.plugin(first, "n0")
     asking = asyncio.create_task(plugin.look())
-    await asyncio.sleep(0.5)
-    assert plugin.problem and "there is none" in plugin.problem, "no operator runs yet"
+    await asked(site, SIGNER)
+    assert not asking.done() and plugin.problem and "there is none" in plugin.problem, "no operator runs yet"
     serving = asyncio.create_task(node_certificates.serve(operator, [NAMESPACE]))
     try:
         await asyncio.wait_for(asking, 60)
@@ -145,8 +156,10 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
         second = site.api("curve-csi-node", "plugin-1")
         of_etcd = asyncio.create_task(site.plugin(second, "n1", f"{SIGNER}-etcd").look())
         foreign = asyncio.create_task(site.plugin(second, "n1", "example.com/other").look())
+        await asked(site, f"{SIGNER}-etcd", "example.com/other")
+        # the operator takes requests in their order
         await asyncio.wait_for(site.plugin(first, "n0", days=31).look(), 60)
-        await asyncio.sleep(0.5)
+        assert not any(each.get("status") for each in await asked(site, f"{SIGNER}-etcd", "example.com/other"))
         assert node_certificate.read(site.folder / "n0") not in (held, (b"", b"")), "it was due"
         assert not of_etcd.done() and not foreign.done()
         assert node_certificate.read(site.folder / "n1") == (b"", b"")
@@ -215,8 +228,10 @@ async def test_file_systems_are_published_to_the_nodes_of_their_pods(
 ) -> None:
     monkeypatch.setattr(publishing, "LOOK_EVERY", 0.3)
     nodes: dict[str, set[str]] = {"shared": {"n2"}, "other": set()}
+    looks: list[Any] = []
 
-    async def listing(_: Any) -> pb.ListReply:
+    async def listing(request: Any) -> pb.ListReply:
+        looks.append(request)
         return pb.ListReply(filesystems=[pb.Filesystem(name=name, nodes=some) for name, some in nodes.items()])
 
     async def publish(request: pb.PublishRequest) -> None:
@@ -226,7 +241,7 @@ async def test_file_systems_are_published_to_the_nodes_of_their_pods(
     blind = asyncio.create_task(
         publishing.Publisher(Api(of_account("https://127.0.0.1:1", site.folder)), mds, "fs").run()
     )
-    await asyncio.sleep(1)
+    await until(lambda: len(looks) >= 3)  # the second would take it back
     blind.cancel()
     assert nodes["shared"] == {"n2"}, "who cannot see the pods takes nothing back"
 

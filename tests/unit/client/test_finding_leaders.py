@@ -10,8 +10,9 @@ import pytest
 from client_fake_cluster import FakeCluster, Fault, fail_first, once_per_seq, opened, until
 
 from curve_storage import errors
-from curve_storage.client import routing
+from curve_storage.client import group_caller, routing
 from curve_storage.units import SEGMENT_SIZE
+from curve_storage.wire.channel import _CONNECT_TIMEOUT
 from curve_storage.wire.token import Keyring, TokenVerifier
 
 
@@ -134,7 +135,9 @@ async def test_a_former_leader_that_refuses_everything_is_left(fake: FakeCluster
     await volume.close()
 
 
-async def test_a_leader_at_a_new_address_is_not_waited_for_at_its_old_one(fake: FakeCluster) -> None:
+async def test_a_leader_at_a_new_address_is_not_waited_for_at_its_old_one(
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As after a pod was made anew: nothing refuses there, and it leads again before the client has missed it."""
     volume = await opened(fake)
     for chunk in range(2):
@@ -145,9 +148,13 @@ async def test_a_leader_at_a_new_address_is_not_waited_for_at_its_old_one(fake: 
     async with await asyncio.start_server(lambda _, writer: callers.append(writer), "127.0.0.1", port):
         await fake.start_node(1)
         await asyncio.sleep(routing.REFRESH_INTERVAL)
-        started = time.monotonic()
-        await volume.write(0, b"b" * 4096)
-        assert callers and time.monotonic() - started < 2.9, "it has waited until the attempt to connect ran out"
+        # No attempt runs out. That to connect not by its constant: compiled code has the value built in.
+        monkeypatch.setattr(group_caller, "ATTEMPT_TIMEOUT", 3600.0)
+        monkeypatch.setattr(group_caller, "MAX_ATTEMPT_TIMEOUT", 3600.0)
+        timeout = asyncio.timeout
+        monkeypatch.setattr(asyncio, "timeout", lambda after: timeout(None if after == _CONNECT_TIMEOUT else after))
+        await asyncio.wait_for(volume.write(0, b"b" * 4096), 20)
+        assert callers
         asked = fake.mds_calls["GetCopysets"]
         await volume.write(1 << 24, b"b" * 4096)
         assert fake.mds_calls["GetCopysets"] == asked, "another copyset has found it out once more"
