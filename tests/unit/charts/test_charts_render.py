@@ -212,6 +212,16 @@ def test_the_operator_has_rights_where_it_serves(given: Any, served: list[str]) 
     assert _parser().parse_args(spec["containers"][0]["args"]).namespace == served
     roles = [item for item in documents if item["kind"].endswith("Role") and "'secrets'" in str(item["rules"])]
     assert {item["metadata"].get("namespace") for item in roles} == (set(served) or {None})
+    if served:
+        (own,) = [item for item in documents if item["kind"] == "ClusterRole" and "'nodes'" in str(item["rules"])]
+        assert {name: rule["verbs"] for rule in own["rules"] for name in rule["resources"]} == {
+            **{name: ["get", "list", "watch"] for name in ("nodes", "persistentvolumes")},
+            **{name: ["list"] for name in ("curveclusters", "curvefs")},
+            **{f"certificatesigningrequests/{part}": ["patch"] for part in ("approval", "status")},
+            "certificatesigningrequests": ["get", "watch"],
+            "signers": ["approve", "sign"],
+            "csidrivers": ["get"],
+        }, "all that it may do outside of them"
 
 
 @pytest.mark.parametrize("chart", ["curve-operator", "curve-cluster"])

@@ -163,6 +163,14 @@ def test_members_spread_to_other_zones_and_each_leaves_after_its_successor_votes
     assert etcd.nodes() == ["n0", "n2", "n4"] and steps(etcd) == ["add", "promote", "remove"] * 2
 
 
+def test_a_member_leaves_a_node_that_the_resource_leaves_out(start: Any) -> None:
+    etcd = start(4)
+    assert etcd.nodes() == ["n0", "n1", "n2"]
+    etcd.world.resource["spec"]["nodes"] = ["n0", "n2", "n3"]
+    etcd.run(15)
+    assert etcd.nodes() == ["n0", "n2", "n3"] and steps(etcd) == ["add", "promote", "remove"]
+
+
 def test_a_single_member_leaves_a_node_when_the_mds_knows_its_successor(start: Any) -> None:
     etcd = start(2, count=1)
     etcd.world.resource["spec"]["nodes"] = ["n1"]

@@ -164,6 +164,11 @@ def test_etcd_without_any_member_returns_to_its_data_whatever_the_resource_names
         del world.objects["StatefulSet", name]
     world.step()
     assert places() == before == ["n0", "n1", "n2"]
+    world.settle()
+    for name in members:
+        del world.objects["StatefulSet", name]
+        world.step()
+    assert places() == before, "also one after the other"
 
 
 def test_a_cluster_made_again_on_wrong_nodes_can_be_led_to_its_data(make_world: Any) -> None:
