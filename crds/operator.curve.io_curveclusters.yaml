@@ -371,7 +371,7 @@ spec:
                     type: boolean
                     description: 'Whether Secret <name>-client-tls holds a certificate that may do everything, as
                       drivers before 0.2.0 need it on every node. Unset: a cluster that has one keeps it until the
-                      driver is upgraded'
+                      driver is upgraded and the feature level has risen to 2'
                 type: object
                 default:
                   enabled: true

@@ -69,6 +69,12 @@ class Api:
         headers = {"Content-Type": "application/merge-patch+json"}
         return await self._ask("PATCH", path, {**changes, "metadata": metadata}, headers=headers)
 
+    async def patch_status(self, path: str, uid: str, status: Manifest) -> None:
+        """Conditions are merged by their type. Never of a successor of the same name."""
+        headers = {"Content-Type": "application/strategic-merge-patch+json"}
+        with suppress(NotFound, Aborted):
+            await self._ask("PATCH", f"{path}/status", {"metadata": {"uid": uid}, "status": status}, headers=headers)
+
     async def delete(self, path: str, uid: str, *, force: bool = False) -> None:
         """Never a successor of the same name. force: without waiting for its kubelet."""
         options = {"preconditions": {"uid": uid}, **({"gracePeriodSeconds": 0} if force else {})}

@@ -57,6 +57,10 @@ rules:
 - apiGroups: [""]
   resources: [nodes, nodes/status]
   verbs: [patch]
+# Its pods of Jobs are marked as disrupted, and as ended
+- apiGroups: [""]
+  resources: [pods/status]
+  verbs: [patch]
 # The kubelets' signs of life. Not by a Role in kube-node-lease: tools that install into one namespace refuse that.
 - apiGroups: [coordination.k8s.io]
   resources: [leases]

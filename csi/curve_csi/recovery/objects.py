@@ -24,6 +24,10 @@ _EVENT_EVERY = 600
 log = logs.get("curve_csi.recovery")
 
 
+def _path(pod: Pod) -> str:
+    return f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}"
+
+
 def _taints(node: Manifest) -> list[Manifest]:
     return node["spec"].get("taints") or []
 
@@ -71,12 +75,27 @@ class Objects:
 
     async def delete_pod(self, pod: Pod, *, force: bool) -> bool:
         """Whether that was taken. Never raises: a policy may forbid it for one pod, for which no other is to wait."""
+        if force and pod.job:  # for its podFailurePolicy
+            why = {"reason": "CurveNodeFenced", "message": "Its node is lost", "lastTransitionTime": self._now()}
+            await self._set_status(pod, {"conditions": [{"type": "DisruptionTarget", "status": "True", **why}]})
         try:
-            await self._api.delete(f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}", pod.uid, force=force)
+            await self._api.delete(_path(pod), pod.uid, force=force)
         except CurveError as error:
             log.warning("a pod cannot be deleted yet", namespace=pod.namespace, name=pod.name, reason=str(error))
             return False
+        if force and pod.job:  # its finalizer keeps the pod, and with such a policy it waits for the pod's end
+            await self._set_status(pod, {"phase": "Failed"})
         return True
+
+    async def _set_status(self, pod: Pod, status: Manifest) -> None:
+        """Never raises: the node's volumes are not to wait for it."""
+        try:
+            await self._api.patch_status(_path(pod), pod.uid, status)
+        except CurveError as error:
+            log.warning("a pod's status was not set", namespace=pod.namespace, name=pod.name, reason=str(error))
+
+    def _now(self) -> str:
+        return datetime.fromtimestamp(self._clock.wall(), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
     def attachment_name(self, handle: str, node: str) -> str:
         """As Kubernetes makes it, and as each kubelet looks for it."""
@@ -140,7 +159,7 @@ class Objects:
         if digest in self._told[1]:
             return
         log.warning(message, reason=reason, kind=subject["kind"], name=subject["name"])
-        now = datetime.fromtimestamp(self._clock.wall(), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        now = self._now()
         event = {
             "metadata": {"name": f"curve.{digest}"},
             "involvedObject": {"apiVersion": "v1", **subject},

@@ -22,7 +22,7 @@ _CLAIMS = frozenset({"persistentVolumeClaim", "ephemeral"})
 @dataclass(frozen=True)
 class Pod:
     """volumes, filesystems: ours that it uses, by number and name. owner: it would be made anew. mounted: its kubelet
-    has mounted them all. stays: why it is not moved off a lost node, '' when it is."""
+    has mounted them all. stays: why it is not moved off a lost node, '' when it is. job: a Job owns it."""
 
     namespace: str
     name: str
@@ -33,6 +33,7 @@ class Pod:
     mounted: bool = True
     ending: bool = False
     stays: str = ""
+    job: bool = False
 
 
 @dataclass(frozen=True)
@@ -98,6 +99,7 @@ def read(pod: Manifest, volumes: Iterable[Manifest | None], drivers: Mapping[str
         mounted=sandbox == ["True"] if sandbox else status.get("phase") == "Running",
         ending=ending,
         stays=_why_it_stays(pod, owner, ending, foreign),
+        job=owner == "Job",
     )
 
 

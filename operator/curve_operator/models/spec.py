@@ -307,7 +307,8 @@ class Tls(ApiModel):
     shared_certificate: bool | None = Field(
         default=None,
         description="Whether Secret <name>-client-tls holds a certificate that may do everything, as drivers before "
-        "0.2.0 need it on every node. Unset: a cluster that has one keeps it until the driver is upgraded",
+        "0.2.0 need it on every node. Unset: a cluster that has one keeps it until the driver is upgraded "
+        "and the feature level has risen to 2",
     )
 
 

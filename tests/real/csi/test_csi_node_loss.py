@@ -74,7 +74,7 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Layout]:
 @pytest.fixture(scope="module")
 def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
     with pytest.MonkeyPatch.context() as patch:
-        more = ",persistentvolume-attach-detach-controller,persistentvolume-binder-controller"
+        more = ",persistentvolume-attach-detach-controller,persistentvolume-binder-controller,job-controller"
         patch.setattr(control_plane, "CONTROLLERS", control_plane.CONTROLLERS + more)
         with ControlPlane(tmp_path_factory.mktemp("plane")) as made:
             yield made
@@ -346,3 +346,23 @@ async def test_attachments_that_were_removed_by_hand(world: World) -> None:
     await world.api.delete(f"{ATTACHMENTS}/{metadata['name']}", metadata["uid"])
     await until("the event", lambda: world.told("fenced-0", "CurveMountDead"))
     assert (await world.pod("fenced"))["metadata"]["deletionGracePeriodSeconds"] > 0
+
+
+async def test_a_job_can_ignore_the_loss_of_a_node(world: World) -> None:
+    await world.volume("batch")
+    volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": "batch"}}]
+    pod = {"containers": [{"name": "main", "image": "none"}], "volumes": volumes, "restartPolicy": "Never"}
+    policy = {"rules": [{"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}]}
+    spec = {"backoffLimit": 0, "podFailurePolicy": policy, "template": {"spec": {**pod, "nodeName": "n5"}}}
+    await asyncio.to_thread(world.plane.make, manifest("batch/v1", "Job", "batch", spec))
+    await until("the attachment", lambda: world.attachment("batch", "n5"))
+    (first,) = await world.api.items(PODS, labelSelector="job-name=batch")
+    world.running.remove("n5")
+
+    async def successor() -> bool:
+        job = await world.api.get("/apis/batch/v1/namespaces/default/jobs/batch") or {}
+        assert not job["status"].get("failed")
+        found = await world.api.items(PODS, labelSelector="job-name=batch")
+        return any(each["metadata"]["uid"] != first["metadata"]["uid"] for each in found)
+
+    await until("another pod of the Job", successor)
