@@ -59,6 +59,13 @@ def create(name: str) -> None:
                         (folder / file).write_text((parent / file).read_text())
 
 
+def favour() -> None:
+    """The box gets the processors before all other programs of the machine, each of which weighs as much otherwise."""
+    for mount, options in _mounted():
+        if "cpu" in options:
+            (mount / TOP / "cpu.shares").write_text(str(16 * 1024))
+
+
 def _folders(name: str) -> list[Path]:
     """Every group at and below `BOX/<name>`, deepest first."""
     return [

@@ -7,6 +7,7 @@ import argparse
 import sys
 
 from curve_storage.errors import CurveError, FailedPrecondition
+from e2e.box import cgroups
 from e2e.box.box import Box
 from e2e.box.progress import Progress
 from e2e.mainjob.install import Installation
@@ -44,6 +45,7 @@ def main() -> None:
             raise FailedPrecondition("a box is up", where="year", todo="Run `make down` first: a year needs a new one.")
         if not box.running():
             box.up(room=ROOM, off=2)
+        cgroups.favour()  # an administrator's kubectl and helm do not run on the nodes
         site = (Site.found if Installation(box, progress).has_operator() else Site.evaluation)(box, progress)
         site.open()
         try:

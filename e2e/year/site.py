@@ -17,8 +17,9 @@ from e2e.year.loads import Loads
 SMALL_DISK = 4 * GiB
 ROOM = 7 * SMALL_DISK
 PATIENCE = 900.0
-REQUESTS = {"etcd": "20m", "mds": "30m", "storage": "100m", "metaserver": "60m"}
-"""With the operator's own, three of each would leave nothing of a node with two processors."""
+REQUESTS = {"etcd": "20m", "mds": "30m", "storage": "120m", "metaserver": "140m"}
+"""With the operator's own, three of each would leave nothing of a node with two processors. What there is goes to
+the daemons that I/O waits for: while pods start, their requests are all they get."""
 S3_PORT = 7070
 S3_ENDPOINT = f"http://{network.CONTROL_PLANE}:{S3_PORT}"
 S3_KEYS = {"AWS_ACCESS_KEY_ID": "year", "AWS_SECRET_ACCESS_KEY": "of the box alone"}

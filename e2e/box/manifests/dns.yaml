@@ -53,7 +53,9 @@ data:
   Corefile: |
     .:53 {
       errors
-      health
+      health {
+        lameduck 5s
+      }
       ready
       kubernetes cluster.local in-addr.arpa ip6.arpa
       cache 5
@@ -91,6 +93,8 @@ spec:
           image: IMAGE
           imagePullPolicy: Never
           args: [-conf, /etc/coredns/Corefile]
+          # Without a request it gets nothing of a busy processor, and no name is found.
+          resources: {requests: {cpu: 50m}}
           readinessProbe:
             httpGet: {path: /ready, port: 8181}
             periodSeconds: 1

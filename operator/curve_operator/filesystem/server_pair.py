@@ -19,7 +19,7 @@ from curve_operator.rollout import keep, roll
 from curve_operator.settings import PodOptions, Settings
 
 PODS = 2
-REQUESTS = {"requests": {"cpu": "50m", "memory": "192Mi"}}
+REQUESTS = {"requests": {"cpu": "100m", "memory": "192Mi"}}
 LOST_AFTER = 30
 """Seconds that a pod stays on a node that does not answer. Its successor is safe at any time: the MDS fences."""
 _LOST = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")

@@ -31,6 +31,8 @@ handed over: a takeover needs MDS and chunkservers, serving on does not need the
 RELIEF_PATIENCE = 15.0
 PROBE_TIMEOUT = 3.0
 _MDS_TIMEOUT: Final = 5.0
+_FENCE_TIMEOUT: Final = 30.0
+"""More than the MDS allows itself: each attempt begins with a new epoch."""
 _LAST_WORDS: Final = 2.0
 
 log = logs.get("objectserver")
@@ -165,7 +167,7 @@ class Holder:
             if other:
                 await self._release(other, _MDS_TIMEOUT)
             request = pb.AttachVolumeRequest(volume=self._volume, node=self.name)
-            given = await self._cluster.mds.namespace.AttachVolume(request, timeout=_MDS_TIMEOUT)
+            given = await self._cluster.mds.namespace.AttachVolume(request, timeout=_FENCE_TIMEOUT)
             volume = await BlockVolume.open(self._cluster, volume_id=given.volume.id, epoch=given.epoch)
             self._tenure = tenure = _Tenure(volume, await VolumeObjects.open(volume, self._volume.path))
         except BaseException:

@@ -33,6 +33,7 @@ from curve_storage.mds.restore.volumes import Claim
 from curve_storage.mds.sessions import Sessions
 from curve_storage.mds.state import CopysetKey
 from curve_storage.mds.store import MAX_CHANGES
+from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import SEGMENT_SIZE
 
 _PAUSE = 0.25
@@ -292,7 +293,8 @@ class Recovery:
             elif traces.newest[0] > entry.epoch or (traces.newest[1] > entry.generation and not entry.attached_node):
                 if entry.parent == RECYCLE_ID and traces.written > (entry.epoch, entry.generation):  # recovered since
                     entry, _ = await self._named(entry, entry.original_path)
-                await core.state.commit(entry, findings.attachment_lost(volume, core.tables.path(entry)))
+                lost = [] if VOLUME_LABEL in entry.labels else [core.tables.path(entry)]  # object servers take it anew
+                await core.state.commit(entry, *(findings.attachment_lost(volume, path) for path in lost))
             entry = volumes.superseded(entry, traces, core.later_than(max(entry.epoch, traces.newest[0])))
             await self._sessions.commit_epoch(entry)
             core.on_event("volume_superseded", {"volume": volume, "epoch": entry.epoch})
