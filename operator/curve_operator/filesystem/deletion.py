@@ -87,8 +87,8 @@ def plan_teardown(wanted: Wanted, seen: Seen, now: datetime, plan: FilesystemPla
         if kept and own_store:
             text = (
                 f"its cluster is gone. Its {seen.place} is kept: a cluster that is made again "
-                "from its disks finds the data there; else delete it"
-            )
+                "from its disks finds the data there"
+            ) + ("" if seen.on_volume else "; else delete it")
         plan.findings.append(Finding("DataRemoved", False, "NoCluster", text))
     claim = seen.get(CLAIM, names.store_claim(wanted.name))
     namesake = answers.record is not None and not wanted.confirmed  # this resource's own record is gone by now

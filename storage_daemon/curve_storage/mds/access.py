@@ -79,7 +79,7 @@ def check_server(entry: Entry) -> None:
         raise PermissionDenied(
             f"a server's certificate reaches only volumes with the label {VOLUME_LABEL}",
             where=f"volume {entry.id}",
-            todo="Give it that label, if it is meant for the objects of file systems",
+            todo=f"Name one that was made so: curve volume create PATH --size SIZE --label {VOLUME_LABEL}=NAME",
         )
 
 

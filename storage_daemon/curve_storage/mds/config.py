@@ -65,7 +65,7 @@ class MdsConfig(ConfigModel):
     require_role: bool = Field(
         default=False,
         description="With `tls`: a certificate that names no role is no administrator's. A server's may register and "
-        "report, any other nothing",
+        "report, and use the volumes of object servers; any other nothing",
     )
     keyring: Path = Field(description="JSON file of token keys, shared with the chunkservers")
     election_ttl: float = Field(default=3.0, ge=1)

@@ -12,6 +12,7 @@ import apsw
 
 from curve_storage.errors import Corruption
 from curve_storage.objectserver.volume.device import Device
+from curve_storage.objectserver.volume.layout import BEYOND_REPAIR
 from curve_storage.objectserver.volume.pages import Pages
 from curve_storage.units import BLOCK_SIZE
 
@@ -95,7 +96,7 @@ class Database:
             self.sql.execute(_SETTINGS).fetchall()
         except apsw.Error as error:
             self.close()
-            raise Corruption(f"the index is damaged: {error}", where=device.where, todo="Restore the volume") from error
+            raise Corruption(f"the index is damaged: {error}", where=device.where, todo=BEYOND_REPAIR) from error
 
     async def run(self, work: Callable[[], T]) -> T:
         """One transaction, durable after the next `Pages.settle`. `work` may be called several times, and must have no

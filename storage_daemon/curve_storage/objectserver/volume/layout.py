@@ -20,6 +20,8 @@ from curve_storage.objectserver.volume.extents import Extent
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, MiB
 
 VERSION: Final = 1
+BEYOND_REPAIR: Final = "See `curve status`. If it stays, fill a new file system from copies of your own"
+"""What to do about a damaged store: Curve has neither snapshots nor backups of volumes."""
 _MAGIC: Final = b"CURVEOBJ"
 _SUPERBLOCK: Final = struct.Struct("<8sI5I16sQ")
 
@@ -83,7 +85,7 @@ class Superblock:
             raise FailedPrecondition(
                 "the volume is not blank, and does not begin like a store of objects; it is left as it is",
                 where=where,
-                todo="If it was one, restore it from a snapshot or a backup; else give the servers a new volume",
+                todo="Check volume.path; a new store needs a new volume",
             )
         if version > VERSION:
             raise NewerVersion(
@@ -92,5 +94,5 @@ class Superblock:
                 todo="Upgrade the object server",
             )
         if crc32c(block[:-4]) != int.from_bytes(block[-4:], "little"):
-            raise Corruption("the superblock is damaged", where=where, todo="Restore the volume")
+            raise Corruption("the superblock is damaged", where=where, todo=BEYOND_REPAIR)
         return cls(Layout(*layout), lap, pages)

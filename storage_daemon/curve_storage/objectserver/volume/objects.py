@@ -77,7 +77,7 @@ class VolumeObjects:
             raise Corruption(
                 f"the volume is smaller than the {self._end * BLOCK_SIZE} bytes that it has had",
                 where=self._device.where,
-                todo="Restore it, or extend it to that size",
+                todo="Give it its size again: curve volume extend",
             )
 
     @property
@@ -145,7 +145,9 @@ class VolumeObjects:
             if len(data) == entry.size and crc32c(data) != entry.checksum:
                 await self._pages.settle()
                 raise Corruption(
-                    "an object is not as it was written", where=self._where(folder, name), todo="Restore the volume"
+                    "an object is not as it was written",
+                    where=self._where(folder, name),
+                    todo="Replace the files that `curve fs fsck --data` names",
                 )
         except Corruption as error:
             if name == MARK:
@@ -282,7 +284,8 @@ class VolumeObjects:
         return f"{self._device.where}/{folder}/{name}".rstrip("/")
 
     def _full(self, what: str) -> NoSpace:
-        return NoSpace(what, where=self._device.where, todo="Extend its volume, or delete files")
+        todo = "Extend its volume (on Kubernetes: raise objectServer.size), or delete files"
+        return NoSpace(what, where=self._device.where, todo=todo)
 
     def _no_folder(self, folder: int) -> Unavailable:
         return Unavailable(
