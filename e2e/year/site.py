@@ -39,7 +39,7 @@ def merged(base: Mapping[str, Any], changed: Mapping[str, Any]) -> dict[str, Any
 
 class Site:
     """Loads: a volume, a file system with its data in an S3 server outside the nodes, and the chart's own file system,
-    whose data go through one pod, the object server."""
+    whose data go through its object servers to a volume."""
 
     def __init__(self, box: Box, installation: Installation, progress: Progress) -> None:
         self.box = box

@@ -41,9 +41,10 @@ def test_the_readme_opens_with_the_two_commands() -> None:
 
 
 def test_metrics_named_exist() -> None:
-    """Names are made in one piece, or as curve_chunkserver_<name> from a table, with _total added by the library."""
+    """Names are made in one piece, or from a table of chunkserver or object server; the library adds _total."""
     sources = [p.read_text() for part in ("storage_daemon", "operator", "csi") for p in (ROOT / part).rglob("*.py")]
     code = "\n".join(sources)
+    code += "".join(f'"curve_objectserver_disk_{each}_bytes"' for each in re.findall(r'\("(total|free)", "', code))
     named = {name for page in PAGES for name in re.findall(r"`(curve_[a-z_]+)`", page.read_text())}
     named -= {"curve_storage", "curve_operator", "curve_csi"}
     assert len(named) > 25
