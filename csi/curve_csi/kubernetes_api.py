@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -33,7 +34,10 @@ class Api:
 
     def __init__(self, access: Access) -> None:
         self._access = access
-        self._kept: aiohttp.ClientSession | None = None
+        self._room = asyncio.Semaphore(_KEPT)
+        self._kept: list[aiohttp.ClientSession] = []
+        self._idle: list[aiohttp.ClientSession] = []
+        """Each has one connection, and the last is used next: one session would use them in turns, the dead too."""
 
     async def call(self, method: str, path: str, body: Any = None, query: Mapping[str, str] | None = None) -> Manifest:
         async with self._request(method, path, body, query, seconds=DEADLINE) as response:
@@ -82,9 +86,9 @@ class Api:
             await self._ask("DELETE", path, options)
 
     async def close(self) -> None:
-        kept, self._kept = self._kept, None
-        if kept is not None:
-            await kept.close()
+        kept, self._kept, self._idle = self._kept, [], []
+        for session in kept:
+            await session.close()
 
     async def _ask(
         self,
@@ -94,11 +98,18 @@ class Api:
         query: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Manifest:
-        if self._kept is None:
-            self._kept = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=_KEPT, keepalive_timeout=_IDLE))
-        async with self._request(method, path, body, query, headers, kept=self._kept) as response:
-            answer: Manifest = await response.json()
-            return answer
+        async with self._room:
+            idle = self._idle
+            if not idle:
+                idle.append(aiohttp.ClientSession(connector=aiohttp.TCPConnector(keepalive_timeout=_IDLE)))
+                self._kept.append(idle[0])
+            session = idle.pop()
+            try:
+                async with self._request(method, path, body, query, headers, kept=session) as response:
+                    answer: Manifest = await response.json()
+                    return answer
+            finally:
+                idle.append(session)
 
     @asynccontextmanager
     async def _request(

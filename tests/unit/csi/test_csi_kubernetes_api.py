@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import pytest
 from aiohttp import test_utils, web
 
 from curve_csi import kubernetes_api
-from curve_csi.kubernetes_access import of_account
+from curve_csi.kubernetes_access import Access, of_account
 from curve_operator import tls
 from curve_storage.errors import PermissionDenied, Unavailable
 
@@ -57,3 +58,26 @@ async def test_a_connection_for_objects_is_kept_until_it_is_silent(
         with pytest.raises(Unavailable):
             await api.get("/silent")
         await api.close()
+
+
+def plain(port: int | None) -> Access:
+    trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    return Access(f"http://127.0.0.1:{port}", lambda: trust, dict)
+
+
+async def test_the_connection_that_worked_last_is_used_next() -> None:
+    """Taken in turns, each of those that a burst has left to a lost API server would cost a round its five seconds."""
+    together = asyncio.Barrier(4)
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path == "/burst":
+            await together.wait()
+        assert request.transport is not None
+        return web.json_response({"port": request.transport.get_extra_info("peername")[1]})
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = kubernetes_api.Api(plain(server.port))
+        burst = await asyncio.gather(*(api.get("/burst") for _ in range(4)))
+        first, second = await api.get("/one"), await api.get("/one")
+        await api.close()
+    assert first == second and first in burst
