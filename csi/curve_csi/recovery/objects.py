@@ -19,6 +19,8 @@ _NODES = "/api/v1/nodes"
 _ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
 _LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 _OWN_TAINTS = (pods.UNREACHABLE, "node.kubernetes.io/not-ready")
+_STATUS_TRIES = 3
+"""A connection may lead to the API server of the lost node."""
 _EVENT_EVERY = 600
 """Seconds in which the same is told of an object once."""
 log = logs.get("curve_csi.recovery")
@@ -88,11 +90,12 @@ class Objects:
         return True
 
     async def _set_status(self, pod: Pod, status: Manifest) -> None:
-        """Never raises: the node's volumes are not to wait for it."""
-        try:
-            await self._api.patch_status(_path(pod), pod.uid, status)
-        except CurveError as error:
-            log.warning("a pod's status was not set", namespace=pod.namespace, name=pod.name, reason=str(error))
+        """Never raises: the node's volumes are not to wait for it. So no later round comes back to this pod."""
+        for _ in range(_STATUS_TRIES):
+            try:
+                return await self._api.patch_status(_path(pod), pod.uid, status)
+            except CurveError as error:
+                log.warning("a pod's status was not set", namespace=pod.namespace, name=pod.name, reason=str(error))
 
     def _now(self) -> str:
         return datetime.fromtimestamp(self._clock.wall(), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

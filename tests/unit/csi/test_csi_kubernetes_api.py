@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+from collections import Counter
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -13,7 +14,10 @@ from aiohttp import test_utils, web
 
 from curve_csi import kubernetes_api
 from curve_csi.kubernetes_access import Access, of_account
+from curve_csi.recovery.objects import Objects
+from curve_csi.recovery.pods import Pod
 from curve_operator import tls
+from curve_storage.clock import SystemClock
 from curve_storage.errors import PermissionDenied, Unavailable
 
 
@@ -81,3 +85,25 @@ async def test_the_connection_that_worked_last_is_used_next() -> None:
         first, second = await api.get("/one"), await api.get("/one")
         await api.close()
     assert first == second and first in burst
+
+
+@pytest.mark.parametrize("refusals", [1, 100])
+async def test_the_end_of_a_jobs_pod_is_told_although_a_call_fails(refusals: int) -> None:
+    """Nobody looks at the pod again, and its Job would wait for it. The node's volumes do not wait for ever."""
+    told: list[str] = []
+    tried = Counter[str]()
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        for field in (await request.json()).get("status", {}):
+            tried[field] += 1
+            if tried[field] <= refusals:
+                return web.Response(status=503)
+            told.append(field)
+        return web.json_response({})
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = kubernetes_api.Api(plain(server.port))
+        objects = Objects(api, {"block": "block.example"}, SystemClock())
+        deleted = await objects.delete_pod(Pod("default", "batch", "uid", job=True), force=True)
+        await objects.close()
+    assert deleted and told == (["conditions", "phase"] if refusals == 1 else [])
