@@ -215,7 +215,8 @@ def _started(metaservers: Sequence[Slot], observed: Observed) -> list[Slot]:
 def _in_use(observed: Observed) -> int:
     if not observed.mds.known:
         return int(observed.status.get("filesystemsInUse") or 0)
-    return len(set(observed.mds.filesystems) - {item.name for item in observed.filesystems if not item.in_use})
+    by_hand = set(observed.mds.filesystems) - {item.name for item in observed.filesystems}
+    return len(by_hand) + sum(bool(item.in_use) for item in observed.filesystems)  # also those that the MDS has lost
 
 
 def _disks(

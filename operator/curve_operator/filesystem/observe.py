@@ -14,7 +14,7 @@ from curve_operator.cluster.observe import node_of
 from curve_operator.cluster.reconcile import cluster_named
 from curve_operator.filesystem.seen import Answers, Record, Seen, made_for
 from curve_operator.filesystem.settings import Wanted
-from curve_operator.filesystem.volume_calls import with_volume
+from curve_operator.filesystem.volume_calls import with_findings, with_volume
 from curve_operator.interpret import interpret
 from curve_operator.kube import Kube
 from curve_operator.mds_view import MdsConnection
@@ -136,9 +136,11 @@ async def _ask(kube: Kube, cluster: Cluster, wanted: Wanted, seen: Seen) -> Answ
         resources = await kube.list_known(names.FILESYSTEM_KIND, wanted.namespace)
         sharing = [each for each in sharing if each.name not in {item["metadata"]["name"] for item in resources}]
     answers = Answers(cluster_id=cluster_id, record=record, sharing=tuple(sharing))
-    if wanted.spec.s3 is None and wanted.spec.object_server.storage_class_name is None:
+    if wanted.spec.s3 is None:
         try:
-            answers = await with_volume(cluster.mds, answers, wanted.name, int(seen.status.get("volumeId") or 0))
+            answers = await with_findings(cluster.mds, answers)
+            if wanted.spec.object_server.storage_class_name is None:
+                answers = await with_volume(cluster.mds, answers, wanted.name, int(seen.status.get("volumeId") or 0))
         except CurveError as error:
             return Answers(error=f"the MDS does not answer: {error}")
     if record is None or record.store != wanted.store or record.state != "ready":

@@ -28,26 +28,23 @@ def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
         deletion.plan_blocked(wanted, found, plan)
     refusal = _refusal(wanted, seen)
     plan.findings.append(refusal or Finding("Accepted", True, "Valid"))
+    leaving = bool(seen.cluster_resource and seen.cluster_resource["metadata"].get("deletionTimestamp"))
     if refusal is not None:
-        if seen.forgotten and seen.on_volume and seen.volume and seen.cluster and started and not wanted.paused:
-            plan_pair(wanted, seen.cluster, seen, now, plan)  # who adopts the file system asks its store
+        own = wanted.spec.s3 is None and refusal.reason == "Lost" and seen.forgotten and (seen.volume or seen.claim)
+        if own and not wanted.paused and (started or not leaving):
+            # who adopts the file system asks its store; who gives it up deletes the resource, and the store with it
+            _plan_store(wanted, seen, now, plan)
         return plan
     if wanted.paused:
         plan.wait(f"annotation {names.ANNOTATION_PAUSE} to be removed: nothing is changed meanwhile")
         return plan
     silent = seen.answers.error
-    if not started and seen.cluster_resource and seen.cluster_resource["metadata"].get("deletionTimestamp"):
+    if not started and leaving:
         silent = f"cluster {wanted.spec.cluster_name} is being deleted"
     _tell(plan, Finding("ClusterReady", not silent, "NotReady" if silent else "Answers", silent))
     if seen.cluster is None or (silent and not started):
         return plan
-    if not started:
-        finalizers = (*seen.finalizers, names.FILESYSTEM_FINALIZER)
-        plan.add(SetFinalizers(finalizers, "deletion must ask first whether it holds anything"))
-    if seen.on_volume:
-        told = plan_pair(wanted, seen.cluster, seen, now, plan)
-    else:
-        told = plan_store(wanted, seen.cluster, seen, plan) if wanted.spec.s3 is None else None
+    told = _plan_store(wanted, seen, now, plan)
     wrong = None if told is None or told.ok else told
     record = seen.own(wanted.store)
     made = record is not None and record.state == "ready"
@@ -65,6 +62,16 @@ def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
         plan.calls.append(Create(wanted.name, wanted.store, seen.options, "it does not exist yet"))
         plan.wait("the file system to be made")
     return plan
+
+
+def _plan_store(wanted: Wanted, seen: Seen, now: datetime, plan: FilesystemPlan) -> Finding | None:
+    assert seen.cluster is not None
+    if names.FILESYSTEM_FINALIZER not in seen.finalizers:
+        finalizers = (*seen.finalizers, names.FILESYSTEM_FINALIZER)
+        plan.add(SetFinalizers(finalizers, "deletion must ask first whether it holds anything"))
+    if seen.on_volume:
+        return plan_pair(wanted, seen.cluster, seen, now, plan)
+    return plan_store(wanted, seen.cluster, seen, plan) if wanted.spec.s3 is None else None
 
 
 def _tell(plan: FilesystemPlan, finding: Finding) -> None:

@@ -14,6 +14,8 @@ from curve_storage.files.model import Usage
 
 DELETED = "deleted"
 """In the place of a file system's id on its store's claim or volume, before the operator has the MDS forget it."""
+UNKNOWN = "unknown"
+"""In its place on a volume that a restore has found, until the file system is adopted."""
 
 
 def made_for(claim: Manifest | None) -> str:
@@ -52,6 +54,11 @@ class Volume:
     holder: str = ""
     recycled: bool = False
 
+    @property
+    def content(self) -> str:
+        """`data`; one that has lost its labels is not blank for that."""
+        return self.data or ("" if self.store_of else UNKNOWN)
+
 
 @dataclass(frozen=True)
 class Answers:
@@ -59,7 +66,7 @@ class Answers:
 
     record: of this name, whatever its store. sharing: those in its store that are no CurveFilesystem themselves.
     options: of its store, as the MDS has them. volume: at the path of its store's, whosever it is.
-    While there is none: stray, the one that was there; found and found_filesystems, ids that a restore has found."""
+    stray: while there is none, the one that was there. found and found_filesystems: ids that a restore has found."""
 
     error: str = ""
     cluster_id: str = ""
@@ -162,7 +169,7 @@ class Seen(OfResource):
         if self.on_volume:
             stray = self.answers.stray
             volume = self.volume or (stray if stray and not stray.recycled else None)
-            mark = volume.data if volume else None
+            mark = volume.content if volume else None
         else:
             mark = data_of(self.claim) if self.claim else None
         return mark is not None and (mark or self.status.get("id") or DELETED) != DELETED

@@ -43,7 +43,7 @@ def plan_volume(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemP
         )
     if volume.store_of != wanted.name:
         if size <= volume.size:  # one that was found ends with its last data: no server may see it so
-            plan.calls.append(MarkVolume(wanted.name, volume.id, volume.data, "a restore has lost its labels"))
+            plan.calls.append(MarkVolume(wanted.name, volume.id, volume.content, "a restore has lost its labels"))
         return _wrong("Starting", f"volume {path} is being taken back")
     return None
 

@@ -27,10 +27,14 @@ async def with_volume(mds: MdsClient, answers: Answers, name: str, known: int) -
     else:
         recycled = (await mds.namespace.ListRecycleBin(pb.ListRecycleBinRequest())).entries
         stray = max((each for each in recycled if each.original_path == path), key=lambda e: e.deleted_ms, default=None)
+    return replace(answers, stray=_volume(stray) if stray and stray.status != pb.VOLUME_STATUS_DELETING else None)
+
+
+async def with_findings(mds: MdsClient, answers: Answers) -> Answers:
+    """Of a restore. Raises CurveError."""
     findings = (await mds.metadata.GetState(metadata_pb2.Empty())).findings
     return replace(
         answers,
-        stray=_volume(stray) if stray and stray.status != pb.VOLUME_STATUS_DELETING else None,
         found=tuple(each.id for each in findings if each.kind == "volume_found"),
         found_filesystems=tuple(each.id for each in findings if each.kind == "filesystem_found"),
     )

@@ -228,6 +228,12 @@ class TestDeletion:
         files.filesystems = (FilesystemView("shared", in_use),)
         assert not files.step().actions and files.status().message.endswith(words)
 
+    def test_data_that_the_mds_has_forgotten_count_for_the_api_server(self, files: Any) -> None:
+        serving(files, volumes=1, filesystems=())
+        files.filesystems = (FilesystemView("shared", "its store may hold its files"),)
+        files.step()
+        assert files.status().filesystems_in_use == 1
+
     def test_a_confirmed_one_leaves_file_systems_with_data_to_the_next_cluster(self, files: Any) -> None:
         files.filesystems = (FilesystemView("shared", "it holds 3 files"),)
         files.resource["metadata"]["annotations"] = {names.ANNOTATION_CONFIRM: "demo"}

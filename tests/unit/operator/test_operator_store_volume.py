@@ -180,7 +180,35 @@ def test_a_volume_of_somebody_else_is_neither_used_nor_deleted_unless_it_is_name
     assert not calls(place) and place.released()
 
 
+def test_a_found_volume_gets_no_empty_file_system_in_place_of_the_found_one() -> None:
+    place = Place({})
+    place.resource["metadata"]["annotations"] = {names.ANNOTATION_STORE_VOLUME: "7"}
+    place.answers = replace(NOTHING, volume=Volume(7, PATH, 10 * GiB))
+    (mark,) = place.step().calls
+    assert isinstance(mark, MarkVolume) and place.status.in_use
+    place.answers = replace(NOTHING, volume=replace(NEW, data=mark.data))
+    place.step()
+    run(place)
+    assert not calls(place) and "adopt it" in place.status.message and place.status.in_use
+    place.answers = replace(EMPTY, volume=place.answers.volume)
+    assert calls(place) == [MarkVolume] and place.status.phase == "Ready"
+
+
+def test_a_new_resource_serves_data_that_the_mds_has_forgotten_and_can_delete_them() -> None:
+    """Who adopts the file system asks its store; who wants an empty one has been told to delete the resource."""
+    place = Place({})
+    place.answers = replace(NOTHING, volume=VOLUME)
+    assert not calls(place) and place.status.phase == "Failed" and PAIR in place.objects
+    place.delete(confirmed=True)
+    assert not calls(place) and calls(place) == [RemoveVolume]
+
+
 class TestDeletion:
+    def test_file_systems_that_a_restore_has_found_may_be_dedicated_claims(self, made: Place) -> None:
+        made.answers = replace(made.answers, found_filesystems=(6,))
+        made.delete()
+        assert not calls(made) and "a restore has found" in made.status.in_use
+
     def test_the_file_system_then_the_pods_then_the_volume(self, made: Place) -> None:
         made.delete()
         made.pods = (pod(1),)
