@@ -66,7 +66,7 @@ class Answers:
 
     record: of this name, whatever its store. sharing: those in its store that are no CurveFilesystem themselves.
     options: of its store, as the MDS has them. volume: at the path of its store's, whosever it is.
-    stray: while there is none, the one that was there. found and found_filesystems: ids that a restore has found."""
+    stray: the one that was there, and is no longer. found and found_filesystems: ids that a restore has found."""
 
     error: str = ""
     cluster_id: str = ""

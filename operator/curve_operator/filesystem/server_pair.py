@@ -31,7 +31,7 @@ def plan_pair(wanted: Wanted, cluster: Settings, seen: Seen, now: datetime, plan
     if wrong is not None:
         return wrong
     name, labels = names.store_name(wanted.name), names.store_labels(cluster.name, wanted.name)
-    config = configuration(wanted, cluster)
+    config = configuration(wanted, cluster, seen.volume.id if seen.volume else seen.status["volumeId"])
     service = {
         "apiVersion": "v1",
         "kind": "Service",
@@ -57,10 +57,11 @@ def plan_pair(wanted: Wanted, cluster: Settings, seen: Seen, now: datetime, plan
     return Finding("StoreReady", True, MISSING, text)
 
 
-def configuration(wanted: Wanted, cluster: Settings) -> str:
-    """Each pod's environment overrides `advertise`."""
+def configuration(wanted: Wanted, cluster: Settings, volume_id: int) -> str:
+    """With the id, since a restore may put an earlier volume at the path. Each pod's environment overrides `advertise`."""
     volume = {
         "path": names.store_volume(wanted.name),
+        "id": volume_id,
         "mds": cluster.mds_addresses,
         "service": wanted.service,
     }

@@ -21,12 +21,14 @@ def plan_volume(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemP
         )
         return _wrong("NoVolumes", text)
     if answers.error:
-        running = seen.get("Deployment", names.store_name(wanted.name)) is not None
+        running = seen.get("Deployment", names.store_name(wanted.name)) and seen.status.get("volumeId")
         return None if running else _wrong("Starting", f"volume {path} waits for the cluster")
     size = -(-parse_size(wanted.spec.object_server.size) // GiB) * GiB
     if answers.volume is None:
         return _plan_missing(wanted, seen, size, plan)
     volume = seen.volume
+    if volume is None and answers.stray is not None:
+        return _wrong("VolumeLost", whereabouts(wanted, seen))
     if volume is None:
         text = (
             f"{path} is not known as this file system's volume: rename it, or give the file system another name. If it "
@@ -57,13 +59,18 @@ def whereabouts(wanted: Wanted, seen: Seen) -> str:
             f"PersistentVolumeClaim {names.store_claim(wanted.name)}; if a restore has found them (curve metadata "
             f"status): curve metadata adopt ID {path}; else delete this resource"
         )
+    first = f"rename the other volume at {path}, then " if seen.answers.volume else ""
     if stray.recycled:
+        which = stray.id if first else path
         return (
-            f"volume {path} with the file system's data was deleted. Before it is purged: curve volume recover {path}"
+            f"volume {path} with the file system's data was deleted. Before it is purged: "
+            f"{first}curve volume recover {which}"
         )
     if stray.id in seen.answers.found:
-        return f"a restore has found the volume with the file system's data: curve metadata adopt {stray.id} {path}"
-    return f"the volume with the file system's data is at {stray.path}: curve volume rename {stray.path} {path}"
+        return (
+            f"a restore has found the volume with the file system's data: {first}curve metadata adopt {stray.id} {path}"
+        )
+    return f"the volume with the file system's data is at {stray.path}: {first}curve volume rename {stray.path} {path}"
 
 
 def _plan_missing(wanted: Wanted, seen: Seen, size: int, plan: FilesystemPlan) -> Finding:

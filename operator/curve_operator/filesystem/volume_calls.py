@@ -21,7 +21,9 @@ async def with_volume(mds: MdsClient, answers: Answers, name: str, known: int) -
     """name: of the file system. known: the id that its volume had, or 0. Raises CurveError."""
     path = names.store_volume(name)
     if volume := await _get(mds, pb.VolumeRef(path=path)):
-        return replace(answers, volume=_volume(volume))
+        answers = replace(answers, volume=_volume(volume))
+        if known in (0, volume.id):
+            return answers
     if known:
         stray = await _get(mds, pb.VolumeRef(id=known))
     else:

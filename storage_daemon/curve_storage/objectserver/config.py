@@ -11,6 +11,7 @@ from curve_storage.config import ConfigModel, TlsFiles
 
 class VolumeConfig(ConfigModel):
     path: str = Field(pattern="^/.", description="of a volume with the label `object-store`, blank at first")
+    id: int = Field(default=0, ge=0, description="of that volume; if given, no other is taken, whatever has its path")
     mds: list[str] = Field(min_length=1, description="host:port of the MDS members")
     service: str = Field(
         pattern=r".:\d+$", description="host:port that leads each new connection to any of this volume's servers"

@@ -15,6 +15,7 @@ from curve_storage.objectserver.config import ObjectServerConfig, VolumeConfig
 from curve_storage.objectserver.disk import Disk
 from curve_storage.objectserver.holder import Holder
 from curve_storage.objectserver.service import ObjectService, Place
+from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica.cluster_token import ClusterToken
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
@@ -79,7 +80,8 @@ class ObjectServer:
         self._closing.push_async_callback(cluster.close)
         peers = cluster.channels(bytes if keyring is None else ClusterToken(keyring, cluster.clock))
         self._closing.push_async_callback(peers.close)
-        return Holder(cluster, peers, path=volume.path, address=self._config.advertise, service=volume.service)
+        reference = pb.VolumeRef(path=volume.path, id=volume.id)
+        return Holder(cluster, peers, volume=reference, address=self._config.advertise, service=volume.service)
 
     async def hand_over(self) -> None:
         """Before `stop`, so that no client has to wait."""

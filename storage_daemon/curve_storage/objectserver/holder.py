@@ -51,11 +51,13 @@ class _Tenure:
 class Holder:
     """Implements service.Place. peers: present a cluster token. address: of this server; service: of any of them."""
 
-    def __init__(self, cluster: Cluster, peers: ChannelPool, *, path: str, address: str, service: str) -> None:
+    def __init__(
+        self, cluster: Cluster, peers: ChannelPool, *, volume: pb.VolumeRef, address: str, service: str
+    ) -> None:
         self.name = protocol.holder_name(address, secrets.token_hex(4))
         self._cluster = cluster
         self._peers = peers
-        self._volume = pb.VolumeRef(path=path)
+        self._volume = volume
         self._service = service
         self._tenure: _Tenure | None = None
         self._search: asyncio.Task[_Tenure] | None = None

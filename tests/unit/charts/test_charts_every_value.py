@@ -168,7 +168,7 @@ def test_operator_daemons_and_drivers_accept_what_a_cluster_is_given() -> None:
                 wanted, of = read(item), interpret(cluster, default_image="i")
                 for text in (
                     object_server.configuration(wanted, of, {"data": "/d"}),
-                    server_pair.configuration(wanted, of),
+                    server_pair.configuration(wanted, of, 7),
                 ):
                     parse(ObjectServerConfig, yaml.safe_load(text), where="the object server's file")
             elif item["kind"] == "StorageClass":

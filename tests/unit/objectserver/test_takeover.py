@@ -45,6 +45,7 @@ class Mds:
 
     async def AttachVolume(self, request: Any, timeout: float) -> Any:
         rig = self._rig
+        assert request.volume.id == 7, "another volume may have its path"
         if rig.attached:
             raise InUse("it is attached")
         rig.attached, rig.epoch, rig.blocks.fenced = request.node, rig.epoch + 1, True
@@ -69,7 +70,7 @@ class Rig:
         self.pools: list[ChannelPool] = []
 
     async def start(self, address: str) -> None:
-        volume = VolumeConfig(path="/store", mds=["mds:1"], service=self.second)
+        volume = VolumeConfig(path="/store", id=7, mds=["mds:1"], service=self.second)
         config = ObjectServerConfig(volume=volume, listen=address, advertise=address, http="127.0.0.1:0")
         mds: Any = Mds(self, address)
         self.servers[address] = ObjectServer(config, lambda client: Cluster(client, mds=mds))

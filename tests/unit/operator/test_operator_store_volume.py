@@ -7,6 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+import yaml
 from filesystem_place import CLAIM, EMPTY, POD, RECORD, START, Place
 from plan_view import applied
 
@@ -128,6 +129,19 @@ def test_the_one_that_stands_by_moves_to_a_new_node(
     made.objects["Pod", "p2"] = made.pods[1]
     made.step()
     assert (("Pod", "p2") not in made.objects) == moves
+
+
+@pytest.mark.parametrize("record", [RECORD, None])
+def test_an_earlier_volume_that_a_restore_has_put_at_its_path_is_not_served(made: Place, record: Any) -> None:
+    before = made.objects["ConfigMap", PAIR[1]]["data"]
+    assert yaml.safe_load(before["objectserver.yaml"])["volume"]["id"] == VOLUME.id
+    stray = replace(VOLUME, path="/lost+found/7")
+    made.answers = replace(EMPTY, record=record, volume=replace(VOLUME, id=3, data="2"), stray=stray, found=(7,))
+    assert not calls(made) and f"rename the other volume at {PATH}" in made.status.message
+    made.answers = Answers(error="silence")
+    assert not made.step().actions
+    del made.resource["status"]
+    assert not made.step().actions
 
 
 @pytest.mark.parametrize("record", [RECORD, None])
