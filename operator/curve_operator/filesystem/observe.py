@@ -82,7 +82,7 @@ async def observe(kube: Kube, mds: MdsConnection, wanted: Wanted, resource: Mapp
         seen = replace(seen, options=wanted.options(secret))
     except CurveError as error:
         seen = replace(seen, options=None, options_error=str(error))
-    if seen.shared_node:
+    if seen.on_volume and seen.only_node:
         nodes = await kube.list("v1", "Node", keep=lambda item: {"node": node_of(item)})
         daemons = await kube.list("apps/v1", "StatefulSet", namespace, names.selector(cluster_name), keep=_metadata)
         seen = replace(seen, nodes=[item["node"] for item in nodes], daemons=daemons)

@@ -88,7 +88,7 @@ class Seen(OfResource):
 
     objects: of the store by (kind, name), its claim too. options: that the store shall have; None: `options_error`.
     persistent_volumes: that lie in this file system (deletion only).
-    nodes, and the cluster's daemons (their metadata): only with a `shared_node`."""
+    nodes, and the cluster's daemons (their metadata): only with an `only_node`."""
 
     cluster_resource: Manifest | None
     cluster: Settings | None
@@ -155,10 +155,15 @@ class Seen(OfResource):
         )
 
     @property
-    def shared_node(self) -> str:
-        """The one that both of two pods are on; '' when there is none."""
-        nodes = [str((pod.get("spec") or {}).get("nodeName") or "") for pod in self.pods]
-        return nodes[0] if len(nodes) == 2 and nodes[0] == nodes[1] else ""
+    def live_pods(self) -> list[Manifest]:
+        """Those of a Deployment that their node has ended, as at its shutdown, stay listed."""
+        return [pod for pod in self.pods if (pod.get("status") or {}).get("phase") not in ("Succeeded", "Failed")]
+
+    @property
+    def only_node(self) -> str:
+        """The one that all pods are on that have a node; '' when there is none."""
+        nodes = {str(node) for pod in self.live_pods if (node := (pod.get("spec") or {}).get("nodeName"))}
+        return nodes.pop() if len(nodes) == 1 else ""
 
     @property
     def forgotten(self) -> bool:

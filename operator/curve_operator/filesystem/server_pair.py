@@ -14,6 +14,7 @@ from curve_operator.filesystem.settings import PORT, Wanted
 from curve_operator.filesystem.store_volume import plan_volume
 from curve_operator.manifests import Manifest
 from curve_operator.observed import is_up, ready_replicas, ready_since, trouble
+from curve_operator.placement import Node
 from curve_operator.roles.base import MISSING
 from curve_operator.rollout import keep, roll
 from curve_operator.settings import PodOptions, Settings
@@ -23,6 +24,8 @@ REQUESTS = {"requests": {"cpu": "100m", "memory": "192Mi"}}
 LOST_AFTER = 30
 """Seconds that a pod stays on a node that does not answer. Its successor is safe at any time: the MDS fences."""
 _LOST = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
+_PASSING = "node.kubernetes.io/"
+"""Taints by which Kubernetes tells a node's state."""
 
 
 def plan_pair(wanted: Wanted, cluster: Settings, seen: Seen, now: datetime, plan: FilesystemPlan) -> Finding | None:
@@ -38,18 +41,23 @@ def plan_pair(wanted: Wanted, cluster: Settings, seen: Seen, now: datetime, plan
         "metadata": {"name": name, "labels": labels},
         "spec": {"selector": labels, "ports": [{"name": "data", "port": PORT, "targetPort": PORT, "protocol": "TCP"}]},
     }
-    budget = manifests.render(
-        cluster, "disruption.yaml.j2", name=name, labels=labels, selector={"matchLabels": labels}, away=1
-    )
-    keep(plan, [object_server.files(wanted, cluster, config), manifests.complete(cluster, service), budget], seen.get)
     pods, gate = object_server.pod_options(wanted, seen), object_server.gate(cluster, seen)
+    away = PODS if _confined(seen, pods) else 1
+    budget = manifests.render(
+        cluster, "disruption.yaml.j2", name=name, labels=labels, selector={"matchLabels": labels}, away=away
+    )
+    budget["spec"]["unhealthyPodEvictionPolicy"] = "AlwaysAllow"  # else two that cannot start would stop every drain
+    keep(plan, [object_server.files(wanted, cluster, config), manifests.complete(cluster, service), budget], seen.get)
     workload = _workload(wanted, cluster, pods, config)
     if roll(plan, "object server", [workload], lambda each: seen.get("Deployment", each), gate=gate) and not gate:
         _plan_spread(seen, pods, now, plan)
     ready = ready_replicas(seen.get("Deployment", name))
+    staying = (pod for pod in seen.live_pods if not pod["metadata"].get("deletionTimestamp"))
+    why = next((f" ({pod['metadata']['name']}: {text})" for pod in staying if (text := trouble(pod))), "")
     if ready >= PODS:
+        if why:
+            plan.notes.append(f"the earlier object servers serve on: a new one does not run{why}")
         return None
-    why = next((f" ({pod['metadata']['name']}: {text})" for pod in seen.pods if (text := trouble(pod))), "")
     if not ready:
         return Finding("StoreReady", False, "NotReady", f"no pod of Deployment {name} is ready{why}")
     text = f"{ready}/{PODS} object servers ready: none could take over{why}"
@@ -58,7 +66,7 @@ def plan_pair(wanted: Wanted, cluster: Settings, seen: Seen, now: datetime, plan
 
 
 def configuration(wanted: Wanted, cluster: Settings, volume_id: int) -> str:
-    """With the id, since a restore may put an earlier volume at the path. Each pod's environment overrides `advertise`."""
+    """The id: a restore may put an earlier volume at the path. Each pod's environment overrides `advertise`."""
     volume = {
         "path": names.store_volume(wanted.name),
         "id": volume_id,
@@ -68,14 +76,24 @@ def configuration(wanted: Wanted, cluster: Settings, volume_id: int) -> str:
     return object_server.configuration(wanted, cluster, {"volume": volume, "advertise": f"127.0.0.1:{PORT}"})
 
 
+def _confined(seen: Seen, options: PodOptions) -> bool:
+    """To one node, also when all others are back and uncordoned: its drain would wait for a successor for ever."""
+    mended = (
+        Node(node.name, node.labels, tuple(each for each in node.taints if not each["key"].startswith(_PASSING)))
+        for node in seen.nodes
+        if node.name != seen.only_node
+    )
+    return bool(seen.only_node and seen.nodes) and not any(mds_spread.admits(node, options) for node in mended)
+
+
 def _plan_spread(seen: Seen, options: PodOptions, now: datetime, plan: FilesystemPlan) -> None:
     """As for the MDS: the one that does not hold the volume leaves a node that both are on."""
     holder = seen.volume.holder if seen.volume else ""
-    others = [pod for pod in seen.pods if (pod.get("status") or {}).get("podIP") != _host(holder)]
-    steady = sum(is_up(pod) and now - (ready_since(pod) or now) >= mds_spread.PACE for pod in seen.pods)
-    if not seen.shared_node or steady != PODS or len(others) != 1:
+    others = [pod for pod in seen.live_pods if (pod.get("status") or {}).get("podIP") != _host(holder)]
+    steady = sum(is_up(pod) and now - (ready_since(pod) or now) >= mds_spread.PACE for pod in seen.live_pods)
+    if not seen.only_node or steady != PODS or len(others) != 1:
         return
-    free = [node for node in seen.nodes if node.name != seen.shared_node and mds_spread.admits(node, options)]
+    free = [node for node in seen.nodes if node.name != seen.only_node and mds_spread.admits(node, options)]
     metadata = others[0]["metadata"]
     if free and mds_spread.may_move(metadata, options, mds_spread.latest_arrival(free, seen.daemons, now), now):
         why = f"{metadata['name']} shares its node with the other object server, and {free[0].name} has none"

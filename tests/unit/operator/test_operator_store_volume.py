@@ -22,6 +22,7 @@ PATH = "/object-stores/shared"
 NEW = Volume(7, PATH, 10 * GiB, "shared")
 VOLUME = replace(NEW, data="5", holder="objects@10.0.0.1:6900/ab")
 NOTHING = Answers(cluster_id="c-1")
+HERE = {"stores": "here"}
 
 
 def run(place: Place, ready: int = 2) -> None:
@@ -129,6 +130,40 @@ def test_the_one_that_stands_by_moves_to_a_new_node(
     made.objects["Pod", "p2"] = made.pods[1]
     made.step()
     assert (("Pod", "p2") not in made.objects) == moves
+
+
+def test_pods_that_a_shutdown_has_left_listed_do_not_count(made: Place) -> None:
+    ended = pod(3, "n1") | {"status": {"phase": "Succeeded"}}
+    made.now, made.pods = START + timedelta(minutes=5), (pod(1), pod(2), ended)
+    made.nodes = (Node("n0", {}), Node("n1", {}, ready_since=START + timedelta(minutes=1)))
+    made.objects["Pod", "p2"] = made.pods[1]
+    made.step()
+    assert ("Pod", "p2") not in made.objects
+
+
+@pytest.mark.parametrize("second", ["n0", ""])
+@pytest.mark.parametrize(
+    ("others", "away"),
+    [
+        ((), 2),
+        ((Node("n1", {}),), 2),
+        ((Node("n1", HERE, ({"key": "gpu", "effect": "NoSchedule"},)),), 2),
+        ((Node("n1", HERE, ({"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"},), True, False),), 1),
+    ],
+)
+def test_a_drain_of_the_only_node_for_them_ends(made: Place, second: str, others: tuple[Node, ...], away: int) -> None:
+    made.resource["spec"] = {"objectServer": {"placement": {"nodeSelector": HERE}}}
+    made.pods, made.nodes = (pod(1), pod(2, second)), (Node("n0", HERE, unschedulable=True), *others)
+    made.step()
+    budget = made.objects["PodDisruptionBudget", PAIR[1]]["spec"]
+    assert (budget["maxUnavailable"], budget["unhealthyPodEvictionPolicy"]) == (away, "AlwaysAllow")
+
+
+def test_a_rollout_that_stands_still_is_told(made: Place) -> None:
+    waiting = {"name": "objectserver", "state": {"waiting": {"reason": "ImagePullBackOff"}}}
+    made.pods = (pod(1), pod(2, "n1"), pod(3) | {"status": {"containerStatuses": [waiting]}})
+    made.step()
+    assert made.status.phase == "Ready" and "ImagePullBackOff" in "".join(made.status.notes)
 
 
 @pytest.mark.parametrize("record", [RECORD, None])
