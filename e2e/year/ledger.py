@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, order=True)
 class Note:
-    """at: seconds of the machine's clock. word: found (the newest record at a start), acknowledged (after `seconds`),
-    ended (in order, when its pod was told to), failed (`text`)."""
+    """at: seconds of the machine's clock. word: found (the newest record at a start), acknowledged (after a round of
+    `seconds`, whose slowest step took `text`), ended (in order, when its pod was told to), failed (`text`)."""
 
     at: float
     word: str
@@ -21,7 +21,7 @@ class Note:
 @dataclass(frozen=True)
 class Wait:
     """moved: its pod ended in order at `begin`, and its successor's first write was acknowledged at `end`. Otherwise a
-    stall: a write and its reads, or all from the last sign of a pod that died until that first write."""
+    stall: a step of I/O, or all from the last sign of a pod that died until that first write."""
 
     begin: float
     end: float
@@ -47,7 +47,8 @@ def losses(notes: Sequence[Note]) -> list[str]:
     return found
 
 
-def waits(notes: Sequence[Note]) -> list[Wait]:
+def waits(notes: Sequence[Note], *, rounds: bool = False) -> list[Wait]:
+    """rounds: all steps of a write and its reads count as one."""
     found: list[Wait] = []
     before: Note | None = None
     started = False
@@ -57,7 +58,7 @@ def waits(notes: Sequence[Note]) -> list[Wait]:
         elif note.word == "acknowledged":
             if started and before is not None:
                 found.append(Wait(before.at, note.at, moved=before.word == "ended"))
-            found.append(Wait(note.at - note.seconds, note.at))
+            found.append(Wait(note.at - (note.seconds if rounds else float(note.text)), note.at))
             before, started = note, False
         elif note.word == "ended" and not started:
             before = note

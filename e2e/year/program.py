@@ -2,7 +2,7 @@
 
 In each folder it writes numbered records into a ring, each synced, and reads earlier ones back; in a shared folder also
 those of the pod OTHER. What it finds at its start and what is acknowledged go to the node's own disk, as lines
-`TIME WORD NUMBER SECONDS` (see `ledger`).
+`TIME WORD NUMBER SECONDS TEXT` (see `ledger`).
 """
 
 from __future__ import annotations
@@ -29,6 +29,19 @@ def record(name: str, number: int, size: int) -> bytes:
     return number.to_bytes(8) + random.Random(f"{name}{number}").randbytes(size - 8)
 
 
+class Stopwatch:
+    """Of one round. longest: seconds of its slowest step, which is one call of I/O, or a few that belong together."""
+
+    def __init__(self) -> None:
+        self.began = self._last = time.monotonic()
+        self.longest = 0.0
+
+    def step(self) -> None:
+        """One has ended, and the next begins: no time is left out."""
+        before, self._last = self._last, time.monotonic()
+        self.longest = max(self.longest, self._last - before)
+
+
 class Blocks:
     """One file on a volume, past the page cache."""
 
@@ -41,10 +54,11 @@ class Blocks:
         os.fsync(self._file)
         self._buffer = mmap.mmap(-1, BLOCK)
 
-    def put(self, number: int) -> None:
+    def put(self, number: int, watch: Stopwatch) -> None:
         self._buffer[:] = record(self._name, number, BLOCK)
         os.pwrite(self._file, self._buffer, number % SLOTS * STRIDE)
         os.fdatasync(self._file)
+        watch.step()
 
     def get(self, slot: int) -> int:
         """The number of its record, 0 when there is none."""
@@ -67,16 +81,19 @@ class Files:
     def _record(self, number: int) -> bytes:
         return record(self._name, number, FILE_SIZES[number % len(FILE_SIZES)])
 
-    def put(self, number: int) -> None:
+    def put(self, number: int, watch: Stopwatch) -> None:
         self._folder.mkdir(exist_ok=True)
         with (self._folder / "new").open("wb") as file:
+            watch.step()
             file.write(self._record(number))
             file.flush()
             os.fsync(file.fileno())
+        watch.step()
         (self._folder / "new").rename(self._folder / str(number % SLOTS))
         folder = os.open(self._folder, os.O_RDONLY)
         os.fsync(folder)
         os.close(folder)
+        watch.step()
 
     def get(self, slot: int) -> int:
         try:
@@ -108,13 +125,15 @@ def work(name: str, other: str, kind: str, folder: Path, stop: threading.Event) 
             check(number, slot, last)
         note("found", last)
         while not stop.is_set():
-            began, slot = time.monotonic(), random.randrange(SLOTS)
+            watch, slot = Stopwatch(), random.randrange(SLOTS)
             last += 1
-            ring.put(last)
+            ring.put(last, watch)
             check(ring.get(slot), slot, last)
+            watch.step()
             if kind != "block":
                 Files(folder, other).get(slot)
-            note("acknowledged", last, time.monotonic() - began)
+                watch.step()
+            note("acknowledged", last, time.monotonic() - watch.began, f"{watch.longest:.3f}")
             stop.wait(ring.pause)
         note("ended", last)
     except (AssertionError, OSError) as error:

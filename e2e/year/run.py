@@ -14,11 +14,13 @@ from e2e.year.site import Site
 
 @dataclass(frozen=True)
 class Row:
-    """All in seconds. stalls: kind of load → its longest. move: the longest time without a pod that was evicted."""
+    """All in seconds. stalls: kind of load → its longest; rounds: → the longest write with all its reads. move: the
+    longest time without a pod that was evicted."""
 
     event: Event
     took: float
     stalls: Mapping[str, float]
+    rounds: Mapping[str, float]
     move: float
 
     @property
@@ -27,12 +29,12 @@ class Row:
 
 
 def head(kinds: Sequence[str]) -> str:
-    columns = "".join(f"{kind:>9}" for kind in kinds)
-    return f"{'longest stall in seconds':<34}{columns}{'goal':>7}{'pod moved':>11}{'took':>7}"
+    columns = "".join(f"{kind:>13}" for kind in kinds)
+    return f"{'longest stall (round) in seconds':<34}{columns}{'goal':>7}{'pod moved':>11}{'took':>7}"
 
 
 def line(row: Row) -> str:
-    stalls = "".join(f"{seconds:>9.1f}" for seconds in row.stalls.values())
+    stalls = "".join(f"{seconds:.1f} ({row.rounds[kind]:.1f})".rjust(13) for kind, seconds in row.stalls.items())
     move = f"{row.move:.1f}" if row.move else ""
     verdict = f"  MISSED: {', '.join(row.missed)}" if row.missed else ""
     return f"{row.event.title:<34}{stalls}{row.event.goal:>7.0f}{move:>11}{row.took:>7.0f}{verdict}"
@@ -47,10 +49,13 @@ def live_through(site: Site, event: Event, progress: Progress) -> Row:
         site.loads.await_writing()
     ended = time.time()
     waits: dict[str, list[ledger.Wait]] = {kind: [] for kind in site.loads.kinds}
+    whole: dict[str, list[ledger.Wait]] = {kind: [] for kind in site.loads.kinds}
     for (_, kind), notes in site.loads.notes().items():
         waits[kind] += ledger.waits(notes)
+        whole[kind] += ledger.waits(notes, rounds=True)
+    rounds = {kind: ledger.longest(own, began, ended) for kind, own in whole.items()}
     stalls = {kind: ledger.longest(own, began, ended) for kind, own in waits.items()}
-    row = Row(event, ended - began, stalls, ledger.longest(waits["block"], began, ended, moved=True))
+    row = Row(event, ended - began, stalls, rounds, ledger.longest(waits["block"], began, ended, moved=True))
     progress.say(line(row))
     return row
 

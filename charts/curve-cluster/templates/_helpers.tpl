@@ -1,5 +1,5 @@
 {{- define "curve-cluster.labels" -}}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 app.kubernetes.io/part-of: curve
 {{- end }}
 

@@ -23,6 +23,7 @@ from curve_storage.cli.filesystem import (
     store_options,
 )
 from curve_storage.cli.output import Column, Format, plain, show, show_rows, size
+from curve_storage.cli.volume import parse_labels
 from curve_storage.client import backups
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files import administration
@@ -177,10 +178,12 @@ def adopt(
     number: Annotated[int, typer.Argument(metavar="ID", min=1, help="Of a volume that was found.")],
     path: Annotated[str, typer.Argument(metavar="PATH", help="That it is to have.")],
     volume_size: Annotated[str, typer.Option("--size", help="That it had; empty: up to its last data.")] = "",
+    label: Annotated[list[str] | None, typer.Option("--label", help="That it had: KEY=VALUE, repeatable.")] = None,
     config: ConfigOption = None,
 ) -> None:
-    """Give a volume that a restore has found its path and size."""
+    """Give a volume that a restore has found its path, size and labels."""
     volume, wanted = mds_pb2.VolumeRef(id=number), parse_size(volume_size) if volume_size else 0
+    labels = parse_labels(label or [])
 
     async def work(cluster: Cluster) -> None:
         namespace = cluster.mds.namespace
@@ -191,6 +194,7 @@ def adopt(
             await namespace.CreateDirectory(mds_pb2.CreateDirectoryRequest(path=folder, create_parents=True))
         await namespace.RenameVolume(mds_pb2.RenameVolumeRequest(volume=volume, target_path=path))
         await namespace.ExtendVolume(mds_pb2.ExtendVolumeRequest(volume=volume, size=wanted))
+        await namespace.UpdateVolume(mds_pb2.UpdateVolumeRequest(volume=volume, labels=labels))
         await cluster.mds.metadata.Accept(pb.AcceptRequest(ids=[number], kind="volume_found"))
 
     on_cluster(config, work)

@@ -115,7 +115,8 @@ async def through_a_restore(files: Files, cluster: Cluster, backup: Path, folder
     ):
         assert line in said
     assert "restore_findings" in await reasons(cluster) and "LACK" not in said
-    await curve("metadata", "adopt", idle.volume_id, "/kept/idle", "--size", "4GiB")
+    await curve("metadata", "adopt", idle.volume_id, "/kept/idle", "--size", "4GiB", "--label", "object-store=f")
+    assert "object-store=f" in (await curve("volume", "show", "/kept/idle")).stdout
     await curve("metadata", "adopt-fs", newer.id, "newer", status=5)
     await curve("metadata", "adopt-fs", newer.id, "newer", "--prefix", newer.prefix)
     await curve("metadata", "accept")

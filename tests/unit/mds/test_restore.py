@@ -201,13 +201,16 @@ async def test_a_volume_that_was_released_since_can_be_attached_elsewhere(scene:
     await scene.term.attachments.attach("/a", 0, node="n2", read_only=False, force=False, timeout=1)
 
 
-async def test_an_attachment_that_nobody_claims_is_reported(scene: Scene) -> None:
+@pytest.mark.parametrize("of_a_store", [False, True])
+async def test_an_attachment_that_nobody_claims_is_reported(scene: Scene, of_a_store: bool) -> None:
+    """But object servers take their volume anew by themselves."""
     await scene.opened("/a")
+    await scene.term.namespace.update("/a", 0, throttle=None, labels={"object-store": "f" * of_a_store})
     backup = dict(scene.cluster.pairs)
     opened = await scene.opened("/a", node="n2")
     await scene.write(opened, 0, 0)
     await scene.restore(backup)
-    assert scene.found == [("attachment_lost", opened.entry.id)]
+    assert scene.found == ([] if of_a_store else [("attachment_lost", opened.entry.id)])
     assert not scene.term.namespace.find_volume("/a", 0).attached_node
 
 
