@@ -17,7 +17,7 @@ from e2e.mainjob import faults
 from e2e.mainjob.install import CLUSTER, NAMESPACE, disks, split
 from e2e.mainjob.workload import DEFAULT, Workload, claim, pod
 from e2e.year import settings
-from e2e.year.site import SMALL_DISK, Site
+from e2e.year.site import BUCKET, IN_S3, S3_ENDPOINT, SMALL_DISK, Site
 
 NODES = 3
 
@@ -165,6 +165,40 @@ def lose_node(site: Site) -> None:
     site.wait("the node is back, and has nothing left of its volumes", clean)
 
 
+def back_up(site: Site) -> None:
+    """On a schedule: into the bucket, then to a claim of a node's own disk, then no more."""
+    box, node, path = site.box, site.box.nodes()[0].name, "/var/lib/curve/backups"
+    folder = _on_machine(site, node, path)
+    folder.mkdir(exist_ok=True)
+    kind = {"accessModes": ["ReadWriteOnce"], "storageClassName": ""}
+    here = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
+    volume = {
+        "capacity": {"storage": "1Gi"},
+        "local": {"path": path},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [here]}},
+    }
+    wanted = {"resources": {"requests": {"storage": "1Gi"}}, "volumeName": "backups"}
+    named = {"name": "backups", "namespace": NAMESPACE}
+    box.apply(
+        {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "backups"}, "spec": kind | volume},
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": named, "spec": kind | wanted},
+    )
+    s3 = {"bucket": BUCKET, "path": "backups", "endpoint": S3_ENDPOINT, "secretRef": {"name": IN_S3}}
+    etcd = site.installation.values["curve-cluster"]["spec"].setdefault("etcd", {})
+
+    def until_one_is_in(where: Path, place: dict[str, Any]) -> None:
+        before = site.status().get("lastBackup")
+        etcd["backup"] = {"schedule": "* * * * *", **place}
+        site.installation.release("curve-cluster")
+        site.wait("a backup", lambda: site.status().get("lastBackup") != before and list(where.glob("*.db")))
+
+    until_one_is_in(box.places.box / "s3" / BUCKET / "backups", {"s3": s3})
+    until_one_is_in(folder, {"volumeClaim": "backups"})
+    del etcd["backup"]
+    site.installation.release("curve-cluster")
+    site.kubectl("delete", "pvc/backups", "pv/backups")
+
+
 def restore(site: Site) -> None:
     """Every member of etcd loses its data, after a volume was made that the backup does not know."""
     box, work, file = site.box, Workload(site.box), site.box.places.box / "metadata.backup"
@@ -211,6 +245,7 @@ EVENTS = (
     Event("replace-disk", "replace a disk", replace_disk),
     Event("lose-member", "lose a member of etcd", lose_member),
     Event("lose-node", "lose a node", lose_node, 60.0),
+    Event("backup", "back up on a schedule", back_up),
     Event("restore", "lose all of etcd, and restore it", restore),
     Event("settings", "change every allowed setting", change_settings),
     Event("remove-disk", "take a disk out", remove_disk),

@@ -18,6 +18,7 @@ from curve_operator.placement import Node
 from curve_operator.roles.base import MISSING
 from curve_operator.rollout import keep, roll
 from curve_operator.settings import PodOptions, Settings
+from curve_storage.objectstore.protocol import address_of
 
 PODS = 2
 REQUESTS = {"requests": {"cpu": "100m", "memory": "192Mi"}}
@@ -101,8 +102,7 @@ def _plan_spread(seen: Seen, options: PodOptions, now: datetime, plan: Filesyste
 
 
 def _host(holder: str) -> str:
-    """Of `objects@HOST:PORT/NONCE`."""
-    return holder.partition("@")[2].rpartition(":")[0].strip("[]")
+    return address_of(holder).rpartition(":")[0].strip("[]")
 
 
 def _workload(wanted: Wanted, cluster: Settings, pods: PodOptions, config: str) -> Manifest:
