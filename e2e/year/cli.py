@@ -52,6 +52,7 @@ def main() -> None:
             for event in chosen:
                 rows.append(run.live_through(site, event, progress))
             site.loads.read_all_again()
+            site.check_stores()
         finally:
             print("", run.head(site.loads.kinds), *map(run.line, rows), sep="\n")
         print(run.summary(site))

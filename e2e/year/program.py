@@ -1,8 +1,8 @@
 """What a loaded pod runs; standard library only. `python3 program.py NAME OTHER KIND=FOLDER …`
 
 In each folder it writes numbered records into a ring, each synced, and reads earlier ones back; in a shared folder also
-those of the pod OTHER. What it finds at its start and what is acknowledged go to the node's own disk, as lines
-`TIME WORD NUMBER SECONDS TEXT` (see `ledger`).
+those of the pod OTHER. A second ring is written once, and checked at each start. What it finds at its start and what
+is acknowledged go to the node's own disk, as lines `TIME WORD NUMBER SECONDS TEXT` (see `ledger`).
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ class Stopwatch:
 
 
 class Blocks:
-    """One file on a volume, past the page cache."""
+    """One file on a volume, past the page cache. block: of each slot, which this ring has."""
 
     pause = 0.2
 
-    def __init__(self, folder: Path, name: str) -> None:
-        self._name = name
+    def __init__(self, folder: Path, name: str, block: int = 0) -> None:
+        self._name, self._offset = f"{name}{block}", block * BLOCK
         self._file = os.open(folder / name, os.O_RDWR | os.O_CREAT | os.O_DIRECT)
         os.posix_fallocate(self._file, 0, SLOTS * STRIDE)
         os.fsync(self._file)
@@ -56,13 +56,13 @@ class Blocks:
 
     def put(self, number: int, watch: Stopwatch) -> None:
         self._buffer[:] = record(self._name, number, BLOCK)
-        os.pwrite(self._file, self._buffer, number % SLOTS * STRIDE)
+        os.pwrite(self._file, self._buffer, number % SLOTS * STRIDE + self._offset)
         os.fdatasync(self._file)
         watch.step()
 
     def get(self, slot: int) -> int:
         """The number of its record, 0 when there is none."""
-        os.preadv(self._file, [self._buffer], slot * STRIDE)
+        os.preadv(self._file, [self._buffer], slot * STRIDE + self._offset)
         found = self._buffer[:]
         number = int.from_bytes(found[:8])
         assert found == (record(self._name, number, BLOCK) if number else bytes(BLOCK)), f"slot {slot} is damaged"
@@ -111,6 +111,14 @@ def check(found: int, slot: int, last: int) -> None:
     assert found == wanted, f"slot {slot} has record {found}, not {wanted}"
 
 
+def keep_cold(ring: Blocks | Files, *, new: bool) -> None:
+    """What is written over all the time would hide that a rebuild or a restore has lost old data."""
+    for number in range(1, SLOTS + 1):
+        if new:
+            ring.put(number, Stopwatch())
+        check(ring.get(number % SLOTS), number % SLOTS, SLOTS)
+
+
 def work(name: str, other: str, kind: str, folder: Path, stop: threading.Event) -> None:
     notes = os.open(NOTES / f"{name}.{kind}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
@@ -123,6 +131,7 @@ def work(name: str, other: str, kind: str, folder: Path, stop: threading.Event) 
         last = max(numbers)
         for slot, number in enumerate(numbers):
             check(number, slot, last)
+        keep_cold(Blocks(folder, name, 1) if kind == "block" else Files(folder, f"{name}-cold"), new=not last)
         note("found", last)
         while not stop.is_set():
             watch, slot = Stopwatch(), random.randrange(SLOTS)

@@ -124,6 +124,11 @@ class Site:
 
     # What an administrator sees
 
+    def check_stores(self) -> None:
+        """Past the caches of the nodes. Raises CommandFailed for damage."""
+        for item in self.box.get("curvefilesystem", "-n", NAMESPACE)["items"]:
+            self.box.kubectl(*self.curve_command("fs", "fsck", item["metadata"]["name"], "--data"), stdin="")
+
     def status(self) -> dict[str, Any]:
         found: dict[str, Any] = self.installation.cluster().get("status", {})
         return found

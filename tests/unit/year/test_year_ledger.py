@@ -46,6 +46,14 @@ def test_a_call_that_waits_is_in_the_stall(tmp_path: Path, monkeypatch: pytest.M
     assert watch.longest == 5
 
 
+def test_the_program_notices_that_cold_data_are_gone(tmp_path: Path) -> None:
+    program.keep_cold(program.Files(tmp_path, "a"), new=True)
+    program.keep_cold(program.Files(tmp_path, "a"), new=False)
+    (tmp_path / "a/0").unlink()
+    with pytest.raises(AssertionError, match="slot 0 has record 0"):
+        program.keep_cold(program.Files(tmp_path, "a"), new=False)
+
+
 def test_the_program_notices_old_and_damaged_records(tmp_path: Path) -> None:
     files = program.Files(tmp_path, "a")
     files.put(1, program.Stopwatch())
