@@ -100,6 +100,9 @@ class PretendedMds:
     async def List(self, request: Any, context: Any) -> filesystems_pb2.ListReply:
         return filesystems_pb2.ListReply()
 
+    async def ListDirectory(self, request: Any, context: Any) -> pb.ListDirectoryReply:
+        return pb.ListDirectoryReply()
+
     def __getattr__(self, method: str) -> Callable[[Any, Any], Awaitable[None]]:
         async def unknown(request: Any, context: Any) -> None:
             raise NotImplementedError(method)
@@ -212,6 +215,7 @@ class PretendedCluster:
         server = make_server()
         mds: Any = self.mds
         mds_pb2_grpc.add_AdminServicer_to_server(mds, server)
+        mds_pb2_grpc.add_NamespaceServicer_to_server(mds, server)
         mds_pb2_grpc.add_TopologyServicer_to_server(mds, server)
         filesystems_pb2_grpc.add_FilesystemsServicer_to_server(mds, server)
         files = TlsFiles(ca=self.folder / "ca.crt", cert=self.folder / "tls.crt", key=self.folder / "tls.key")

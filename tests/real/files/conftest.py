@@ -13,6 +13,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -30,14 +31,20 @@ from e2e.box.places import Places
 _numbers = itertools.count(1)
 
 
-@contextmanager
-def _running() -> Iterator[Files]:
-    if os.geteuid() != 0:
-        pytest.skip("mounting needs root")
+@cache
+def _own_mounts() -> None:
+    """Once: from a second namespace, what a playground that runs already mounts would not be seen."""
     libc = ctypes.CDLL(None, use_errno=True)
     new_namespace, recursive, private = 0x20000, 0x4000, 0x40000
     if libc.unshare(new_namespace) or libc.mount(b"none", b"/", None, recursive | private, None):
         pytest.fail(f"no mount namespace: {os.strerror(ctypes.get_errno())}")
+
+
+@contextmanager
+def _running() -> Iterator[Files]:
+    if os.geteuid() != 0:
+        pytest.skip("mounting needs root")
+    _own_mounts()
     folder = Path(tempfile.mkdtemp(prefix="cf"))
     folder.chmod(0o755)  # other users work in the mounts
     playground = Playground(folder / "pg")

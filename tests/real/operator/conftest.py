@@ -25,6 +25,7 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlan
 def nothing_left(kubernetes: ControlPlane) -> Iterator[None]:
     """Clusters that exist lay claim to disks, so that those of other tests would be refused."""
     yield
+    kubernetes.kubectl("delete", "storageclass/curve-block", "--ignore-not-found")  # a chart would not install over it
     kinds = ",".join(f"{each.plural}.operator.curve.io" for each in resources.ALL)
     kubernetes.kubectl("delete", kinds, "--all", "--all-namespaces", "--wait=false")
     for item in json.loads(kubernetes.kubectl("get", kinds, "-A", "-o", "json").stdout)["items"]:
