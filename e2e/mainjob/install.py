@@ -109,7 +109,7 @@ class Installation:
         self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_PATIENCE)
 
     def await_filesystem(self) -> None:
-        """Its store is on a block volume, so it comes after them."""
+        """Its store is on a volume, so it comes after the cluster."""
         self._box.wait("CurveFilesystem ready", self.filesystem_ready, HEALTHY_PATIENCE)
 
     def filesystem_ready(self) -> bool:

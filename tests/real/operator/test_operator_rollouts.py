@@ -137,6 +137,9 @@ async def test_every_edit_that_is_accepted_ends_healthy(
             assert not [away for away in cluster.restarts if len(away) > 1], edit.field
             await cluster.forget_gone()
 
+        room = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        for_backups = {"name": "safe", "namespace": cluster.namespace}
+        plane.make({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": for_backups, "spec": room})
         try:
             await cluster.apply({**BASE, "metaserver": {}})
             await cluster.until(lambda status: settled(status) and status["metaPoolCreated"], round_)
