@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from curve_storage.mds.filesystems import check_published
 from curve_storage.mds.records import FilesystemRecord, MountRecord
-from curve_storage.mds.servicers import Context, Service, calling_node
+from curve_storage.mds.service import Context, Service, calling_node
 from curve_storage.mds.term import Term
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import filesystems_pb2_grpc as rpc

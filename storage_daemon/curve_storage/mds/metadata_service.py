@@ -11,7 +11,7 @@ from curve_storage.errors import Aborted, FailedPrecondition, InvalidArgument
 from curve_storage.mds.filesystems_service import access
 from curve_storage.mds.records import PREFIX, RestoreRecord
 from curve_storage.mds.restore import findings, loading
-from curve_storage.mds.servicers import Context, Leadership, Service
+from curve_storage.mds.service import Context, Leadership, Service
 from curve_storage.mds.store import MAX_CHANGES
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import metadata_pb2 as pb

@@ -21,6 +21,7 @@ from curve_storage.mds.access import RULES
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import filesystems_pb2 as files
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc.callers import Role
 from curve_storage.rpc.leader import MdsClient
 from curve_storage.rpc.server import listen, make_server
 from curve_storage.units import GiB
@@ -197,17 +198,20 @@ async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
         await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, node="s"))
         opened = await admin.OpenVolume(pb.OpenVolumeRequest(volume=ref, rights=pb.RIGHTS_READ_WRITE))
         opened.volume.labels[VOLUME_LABEL] = "it says so itself"
-        for call in (
-            server.GetVolume(pb.GetVolumeRequest(volume=ref)),
-            server.RefreshSession(pb.RefreshSessionRequest(volume_id=number, session=opened.session)),
-            server.ClaimVolume(pb.ClaimVolumeRequest(volume=opened.volume, session=opened.session, token=opened.token)),
-            server.GetSegment(pb.GetSegmentRequest(volume_id=number)),
-            server.CloseVolume(pb.CloseVolumeRequest(volume_id=number, session=opened.session)),
-            server.OpenVolume(pb.OpenVolumeRequest(volume=ref)),
-            server.ReleaseVolume(pb.ReleaseVolumeRequest(volume=ref)),
-            server.AttachVolume(pb.AttachVolumeRequest(volume=ref, node="t")),
-        ):
-            assert await refusal(call) is expected
+        requests = {
+            "GetVolume": pb.GetVolumeRequest(volume=ref),
+            "RefreshSession": pb.RefreshSessionRequest(volume_id=number, session=opened.session),
+            "ClaimVolume": pb.ClaimVolumeRequest(volume=opened.volume, session=opened.session, token=opened.token),
+            "GetSegment": pb.GetSegmentRequest(volume_id=number),
+            "CloseVolume": pb.CloseVolumeRequest(volume_id=number, session=opened.session),
+            "OpenVolume": pb.OpenVolumeRequest(volume=ref),
+            "ReleaseVolume": pb.ReleaseVolumeRequest(volume=ref),
+            "AttachVolume": pb.AttachVolumeRequest(volume=ref, node="t"),
+        }
+        of_servers = {method for method, roles in RULES.items() if Role.SERVER in roles and ".Namespace/" in method}
+        assert {method.rpartition("/")[2] for method in of_servers} == requests.keys(), "each narrows by itself"
+        for method, request in requests.items():
+            assert await refusal(getattr(server, method)(request)) is expected, method
 
 
 async def filesystems(clients: dict[str, MdsClient]) -> None:
