@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -41,7 +42,7 @@ def on_a_small_disk(files: Files, folder: Path) -> Iterator[None]:
 
 
 def fill(folder: Path) -> None:
-    with suppress(OSError), open(folder / "filler", "wb", buffering=0) as filler:
+    with suppress(OSError), open(folder / "filler", "ab", buffering=0) as filler:
         while True:
             filler.write(bytes(MiB))
 
@@ -84,15 +85,22 @@ def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(file
     os.setxattr(mounted.one, "user.before", b"1")
     settle(mounted.one)
     with on_a_small_disk(files, folder):
-        fill(folder)
         start = log.stat().st_size
 
         def said(words: str) -> bool:
             assert alive(files.playground.identity("metaserver1")), log.read_bytes()[start:].decode()
             return words.encode() in log.read_bytes()[start:]
 
-        files.playground.start_missing(layout)
-        until(lambda: said("this replica waits"))
+        def starts_without_room() -> bool:
+            """A start frees its trash, and what a kill has left half written: then it takes another."""
+            files.kill("metaserver1")
+            fill(folder)
+            files.playground.start_missing(layout)
+            deadline = time.monotonic() + 15
+            until(lambda: said("this replica waits") or time.monotonic() > deadline)
+            return said("this replica waits")
+
+        until(starts_without_room)
         until(lambda: "Free space on it" in str(files.on_cluster(lambda c: c.mds.admin.GetStatus(mds_pb2.Empty()))))
         os.setxattr(mounted.one, "user.meanwhile", b"2")
         settle(mounted.one)

@@ -255,8 +255,13 @@ def test_a_full_disk_gives_misses_and_errors_never_wrong_bytes(files: Files, cac
                 several[-1].here.read_bytes()
         several[-1].closed()
         assert several[-1].here.read_bytes() == DATA * 5
-        subprocess.run(["dd", "if=/dev/zero", f"of={disk}/other"], capture_output=True)
-        until(lambda: os.listdir(disk) == ["other"])
+
+        def crowded_out() -> bool:
+            """Again and again: what the cache gives up may be room enough for what it was just reading."""
+            subprocess.run(["dd", "if=/dev/zero", f"of={disk}/other", "oflag=append", "conv=notrunc", "status=none"])
+            return os.listdir(disk) == ["other"] and not os.statvfs(disk).f_bavail
+
+        until(crowded_out)
         for each in [*several[:-1], written(files, mounted)]:
             with opened(each.here, os.O_DIRECT) as file:
                 assert whole(file) == DATA
