@@ -36,6 +36,11 @@ class BoxNode:
         """The node's folder on the machine; `curve` in it is the node's /var/lib/curve."""
         return self._node.data
 
+    @property
+    def kubelet_dir(self) -> str:
+        """As the node sees it."""
+        return self._node.kubelet_dir
+
     def running(self) -> bool:
         return any(process["name"] == self.name and process["alive"] for process in self._control.processes())
 

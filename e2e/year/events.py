@@ -16,7 +16,7 @@ from e2e.box.command import run
 from e2e.mainjob import faults
 from e2e.mainjob.install import CLUSTER, NAMESPACE, disks, split
 from e2e.mainjob.workload import DEFAULT, Workload, claim, pod
-from e2e.year import settings
+from e2e.year import certificates, settings
 from e2e.year.site import BUCKET, IN_S3, S3_ENDPOINT, SMALL_DISK, Site
 
 NODES = 3
@@ -241,6 +241,7 @@ def change_settings(site: Site) -> None:
 EVENTS = (
     Event("grow", "grow from one node to three", grow),
     Event("upgrade", "upgrade", upgrade),
+    Event("certificates", "replace every certificate", certificates.renew),
     *(Event(f"drain-{n}", f"drain node {n}", partial(drain, number=n)) for n in range(1, NODES + 1)),
     Event("replace-disk", "replace a disk", replace_disk),
     Event("lose-member", "lose a member of etcd", lose_member),
