@@ -32,7 +32,7 @@ def in_use(wanted: Wanted, seen: Seen) -> list[str]:
         found.append(f"{len(others)} other file system(s) have their data in its store: {names.some(others)}")
     if seen.forgotten and wanted.spec.s3 is None:
         found.append(f"{seen.place} may hold its files: the MDS has no record of them")
-    elif answers.found_filesystems and (seen.volume if seen.on_volume else seen.claim):
+    elif answers.found_filesystems and wanted.spec.s3 is None and (seen.volume if seen.on_volume else seen.claim):
         found.append(f"{seen.place} may hold file systems that a restore has found (curve metadata status)")
     return found
 

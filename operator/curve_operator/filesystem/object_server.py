@@ -7,6 +7,7 @@ from typing import Any
 
 from curve_operator import daemon_config, manifests, names
 from curve_operator.actions import Apply, Finding
+from curve_operator.filesystem import restored
 from curve_operator.filesystem.calls import FilesystemPlan
 from curve_operator.filesystem.seen import Seen, made_for
 from curve_operator.filesystem.settings import HTTP_PORT, PORT, Wanted
@@ -38,6 +39,9 @@ def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPl
         return Finding("StoreReady", False, "ClaimLost", text)
     if claim is None and seen.answers.error:  # an empty one would stand in the way of the one that is being restored
         return Finding("StoreReady", False, "Starting", f"PersistentVolumeClaim {claim_name} waits for the cluster")
+    if claim is None and (text := restored.adoption(wanted, seen)):
+        text += f". If it had a claim, bring that back first: PersistentVolumeClaim {claim_name}"
+        return Finding("StoreReady", False, "Restored", text)
     if claim is not None and claim["metadata"].get("deletionTimestamp"):
         if not has_data and not seen.answers.error:
             return Finding("StoreReady", False, "Starting", f"the earlier PersistentVolumeClaim {claim_name} is going")

@@ -136,13 +136,12 @@ async def _ask(kube: Kube, cluster: Cluster, wanted: Wanted, seen: Seen) -> Answ
         resources = await kube.list_known(names.FILESYSTEM_KIND, wanted.namespace)
         sharing = [each for each in sharing if each.name not in {item["metadata"]["name"] for item in resources}]
     answers = Answers(cluster_id=cluster_id, record=record, sharing=tuple(sharing))
-    if wanted.spec.s3 is None:
-        try:
-            answers = await with_findings(cluster.mds, answers)
-            if wanted.spec.object_server.storage_class_name is None:
-                answers = await with_volume(cluster.mds, answers, wanted.name, int(seen.status.get("volumeId") or 0))
-        except CurveError as error:
-            return Answers(error=f"the MDS does not answer: {error}")
+    try:
+        answers = await with_findings(cluster.mds, answers)
+        if wanted.spec.s3 is None and wanted.spec.object_server.storage_class_name is None:
+            answers = await with_volume(cluster.mds, answers, wanted.name, int(seen.status.get("volumeId") or 0))
+    except CurveError as error:
+        return Answers(error=f"the MDS does not answer: {error}")
     if record is None or record.store != wanted.store or record.state != "ready":
         return answers
     try:

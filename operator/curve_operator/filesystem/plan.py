@@ -6,7 +6,7 @@ from datetime import datetime
 
 from curve_operator import names
 from curve_operator.actions import Finding, MarkClaim, SetFinalizers
-from curve_operator.filesystem import deletion
+from curve_operator.filesystem import deletion, restored
 from curve_operator.filesystem.calls import Create, FilesystemPlan, MarkVolume, SetLimits, SetOptions
 from curve_operator.filesystem.object_server import plan_store
 from curve_operator.filesystem.seen import Record, Seen, data_of
@@ -58,6 +58,8 @@ def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
         return plan
     if record is not None and made:
         _keep(wanted, seen, record, plan)
+    elif wrong is None and (text := restored.adoption(wanted, seen)):
+        _tell(plan, Finding("MetadataReady", False, "Restored", text))
     elif wrong is None and seen.options is not None and not seen.deleting:
         plan.calls.append(Create(wanted.name, wanted.store, seen.options, "it does not exist yet"))
         plan.wait("the file system to be made")
@@ -102,6 +104,8 @@ def _refusal(wanted: Wanted, seen: Seen) -> Finding | None:
         if seen.on_volume and seen.volume is None:
             text += f". Before it is adopted, {whereabouts(wanted, seen)}"
         return Finding("Accepted", False, "Lost", text)
+    if record is None and (number := seen.status.get("id")) in seen.answers.found_filesystems:
+        return Finding("Accepted", False, "Lost", f"a restore has found it: {restored.command(wanted, str(number))}")
     if (record is None and seen.status.get("id")) or (record is not None and record.state == "deleting"):
         return Finding("Accepted", False, "Lost", f"the file system was deleted at the MDS: {anew}")
     return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from curve_operator import names
 from curve_operator.actions import Finding
+from curve_operator.filesystem import restored
 from curve_operator.filesystem.calls import FilesystemPlan, GrowVolume, MakeVolume, MarkVolume
 from curve_operator.filesystem.seen import Seen
 from curve_operator.filesystem.settings import Wanted
@@ -77,12 +78,8 @@ def _plan_missing(wanted: Wanted, seen: Seen, size: int, plan: FilesystemPlan) -
     path, answers = names.store_volume(wanted.name), seen.answers
     if seen.has_data(wanted.store) or answers.sharing:
         return _wrong("VolumeLost", whereabouts(wanted, seen))
-    if answers.found and answers.found_filesystems:  # a resource from a backup has no status that would tell
-        text = (
-            "a restore has found volumes and file systems, which may be this one (curve metadata status): adopt them, "
-            f"its volume as {path}, or accept the findings"
-        )
-        return _wrong("Restored", text)
+    if text := restored.adoption(wanted, seen):
+        return _wrong("Restored", f"{text}. If it had a volume, that comes first: curve metadata adopt ID {path}")
     if not seen.cluster_status.get("poolCreated"):
         return _wrong("Starting", f"volume {path} waits for the pool of chunkservers: see the cluster's status")
     if not seen.deleting:
