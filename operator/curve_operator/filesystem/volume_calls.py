@@ -8,7 +8,7 @@ from dataclasses import replace
 from curve_operator import names
 from curve_operator.filesystem.calls import GrowVolume, MakeVolume, MarkVolume, RemoveVolume, VolumeCall
 from curve_operator.filesystem.seen import Answers, Volume
-from curve_storage.errors import CurveError, NotFound
+from curve_storage.errors import CurveError, NotFound, Unimplemented
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import metadata_pb2
@@ -34,7 +34,10 @@ async def with_volume(mds: MdsClient, answers: Answers, name: str, known: int) -
 
 async def with_findings(mds: MdsClient, answers: Answers) -> Answers:
     """Of a restore. Raises CurveError."""
-    findings = (await mds.metadata.GetState(metadata_pb2.Empty())).findings
+    try:
+        findings = (await mds.metadata.GetState(metadata_pb2.Empty())).findings
+    except Unimplemented:  # of release 0.1.0, which restores nothing
+        return answers
     return replace(
         answers,
         found=tuple(each.id for each in findings if each.kind == "volume_found"),

@@ -12,7 +12,15 @@ from curve_operator.filesystem import observe
 from curve_operator.filesystem.calls import Create, MakeVolume
 from curve_operator.filesystem.seen import Answers, Seen, Volume
 from curve_operator.filesystem.settings import read
-from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NotFound, PermissionDenied, Unavailable
+from curve_storage.errors import (
+    CurveError,
+    DeadlineExceeded,
+    Internal,
+    NotFound,
+    PermissionDenied,
+    Unavailable,
+    Unimplemented,
+)
 from curve_storage.proto import filesystems_pb2, mds_pb2, metadata_pb2
 from curve_storage.units import GiB
 
@@ -95,3 +103,7 @@ async def test_findings_are_asked_for_whatever_the_store(spec: dict[str, Any]) -
 @pytest.mark.parametrize("error", [Unavailable, DeadlineExceeded, PermissionDenied, NotFound, Internal])
 async def test_findings_that_are_not_known_are_not_none(error: type[CurveError]) -> None:
     assert (await asked(error("no"))).error
+
+
+async def test_an_mds_that_knows_no_restores_has_found_nothing() -> None:
+    assert await asked(Unimplemented("Method not found!")) == NOTHING
