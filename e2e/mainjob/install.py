@@ -124,13 +124,6 @@ class Installation:
             box.wait("file systems may go", lambda: box.kubectl(*delete) or True, 180, every=2)  # their status lags
             box.wait("file systems gone", lambda: not box.get("curvefilesystem", "-n", NAMESPACE)["items"], 180)
 
-        def stores() -> bool:
-            return any(
-                item["spec"].get("claimRef", {}).get("namespace") == NAMESPACE for item in box.get("pv")["items"]
-            )
-
-        box.wait("their stores gone", lambda: not stores(), 180)
-
     def install_operator(self, *namespaces: str) -> None:
         """The operator alone; returns at once. namespaces: those that it serves besides its own; they must exist."""
         self.values["curve-operator"].pop("watchNamespaces", None)
