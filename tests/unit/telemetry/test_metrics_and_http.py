@@ -203,14 +203,9 @@ def test_a_line_repeated_without_end_is_left_out_and_counted() -> None:
 
 
 def test_the_log_of_a_process_is_limited() -> None:
-    before, handlers = structlog.get_config(), list(logging.getLogger().handlers)
     out = io.StringIO()
-    try:
-        logs.configure("info", "volume", stream=out)
-        log = logs.get("test.repeats")
-        for _ in range(5000):
-            log.warning("request failed")
-    finally:
-        structlog.configure(**before)
-        logging.getLogger().handlers[:] = handlers
+    logs.configure("info", "volume", stream=out)
+    log = logs.get("test.repeats")
+    for _ in range(5000):
+        log.warning("request failed")
     assert len(out.getvalue().splitlines()) == logs.Repeats.BURST
