@@ -12,8 +12,8 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
@@ -108,6 +108,18 @@ class Place:
                 break
             found.update(page)
         return {name: size for name, size in found.items() if "/" not in name}
+
+    @asynccontextmanager
+    async def pruned(self, newest: str, keep: int) -> AsyncIterator[None]:
+        """Around the writing of `newest`; then a folder's `surplus` goes. Only what was there before: backups that
+        end together must not remove each other."""
+        before: Iterable[str] = ()
+        if keep:
+            with suppress(CurveError):  # no reason to go without a backup
+                before = await self.listing()
+        yield
+        if self.folder:
+            await self.delete([name for name in surplus(await self.listing(), newest, keep) if name in before])
 
     async def delete(self, names: list[str]) -> None:
         """In a folder; with them what backups that were killed have left."""

@@ -81,10 +81,9 @@ def backup(
             pairs, cluster = _records(scratch, prefix, "the snapshot that etcd has sent")
             name = backup_store.name_of(cluster, time.time())
             target = place.file(name) if place.folder else place
-            await target.write(scratch)
-            _say(f"{target.where}: {len(pairs)} records of cluster {cluster}, {size(scratch.tell())}")
-        if place.folder:
-            await place.delete(backup_store.surplus(await place.listing(), name, keep))
+            async with place.pruned(name, keep):
+                await target.write(scratch)
+                _say(f"{target.where}: {len(pairs)} records of cluster {cluster}, {size(scratch.tell())}")
 
     run(work())
 
