@@ -22,6 +22,9 @@ SILENCE: Final = 5.0
 """Seconds on a kept connection. Short, for the API server at its other end may have been on the lost node."""
 _KEPT: Final = 16
 _IDLE: Final = 300.0
+_BUFFER: Final = 1 << 30
+"""Bytes: never full. When aiohttp goes on after a full one it starts the timer of SILENCE anew, also at the end of an
+answer, and that fails the next call on the connection."""
 _ERRORS: Final[Mapping[int, type[CurveError]]] = {403: PermissionDenied, 404: NotFound, 409: Aborted}
 _METADATA: Final = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 
@@ -101,7 +104,8 @@ class Api:
         async with self._room:
             idle = self._idle
             if not idle:
-                idle.append(aiohttp.ClientSession(connector=aiohttp.TCPConnector(keepalive_timeout=_IDLE)))
+                connector = aiohttp.TCPConnector(keepalive_timeout=_IDLE)
+                idle.append(aiohttp.ClientSession(connector=connector, read_bufsize=_BUFFER))
                 self._kept.append(idle[0])
             session = idle.pop()
             try:

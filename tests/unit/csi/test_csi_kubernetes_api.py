@@ -107,3 +107,23 @@ async def test_the_end_of_a_jobs_pod_is_told_although_a_call_fails(refusals: int
         deleted = await objects.delete_pod(Pod("default", "batch", "uid", job=True), force=True)
         await objects.close()
     assert deleted and told == (["conditions", "phase"] if refusals == 1 else [])
+
+
+@pytest.mark.parametrize("size", [600_000, 5_000_000])
+async def test_a_pause_after_a_large_answer_is_no_silence(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        response = web.json_response({"text": "x" * size if request.path == "/large" else ""})
+        response.enable_compression()  # as the API server does with large ones
+        return response
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = kubernetes_api.Api(plain(server.port))
+        loop = asyncio.get_running_loop()
+        await api.get("/large")
+        now = loop.time
+        monkeypatch.setattr(loop, "time", lambda: now() + kubernetes_api.SILENCE + 1)
+        await asyncio.sleep(0.01)
+        try:
+            assert await api.get("/small") == {"text": ""}
+        finally:
+            await api.close()
