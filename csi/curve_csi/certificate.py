@@ -39,6 +39,10 @@ _REQUESTS: Final = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 log = logs.get("curve_csi.certificate")
 
 
+class _Refused(PermissionDenied):
+    """By the signer, not by the API server: a request was made."""
+
+
 def fault(cert: bytes, key: bytes, authorities: bytes, node: str, now: datetime) -> str:
     """Why the cluster would not take it for this node's; empty when it is good. All are PEM."""
     try:
@@ -112,7 +116,7 @@ class NodeCertificate:
                 log.warning("this node gets no new certificate yet", reason=str(error))
                 failures += 1
                 # a refused request stays for an hour
-                pause = min(failures**2, _LONGEST_PAUSE if isinstance(error, PermissionDenied) else _LOOK_EVERY)
+                pause = min(failures**2, _LONGEST_PAUSE if isinstance(error, _Refused) else _LOOK_EVERY)
             await asyncio.sleep(pause)
 
     async def look(self) -> bool:
@@ -138,7 +142,7 @@ class NodeCertificate:
         if not why and not lacking and _start(held) <= now < _start(cert):
             why = f"it begins at {_start(cert):%Y-%m-%d}, so the operator's clock or this node's is wrong"
         if why:
-            raise PermissionDenied(f"the certificate that was given is of no use: {why}", where=self._signer)
+            raise _Refused(f"the certificate that was given is of no use: {why}", where=self._signer)
         await asyncio.to_thread(node_certificate.store, self._folder, cert, private)
         self._judge(cert, private, authorities)
         log.info("this node has a new certificate")
@@ -174,14 +178,14 @@ class NodeCertificate:
                 "request": base64.b64encode(request.public_bytes(serialization.Encoding.PEM)).decode(),
             },
         }
-        name = (await self._api.call("POST", _REQUESTS, body))["metadata"]["name"]
+        name = (await self._api.create(_REQUESTS, body))["metadata"]["name"]
         pause = _FIRST_PAUSE
         while True:
             await asyncio.sleep(pause)
             pause = min(1.5 * pause, _LOOK_EVERY)
-            status: dict[str, Any] = (await self._api.call("GET", f"{_REQUESTS}/{name}")).get("status") or {}
+            status: dict[str, Any] = (await self._api.read(f"{_REQUESTS}/{name}")).get("status") or {}
             if status.get("certificate"):
                 return base64.b64decode(status["certificate"])
             for condition in status.get("conditions") or ():
                 if condition["type"] != "Approved":
-                    raise PermissionDenied(f"the request was refused: {condition.get('message')}", where=name)
+                    raise _Refused(f"the request was refused: {condition.get('message')}", where=name)

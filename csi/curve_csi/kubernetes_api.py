@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 import aiohttp
@@ -15,7 +15,7 @@ from curve_storage.errors import Aborted, CurveError, NotFound, PermissionDenied
 
 Manifest = dict[str, Any]
 DEADLINE: Final = 20.0
-"""Seconds for the whole of a `call`."""
+"""Seconds for the whole of a call on a connection of its own."""
 CONNECT: Final = 5.0
 """Seconds. The Service leads to the API server of a lost node for a while yet."""
 SILENCE: Final = 5.0
@@ -30,36 +30,39 @@ _METADATA: Final = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;
 
 
 class Api:
-    """`call` and `watch` have a connection each, and raise Unavailable.
+    """All methods raise Aborted for a conflict, PermissionDenied, NotFound, and Unavailable for all else.
 
-    The methods for objects keep their connections until `close`: after the loss of a node, one that works is better
-    than a new one. They raise Aborted for a conflict, PermissionDenied, NotFound, and Unavailable for all else."""
+    Connections are kept until `close`: after the loss of a node, one that works is better than a new one. A watch has
+    its own. seldom: so has each call, with more patience, and there is nothing to close."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: Access, *, seldom: bool = False) -> None:
         self._access = access
+        self._seldom = seldom
         self._room = asyncio.Semaphore(_KEPT)
         self._kept: list[aiohttp.ClientSession] = []
         self._idle: list[aiohttp.ClientSession] = []
         """Each has one connection, and the last is used next: one session would use them in turns, the dead too."""
 
-    async def call(self, method: str, path: str, body: Any = None, query: Mapping[str, str] | None = None) -> Manifest:
-        async with self._request(method, path, body, query, seconds=DEADLINE) as response:
-            answer: Manifest = await response.json()
-            return answer
-
     async def watch(self, path: str, query: Mapping[str, str], seconds: int) -> AsyncIterator[Manifest]:
         """Events {type, object}, for so long."""
         query = {**query, "watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(seconds)}
-        async with self._request("GET", path, None, query, seconds=seconds + DEADLINE) as response:
+        async with (
+            self._session(kept=False, seconds=seconds + DEADLINE) as session,
+            self._request(session, "GET", path, None, query) as response,
+        ):
             rest = b""
             async for part in response.content.iter_any():
                 *lines, rest = (rest + part).split(b"\n")
                 for line in lines:
                     yield json.loads(line)
 
+    async def read(self, path: str, **query: str) -> Manifest:
+        """An object that has to be there, or a page of a list."""
+        return await self._ask("GET", path, query=query)
+
     async def get(self, path: str) -> Manifest | None:
         try:
-            return await self._ask("GET", path)
+            return await self.read(path)
         except NotFound:
             return None
 
@@ -67,8 +70,8 @@ class Api:
         headers = {"Accept": _METADATA} if only_metadata else {}
         return (await self._ask("GET", path, query=query, headers=headers))["items"] or []
 
-    async def create(self, path: str, manifest: Manifest) -> None:
-        await self._ask("POST", path, manifest)
+    async def create(self, path: str, manifest: Manifest) -> Manifest:
+        return await self._ask("POST", path, manifest)
 
     async def patch(self, path: str, seen: Manifest, changes: Manifest) -> Manifest:
         """A merge patch of the object as it was `seen`; returns what it is then."""
@@ -101,53 +104,57 @@ class Api:
         query: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Manifest:
+        async with (
+            self._session(kept=not self._seldom) as session,
+            self._request(session, method, path, body, query, headers) as response,
+        ):
+            answer: Manifest = await response.json()
+            return answer
+
+    @asynccontextmanager
+    async def _session(self, *, kept: bool, seconds: float = DEADLINE) -> AsyncIterator[aiohttp.ClientSession]:
+        """For one request. seconds: for the whole of it, unless its connection is kept."""
+        if not kept:
+            async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(seconds, sock_connect=CONNECT)) as session:
+                yield session
+            return
         async with self._room:
             idle = self._idle
             if not idle:
                 connector = aiohttp.TCPConnector(keepalive_timeout=_IDLE)
-                idle.append(aiohttp.ClientSession(connector=connector, read_bufsize=_BUFFER))
+                patience = aiohttp.ClientTimeout(sock_connect=CONNECT, sock_read=SILENCE)
+                idle.append(aiohttp.ClientSession(connector=connector, timeout=patience, read_bufsize=_BUFFER))
                 self._kept.append(idle[0])
             session = idle.pop()
             try:
-                async with self._request(method, path, body, query, headers, kept=session) as response:
-                    answer: Manifest = await response.json()
-                    return answer
+                yield session
             finally:
                 idle.append(session)
 
     @asynccontextmanager
     async def _request(
         self,
+        session: aiohttp.ClientSession,
         method: str,
         path: str,
-        body: Any,
+        body: Manifest | None,
         query: Mapping[str, str] | None,
         headers: Mapping[str, str] | None = None,
-        *,
-        seconds: float | None = None,
-        kept: aiohttp.ClientSession | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         access = self._access
-        patience = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT, sock_read=SILENCE if kept else None)
         try:
-            async with AsyncExitStack() as stack:
-                session = kept or aiohttp.ClientSession()
-                if kept is None:
-                    stack.push_async_callback(session.close)
-                request = session.request(
-                    method,
-                    access.server + path,
-                    json=body,
-                    params=query,
-                    headers={"Accept": "application/json", **access.headers(), **(headers or {})},
-                    ssl=access.trust(),
-                    timeout=patience,
-                )
-                response = await stack.enter_async_context(request)
+            async with session.request(
+                method,
+                access.server + path,
+                json=body,
+                params=query,
+                headers={"Accept": "application/json", **access.headers(), **(headers or {})},
+                ssl=access.trust(),
+            ) as response:
                 if response.status >= 400:
                     said = (await response.text())[:400]
                     todo = "Check the driver's ClusterRoles" if response.status == 403 else "It is tried again"
-                    kind = _ERRORS.get(response.status, Unavailable) if kept else Unavailable
+                    kind = _ERRORS.get(response.status, Unavailable)
                     raise kind(f"Kubernetes answers {method} with {response.status}: {said}", where=path, todo=todo)
                 yield response
         except (aiohttp.ClientError, OSError, ValueError) as error:

@@ -76,7 +76,7 @@ class Driver:
         if options.signer:
             assert options.client is not None
             self._certificate = NodeCertificate(
-                kubernetes_api.Api(kubernetes_access.in_pod()),
+                kubernetes_api.Api(kubernetes_access.in_pod(), seldom=True),
                 options.node,
                 options.signer,
                 options.client,
@@ -130,6 +130,7 @@ class Driver:
             await server.stop(grace=5)
         if self._http is not None:
             await self._http.stop()
+        await self._nodes.close()
         if self._cluster is not None:
             await self._cluster.close()
         if self._host is not None:

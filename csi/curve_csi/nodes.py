@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Mapping
-from typing import Any, Protocol
+from contextlib import suppress
+from typing import Final, Protocol
+from urllib.parse import quote
 
-from curve_csi import topology
-from curve_storage.errors import Unavailable
+from curve_csi import kubernetes_access, topology
+from curve_csi.kubernetes_api import Api, Manifest
+from curve_storage.errors import PermissionDenied, Unavailable
 
-API_DEADLINE = 10.0
+_TRIES: Final = 4
+"""The connection that is kept, and the next ones, may lead to the API server of a lost node."""
 
 
 class NodeDirectory(Protocol):
@@ -19,6 +22,8 @@ class NodeDirectory(Protocol):
     async def labels(self, node: str) -> Mapping[str, str]:
         """Empty for an unknown node. Raises Unavailable when they cannot be read."""
         ...
+
+    async def close(self) -> None: ...
 
 
 class FixedNodes:
@@ -34,54 +39,41 @@ class FixedNodes:
         zone = self._zones.get(node, "")
         return {topology.ZONE: zone} if zone else {}
 
+    async def close(self) -> None:
+        pass
+
 
 class KubernetesNodes:
-    """Reads Node objects with the pod's service account (needs get on nodes)."""
+    """Reads Node objects (needs get on nodes)."""
 
-    def __init__(self, api: Any = None) -> None:
-        if api is None:
-            from kubernetes import client, config
-
-            config.load_incluster_config()  # type: ignore[no-untyped-call]
-            api = client.CoreV1Api()
+    def __init__(self, api: Api) -> None:
         self._api = api
 
-    async def _read(self, node: str) -> dict[str, str] | None:
-        from kubernetes.client.exceptions import ApiException
-
-        def read() -> dict[str, str] | None:
-            try:
-                found = self._api.read_node(node, _request_timeout=API_DEADLINE)
-            except ApiException as error:
-                if error.status == 404:
-                    return None
-                raise Unavailable(
-                    f"Kubernetes refused to read the node: {error.status} {error.reason}",
-                    where=node,
-                    todo="Check the ClusterRole of the driver: get on nodes",
-                ) from error
-            return dict(found.metadata.labels or {})
-
+    async def _read(self, node: str) -> Manifest | None:
+        path = f"/api/v1/nodes/{quote(node, safe='')}"
         try:
-            return await asyncio.to_thread(read)
-        except OSError as error:
-            raise Unavailable(f"Kubernetes does not answer: {error}", where=node, todo="It is tried again") from error
-        except Exception as error:
-            if type(error).__module__.startswith("urllib3"):
-                raise Unavailable(
-                    f"Kubernetes does not answer: {error}", where=node, todo="It is tried again"
-                ) from error
-            raise
+            for _ in range(_TRIES - 1):
+                with suppress(Unavailable):
+                    return await self._api.get(path)
+            return await self._api.get(path)
+        except PermissionDenied as error:  # of the driver, not of its caller, who is to try again
+            raise Unavailable(
+                error.what, where=node, todo="Check the ClusterRole of the driver: get on nodes"
+            ) from error
 
     async def exists(self, node: str) -> bool:
         return await self._read(node) is not None
 
     async def labels(self, node: str) -> Mapping[str, str]:
-        return await self._read(node) or {}
+        found = await self._read(node)
+        return dict(found["metadata"].get("labels") or {}) if found else {}
+
+    async def close(self) -> None:
+        await self._api.close()
 
 
 def directory(fixed: dict[str, str]) -> NodeDirectory:
     """KubernetesNodes inside a pod unless a fixed list is given."""
     if fixed or "KUBERNETES_SERVICE_HOST" not in os.environ:
         return FixedNodes(fixed)
-    return KubernetesNodes()
+    return KubernetesNodes(Api(kubernetes_access.in_pod()))

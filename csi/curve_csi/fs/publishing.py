@@ -85,7 +85,7 @@ class _Mirror(Generic[T]):
     async def _list(self) -> str:
         found, query = dict[str, T](), {"limit": "250"}
         while True:
-            page = await self._api.call("GET", self._path, query=query)
+            page = await self._api.read(self._path, **query)
             found |= {item["metadata"]["uid"]: it for item in page["items"] or () if (it := self._digest(item))}
             query["continue"] = page["metadata"].get("continue", "")
             if not query["continue"]:

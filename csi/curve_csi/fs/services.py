@@ -19,7 +19,8 @@ def _controller(options: Options, cluster: Cluster, nodes: NodeDirectory) -> tup
     backend = FilesBackend(cluster)
     chores: list[Chore] = [backend.collect]
     if options.publish and cluster.config.tls is not None:
-        chores.append(Publisher(kubernetes_api.Api(kubernetes_access.in_pod()), cluster.mds, options.driver).run)
+        api = kubernetes_api.Api(kubernetes_access.in_pod(), seldom=True)
+        chores.append(Publisher(api, cluster.mds, options.driver).run)
     return ControllerService(backend), chores
 
 

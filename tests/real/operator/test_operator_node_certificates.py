@@ -83,7 +83,7 @@ class Site:
         folder.mkdir(exist_ok=True)
         (folder / "ca.crt").write_bytes(base64.b64decode(cluster["certificate-authority-data"]))
         (folder / "token").write_text(self.token(account, bound_to))
-        return Api(of_account(cluster["server"], folder))
+        return Api(of_account(cluster["server"], folder), seldom=True)
 
     def plugin(self, api: Api, node: str, signer: str = SIGNER, days: int = 0) -> NodeCertificate:
         now = datetime.now(UTC) + timedelta(days=days)
@@ -168,7 +168,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
     finally:
         serving.cancel()
 
-    nowhere = Api(of_account("https://127.0.0.1:1", site.folder))
+    nowhere = Api(of_account("https://127.0.0.1:1", site.folder), seldom=True)
     await site.plugin(nowhere, "n0").look()  # a restart needs nobody
     late = site.plugin(nowhere, "n0", days=85)
     with pytest.raises(Unavailable):
@@ -181,8 +181,8 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
     kind = ("certificates.k8s.io/v1", "CertificateSigningRequest")
     with pytest.raises(PermissionDenied):
         await operator.patch(*kind, waiting["example.com/other"], "", approval, subresource="approval")
-    with pytest.raises(Unavailable, match="403"):
-        await first.call("GET", f"/api/v1/namespaces/{NAMESPACE}/secrets/curve-ca")
+    with pytest.raises(PermissionDenied, match="403"):
+        await first.read(f"/api/v1/namespaces/{NAMESPACE}/secrets/curve-ca")
 
 
 async def test_the_node_plugin_as_its_chart_starts_it_is_ready_with_a_certificate(
@@ -218,6 +218,7 @@ async def test_the_node_plugin_as_its_chart_starts_it_is_ready_with_a_certificat
             while not await ready():
                 await asyncio.sleep(0.1)
         assert all(node_certificate.read(tmp_path / "curve" / "certificate"))
+        assert await driver._nodes.exists("n1") and not await driver._nodes.exists("no/such")
     finally:
         serving.cancel()
         await driver.stop()
@@ -239,7 +240,7 @@ async def test_file_systems_are_published_to_the_nodes_of_their_pods(
 
     mds = cast(Any, SimpleNamespace(filesystems=SimpleNamespace(List=listing, Publish=publish)))
     blind = asyncio.create_task(
-        publishing.Publisher(Api(of_account("https://127.0.0.1:1", site.folder)), mds, "fs").run()
+        publishing.Publisher(Api(of_account("https://127.0.0.1:1", site.folder), seldom=True), mds, "fs").run()
     )
     await until(lambda: len(looks) >= 3)  # the second would take it back
     blind.cancel()

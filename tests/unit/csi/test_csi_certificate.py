@@ -58,10 +58,12 @@ class Signer:
     def held(self) -> bytes:
         return node_certificate.read(self._folder)[0]
 
-    async def call(self, method: str, path: str, body: Any = None) -> Any:
-        if method == "POST":
-            self.asked += 1
-            self._given = base64.b64encode(certify(body, "a", self.authority, self.now + self.ahead)).decode()
+    async def create(self, path: str, body: Any) -> Any:
+        self.asked += 1
+        self._given = base64.b64encode(certify(body, "a", self.authority, self.now + self.ahead)).decode()
+        return {"metadata": {"name": "r"}}
+
+    async def read(self, path: str) -> Any:
         return {"metadata": {"name": "r"}, "status": {"certificate": self._given}}
 
 

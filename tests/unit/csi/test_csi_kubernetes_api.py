@@ -8,17 +8,20 @@ import ssl
 from collections import Counter
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from aiohttp import test_utils, web
+from cryptography.hazmat.primitives.asymmetric import ec
 
-from curve_csi import kubernetes_api
+from curve_csi import certificate, kubernetes_api
 from curve_csi.kubernetes_access import Access, of_account
+from curve_csi.nodes import KubernetesNodes
 from curve_csi.recovery.objects import Objects
 from curve_csi.recovery.pods import Pod
 from curve_operator import tls
 from curve_storage.clock import SystemClock
-from curve_storage.errors import PermissionDenied, Unavailable
+from curve_storage.errors import Aborted, CurveError, NotFound, PermissionDenied, Unavailable
 
 
 async def test_a_watch_does_not_wait_its_whole_time_for_a_connection(
@@ -56,11 +59,11 @@ async def test_a_connection_for_objects_is_kept_until_it_is_silent(
         assert await api.get("/404") is None
         with pytest.raises(PermissionDenied):
             await api.get("/403")
-        with pytest.raises(Unavailable):  # not to be taken for the operator's refusal of a certificate
-            await api.call("GET", "/403")
+        await api.close()
         monkeypatch.setattr(kubernetes_api, "SILENCE", 0.05)
         with pytest.raises(Unavailable):
-            await api.get("/silent")
+            async with asyncio.timeout(3):
+                await api.get("/silent")
         await api.close()
 
 
@@ -127,3 +130,59 @@ async def test_a_pause_after_a_large_answer_is_no_silence(size: int, monkeypatch
             assert await api.get("/small") == {"text": ""}
         finally:
             await api.close()
+
+
+@pytest.mark.parametrize("seldom", [False, True])
+@pytest.mark.parametrize(
+    ("status", "kind"), [(403, PermissionDenied), (404, NotFound), (409, Aborted), (500, Unavailable)]
+)
+async def test_calls_and_watches_have_the_same_errors(status: int, kind: type[CurveError], *, seldom: bool) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.Response(status=status)
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = kubernetes_api.Api(plain(server.port), seldom=seldom)
+        for call in (api.read("/one"), api.create("/some", {}), anext(api.watch("/some", {}, 1))):
+            with pytest.raises(kind):
+                await call
+        await api.close()
+
+
+async def test_a_node_that_cannot_be_read_is_not_one_that_is_gone() -> None:
+    statuses = [503, 200, 404, 403]
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.json_response({"metadata": {"labels": {"a": "b"}}}, status=statuses.pop(0) if statuses else 503)
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        nodes = KubernetesNodes(kubernetes_api.Api(plain(server.port)))
+        assert await nodes.labels("n0") == {"a": "b"} and not await nodes.exists("n0")
+        for words in ("get on nodes", "503"):
+            with pytest.raises(Unavailable, match=words):
+                await nodes.exists("n0")
+        await nodes.close()
+
+
+@pytest.mark.parametrize(("status", "longest"), [(403, 10), (200, 25)])
+async def test_only_the_signers_refusal_makes_a_node_wait_long(
+    status: int, longest: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses: list[float] = []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        denied = {"metadata": {"name": "r"}, "status": {"conditions": [{"type": "Denied"}]}}
+        return web.json_response(denied, status=status)
+
+    async def sleep(seconds: float) -> None:
+        pauses.extend([seconds] if seconds >= 1 else [])
+        if len(pauses) == 5:
+            raise StopAsyncIteration
+
+    monkeypatch.setattr(certificate, "asyncio", SimpleNamespace(sleep=sleep))
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = kubernetes_api.Api(plain(server.port), seldom=True)
+        plugin = certificate.NodeCertificate(api, "n0", "signer", tmp_path, tmp_path)
+        monkeypatch.setattr(plugin, "look", lambda: plugin._ask(ec.generate_private_key(ec.SECP256R1())))
+        with pytest.raises(StopAsyncIteration):
+            await plugin.keep()
+    assert pauses[-1] == longest
