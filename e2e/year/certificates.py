@@ -26,7 +26,7 @@ def _held(site: Site, key: str) -> dict[str, bytes]:
 
 def _in_pods(site: Site) -> set[str]:
     """SHA-256 of each certificate file that a kubelet gives to a pod."""
-    found = set()
+    found: set[str] = set()
     for node in site.box.nodes():
         volumes = f"{node.kubelet_dir}/pods/*/volumes"
         search = f"find {volumes}/*~secret {volumes}/*~projected -type f -name '*.crt' -exec sha256sum {{}} + || true"
