@@ -144,14 +144,14 @@ def certify(
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def renewal_reason(cert: bytes, authority: Authority, sans: list[str], now: datetime) -> str:
-    """Why a certificate must be made anew; empty when it is good."""
+def renewal_reason(cert: bytes, authority: Authority, sans: list[str], now: datetime, *, known: bool = True) -> str:
+    """Why a certificate must be made anew; empty when it is good. known False: some have not read the present CA."""
     try:
         certificate = x509.load_pem_x509_certificate(cert)
     except ValueError:
         return "it cannot be read"
     signers = [authority.current.certificate]
-    if now - (signers[0].not_valid_before_utc + SKEW) < CA_OVERLAP:  # it replaces a lost one, and is not known yet
+    if not known or now - made(authority.current.cert) < CA_OVERLAP:  # it replaces a lost one, and is not known yet
         signers += map(x509.load_pem_x509_certificate, authority.retired)
     if not any(_signed(certificate, signer) for signer in signers):
         return "it was not signed by the present CA"

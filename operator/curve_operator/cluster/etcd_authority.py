@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 from curve_operator import names, tls, way_back
 from curve_operator.actions import Delete, IssueCertificate, Plan, StoreAuthority
 from curve_operator.cluster.security import data, parse_authority, split_pem
-from curve_operator.observed import Observed, component_of, moment, settled
+from curve_operator.observed import Manifest, Observed, component_of, moment, restarting, settled
 from curve_operator.roles import etcd
 from curve_operator.roles.base import Certificate, names_of
 from curve_operator.settings import Settings
@@ -50,6 +50,8 @@ def plan_authority(settings: Settings, observed: Observed, hosts: Sequence[str],
     if begun and not own.retired and not observed.etcd.known:
         _plan_restart(observed, name, plan)
     step, reason = tls.advance(own, name, now)
+    if own.upcoming and not _started_with(observed, own):
+        step, reason = own, ""
     if shared and all(tls.signed_by(leaf, own) and now - tls.made(leaf) >= DELIVERY for leaf in leaves):
         step = replace(step, retired=tuple(pem for pem in step.retired if pem not in shared.bundle()))
         shared, reason = None, "etcd no longer trusts the authority of the other daemons and the clients"
@@ -65,9 +67,10 @@ def plan_authority(settings: Settings, observed: Observed, hosts: Sequence[str],
         if put_off or not (begun or _known(settings, observed, step)):
             others = (pem for pem in split_pem(step.bundle()) if pem != shared.current.cert)
             signer = tls.Authority(shared.current, None, tuple(others))
+    known = shared is not None or _started_with(observed, step)  # the change-over has its own order
     for role, sans in wanted:
         cert, key = data(held[role], "tls.crt"), data(held[role], "tls.key")
-        why = tls.renewal_reason(cert, signer, sans, now) if cert and key else "there is none"
+        why = tls.renewal_reason(cert, signer, sans, now, known=known) if cert and key else "there is none"
         if shared and signer is step and not tls.signed_by(cert, own):
             why = "etcd's own authority is known to all who need it"
         if why or sorted(split_pem(data(held[role], "ca.crt"))) != sorted(split_pem(signer.bundle())):
@@ -120,9 +123,23 @@ def _shared(settings: Settings, observed: Observed, own: tls.Authority) -> tls.A
     return common if common and any(pem in common.bundle() for pem in own.retired) else None
 
 
+def _members(observed: Observed) -> list[Manifest]:
+    return [item for item in observed.workloads(etcd.NAME) if item["spec"].get("replicas") != 0]
+
+
+def _started_with(observed: Observed, authority: tls.Authority) -> bool:
+    """Every member that runs has read its bundle. No time tells that: while one is down, the others do not restart."""
+    trust = etcd.trust_of(authority.bundle())
+    return all(
+        (item["spec"]["template"]["metadata"].get("annotations") or {}).get(names.ANNOTATION_TRUST, "") == trust
+        and not restarting(item)
+        for item in _members(observed)
+    )
+
+
 def _known(settings: Settings, observed: Observed, own: tls.Authority) -> bool:
     """Every member has started with both authorities, and every MDS has the certificate that is for etcd alone."""
-    members = [item for item in observed.workloads(etcd.NAME) if item["spec"].get("replicas") != 0]
+    members = _members(observed)
     servers = observed.workloads("mds")
     trust, secret = etcd.trust_of(own.bundle()), settings.tls_secret(names.ETCD_CLIENT)
     annotations = [item["spec"]["template"]["metadata"].get("annotations") or {} for item in members]

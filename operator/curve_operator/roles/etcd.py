@@ -121,7 +121,8 @@ def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Pro
     gate = "" if ready == members else f"{ready} of {members} etcd members are ready"
     if observed.etcd.known and (change or len(roster.voters) == 2):
         gate = gate or "its members are changing"
-    certified = not settings.tls or observed.get("Secret", settings.tls_secret(names.ETCD_CLIENT)) is not None
+    secrets = [observed.get("Secret", settings.tls_secret(role)) for role in (NAME, names.ETCD_CLIENT)]
+    certified = not settings.tls or None not in secrets
     if not certified:
         gate = "their certificates come first"
     done = roll(

@@ -142,3 +142,40 @@ def test_members_restart_together_only_when_nothing_that_they_trust_is_left(worl
     started(3)
     world.step()
     assert len(running()) == 3
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+def test_a_new_authority_signs_only_when_the_members_have_started_with_it(world: Any, deleted: bool) -> None:
+    """While one is down the others are not restarted: they would refuse the MDS, and one another."""
+
+    def rounds(count: int, hours: int, down: str = "") -> None:
+        for _ in range(count):
+            world.later(hours=hours)
+            world.step()
+            for name in MEMBERS:
+                world.run(name, ready=name != down)
+
+    world.settle()
+    objects = world.objects
+    started = objects["Secret", "demo-etcd-tls"]
+    leaves = [("Secret", "demo-etcd-tls"), ("Secret", "demo-etcd-client-tls")]
+    world.run(MEMBERS[0], ready=False)
+    world.later(days=2 if deleted else 3000)
+    if deleted:
+        del objects["Secret", "demo-etcd-ca"]
+    rounds(5, 13, down=MEMBERS[0])
+    assert all(trusts(started, objects[key]) for key in leaves)
+    rounds(4, 0)
+    assert not any(trusts(started, objects[key]) for key in leaves)
+
+
+def test_no_member_restarts_for_a_certificate_that_is_made_anew(world: Any) -> None:
+    world.settle()
+    del world.objects["Secret", "demo-etcd-ca"]
+    for _ in range(6):
+        world.step()
+        world.run_all()
+    before = [world.objects["StatefulSet", name]["spec"] for name in MEMBERS]
+    del world.objects["Secret", "demo-etcd-tls"]
+    world.step()
+    assert [world.objects["StatefulSet", name]["spec"] for name in MEMBERS] == before
