@@ -11,6 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from curve_storage.coordination import snapshot
+from curve_storage.mds.records import PREFIX
 from e2e.box import images
 from e2e.box.command import run
 from e2e.mainjob import faults
@@ -187,10 +189,12 @@ def back_up(site: Site) -> None:
     etcd = site.installation.values["curve-cluster"]["spec"].setdefault("etcd", {})
 
     def until_one_is_in(where: Path, place: dict[str, Any]) -> None:
-        before = site.status().get("lastBackup")
+        before, earlier = site.status().get("lastBackup"), set(where.glob("*.db"))
         etcd["backup"] = {"schedule": "* * * * *", **place}
         site.installation.release("curve-cluster")
-        site.wait("a backup", lambda: site.status().get("lastBackup") != before and list(where.glob("*.db")))
+        site.wait("a backup", lambda: site.status().get("lastBackup") != before and set(where.glob("*.db")) - earlier)
+        newest = max(set(where.glob("*.db")) - earlier)
+        assert snapshot.read(newest.read_bytes(), PREFIX.encode(), where=str(newest)), f"{newest} has no metadata"
 
     until_one_is_in(box.places.box / "s3" / BUCKET / "backups", {"s3": s3})
     until_one_is_in(folder, {"volumeClaim": "backups"})

@@ -127,7 +127,8 @@ class Site:
     def check_stores(self) -> None:
         """Past the caches of the nodes. Raises CommandFailed for damage."""
         for item in self.box.get("curvefilesystem", "-n", NAMESPACE)["items"]:
-            self.box.kubectl(*self.curve_command("fs", "fsck", item["metadata"]["name"], "--data"), stdin="")
+            name = item["metadata"]["name"]
+            assert self.curve("fs", "fsck", name, "--data")["objects"], f"fsck has read no object of {name}"
 
     def status(self) -> dict[str, Any]:
         found: dict[str, Any] = self.installation.cluster().get("status", {})
