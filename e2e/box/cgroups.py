@@ -61,9 +61,15 @@ def create(name: str) -> None:
 
 def favour() -> None:
     """The box gets the processors before all other programs of the machine, each of which weighs as much otherwise."""
-    for mount, options in _mounted():
-        if "cpu" in options:
-            (mount / TOP / "cpu.shares").write_text(str(16 * 1024))
+    weighted("", 16 * 1024)
+
+
+def weighted(name: str, shares: int) -> Path:
+    """`BOX/<name>` in the hierarchy of processor time, made if it is missing. shares: others have 1024."""
+    (folder,) = (mount / TOP / name for mount, options in _mounted() if "cpu" in options)
+    folder.mkdir(exist_ok=True)
+    (folder / "cpu.shares").write_text(str(shares))
+    return folder
 
 
 def _folders(name: str) -> list[Path]:

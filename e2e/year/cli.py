@@ -5,13 +5,14 @@ from __future__ import annotations
 
 import argparse
 import sys
+from contextlib import nullcontext
 
 from curve_storage.errors import CurveError, FailedPrecondition
 from e2e.box import cgroups
 from e2e.box.box import Box
 from e2e.box.progress import Progress
 from e2e.mainjob.install import Installation
-from e2e.year import run
+from e2e.year import precedence, run
 from e2e.year.events import EVENTS, Event
 from e2e.year.site import ROOM, Site
 
@@ -29,6 +30,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("events", nargs="*", type=_event, metavar="EVENT", help=f"only these, of: {names}")
     made.add_argument("--keep", action="store_true", help="leave the box up; it stays anyway when something fails")
     made.add_argument("--again", action="store_true", help="go on with the box that an earlier year has left")
+    made.add_argument("--crowded", action="store_true", help="no precedence for storage on the machine's processors")
     return made
 
 
@@ -49,8 +51,9 @@ def main() -> None:
         site = (Site.found if Installation(box, progress).has_operator() else Site.evaluation)(box, progress)
         site.open()
         try:
-            for event in chosen:
-                rows.append(run.live_through(site, event, progress))
+            with nullcontext() if given.crowded else precedence.given():
+                for event in chosen:
+                    rows.append(run.live_through(site, event, progress))
             site.loads.read_all_again()
             site.check_stores()
         finally:
