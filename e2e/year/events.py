@@ -22,6 +22,7 @@ from e2e.year import certificates, settings
 from e2e.year.site import BUCKET, IN_S3, S3_ENDPOINT, SMALL_DISK, Site
 
 NODES = 3
+_IN_BUCKET = {"s3": {"bucket": BUCKET, "path": "backups", "endpoint": S3_ENDPOINT, "secretRef": {"name": IN_S3}}}
 
 
 @dataclass(frozen=True)
@@ -185,7 +186,6 @@ def back_up(site: Site) -> None:
         {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "backups"}, "spec": kind | volume},
         {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": named, "spec": kind | wanted},
     )
-    s3 = {"bucket": BUCKET, "path": "backups", "endpoint": S3_ENDPOINT, "secretRef": {"name": IN_S3}}
     etcd = site.installation.values["curve-cluster"]["spec"].setdefault("etcd", {})
 
     def until_one_is_in(where: Path, place: dict[str, Any]) -> None:
@@ -196,7 +196,7 @@ def back_up(site: Site) -> None:
         newest = max(set(where.glob("*.db")) - earlier)
         assert snapshot.read(newest.read_bytes(), PREFIX.encode(), where=str(newest)), f"{newest} has no metadata"
 
-    until_one_is_in(box.places.box / "s3" / BUCKET / "backups", {"s3": s3})
+    until_one_is_in(box.places.box / "s3" / BUCKET / "backups", _IN_BUCKET)
     until_one_is_in(folder, {"volumeClaim": "backups"})
     del etcd["backup"]
     site.installation.release("curve-cluster")
@@ -204,14 +204,44 @@ def back_up(site: Site) -> None:
 
 
 def restore(site: Site) -> None:
-    """Every member of etcd loses its data, after a volume was made that the backup does not know."""
-    box, work, file = site.box, Workload(site.box), site.box.places.box / "metadata.backup"
+    """From a file, through the standard streams."""
+    box, file = site.box, site.box.places.box / "metadata.backup"
 
     def through(redirection: str, *arguments: str) -> None:
         command = box.command("kubectl", *site.curve_command("metadata", *arguments))
         run(["sh", "-c", f'exec "$@" {redirection} "$0"', file, *command], env=box.environment(), timeout=600)
 
     through(">", "backup", "-")
+    _lose_etcd(site, partial(through, "<", "restore", "-"))
+
+
+def restore_by_job(site: Site) -> None:
+    """From the place of the scheduled backups."""
+    etcd = site.installation.values["curve-cluster"]["spec"].setdefault("etcd", {})
+    etcd["backup"] = {"schedule": "0 0 29 2 *", **_IN_BUCKET}
+    site.installation.release("curve-cluster")
+
+    def job(kind: str) -> None:
+        name = f"{kind}-now"
+        site.wait(f"Job {name} made", lambda: site.kubectl("create", "job", name, f"--from=cronjob/{CLUSTER}-{kind}"))
+
+        def ended() -> list[str]:
+            conditions = site.box.get("job", name, "-n", NAMESPACE)["status"].get("conditions", [])
+            return [each["type"] for each in conditions if each["type"] in ("Complete", "Failed")]
+
+        site.wait(f"Job {name} has ended", ended)
+        assert ended() == ["Complete"], site.kubectl("logs", f"job/{name}")
+        site.kubectl("delete", "job", name)
+
+    job("backup")
+    _lose_etcd(site, partial(job, "restore"))
+    del etcd["backup"]
+    site.installation.release("curve-cluster")
+
+
+def _lose_etcd(site: Site, bring_back: Callable[[], None]) -> None:
+    """Every member of etcd loses its data, after a volume was made that the backup does not know."""
+    box, work = site.box, Workload(site.box)
     script = "date > /data/mark; sync -f /data; while sleep 1; do date >> /data/mark; sync -f /data; done"
     box.apply(claim("late"), pod("late", "late", script))
     site.wait("a volume after the backup", lambda: work.run("late", "cat", "/data/mark"))
@@ -226,7 +256,7 @@ def restore(site: Site) -> None:
     site.wait("the resource says what to do", advice)
     site.kubectl("annotate", "--overwrite", "curvecluster", CLUSTER, advice()[0])
     site.wait("an empty etcd", lambda: "metadata_lost" in site.says("status", "-o", "json"))
-    through("<", "restore", "-")
+    bring_back()
     found = site.curve("metadata", "status")["findings"]
     assert [each["kind"] for each in found if volume in each["message"]] == ["volume_found"], found
     box.kubectl(*site.curve_command("metadata", "accept"), stdin="")
@@ -253,5 +283,6 @@ EVENTS = (
     Event("backup", "back up on a schedule", back_up),
     Event("restore", "lose all of etcd, and restore it", restore),
     Event("settings", "change every allowed setting", change_settings),
+    Event("restore-job", "lose it again, and restore by Job", restore_by_job),
     Event("remove-disk", "take a disk out", remove_disk),
 )
