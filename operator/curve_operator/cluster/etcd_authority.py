@@ -50,10 +50,12 @@ def plan_authority(settings: Settings, observed: Observed, hosts: Sequence[str],
     if begun and not own.retired and not observed.etcd.known:
         _plan_restart(observed, name, plan)
     step, reason = tls.advance(own, name, now)
-    if own.upcoming and not _started_with(observed, own):
+    ended = own.current.certificate.not_valid_after_utc <= now  # then no member gets ready without the successor
+    if own.upcoming and not ended and not _started_with(observed, own):
         step, reason = own, ""
     if shared and all(tls.signed_by(leaf, own) and now - tls.made(leaf) >= DELIVERY for leaf in leaves):
-        step = replace(step, retired=tuple(pem for pem in step.retired if pem not in shared.bundle()))
+        # also those that the cluster has forgotten meanwhile: they may be stolen
+        step = replace(step, retired=tuple(pem for pem in step.retired if pem not in own.retired))
         shared, reason = None, "etcd no longer trusts the authority of the other daemons and the clients"
     if reason:
         plan.add(StoreAuthority(step, reason, secret=name))
@@ -67,9 +69,10 @@ def plan_authority(settings: Settings, observed: Observed, hosts: Sequence[str],
         if put_off or not (begun or _known(settings, observed, step)):
             others = (pem for pem in split_pem(step.bundle()) if pem != shared.current.cert)
             signer = tls.Authority(shared.current, None, tuple(others))
-    known = shared is not None or _started_with(observed, step)  # the change-over has its own order
+    started = _started_with(observed, step)
     for role, sans in wanted:
         cert, key = data(held[role], "tls.crt"), data(held[role], "tls.key")
+        known = started or tls.signed_by(cert, own)  # members that an older operator has put back do not know that one
         why = tls.renewal_reason(cert, signer, sans, now, known=known) if cert and key else "there is none"
         if shared and signer is step and not tls.signed_by(cert, own):
             why = "etcd's own authority is known to all who need it"

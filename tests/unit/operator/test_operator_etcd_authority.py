@@ -94,7 +94,7 @@ def test_a_cluster_with_one_authority_changes_over_while_all_trust_one_another(
 
 @pytest.mark.parametrize("deleted", [False, True])
 def test_the_change_over_waits_for_the_feature_level(world: Any, deleted: bool) -> None:
-    """deleted: the cluster's authority is, meanwhile."""
+    """deleted: the cluster's authority is, meanwhile, and forgotten as a stolen one."""
 
     def hours(count: int) -> None:
         for _ in range(count):
@@ -110,12 +110,16 @@ def test_the_change_over_waits_for_the_feature_level(world: Any, deleted: bool) 
     hours(7)
     assert trusts(objects["Secret", "demo-mds-tls"], objects["Secret", "demo-etcd-tls"])
     assert not world.status().waiting_for and "feature-level raise" in world.status().notes[-1]
+    stolen = objects["Secret", "demo-admin-tls"]
     if deleted:
+        world.later(days=1)  # `trusts` goes by names, which have the day in them
         del objects["Secret", "demo-ca"]
-        hours(7)
+        hours(30)
+        del objects["Secret", "demo-ca"]["data"]["retired.crt"]
     world.mds = replace(world.mds, level=2)
     hours(8)
     assert let_in(world) == ["demo-etcd-client-tls"] and not world.status().notes
+    assert not trusts(objects["Secret", "demo-etcd-tls"], stolen)
 
 
 @pytest.mark.parametrize("deleted", [("ca", "tls"), ("ca", "tls", "client-tls")])
@@ -179,3 +183,40 @@ def test_no_member_restarts_for_a_certificate_that_is_made_anew(world: Any) -> N
     del world.objects["Secret", "demo-etcd-tls"]
     world.step()
     assert [world.objects["StatefulSet", name]["spec"] for name in MEMBERS] == before
+
+
+def test_an_authority_that_has_ended_is_succeeded_though_no_member_is_ready(world: Any) -> None:
+    """None can get ready before it has a certificate of the successor."""
+    world.settle()
+    world.later(days=3650, hours=1)
+    for _ in range(4):
+        world.step()
+        for name in MEMBERS:
+            world.run(name, ready=False)
+            world.objects["StatefulSet", name]["status"]["updateRevision"] = "newer"  # current only once it is ready
+        world.later(hours=9)
+    certificate = x509.load_pem_x509_certificate(data(world.objects["Secret", "demo-etcd-tls"], "tls.crt"))
+    assert certificate.not_valid_after_utc > world.now
+
+
+def test_a_new_authority_of_the_cluster_waits_for_members_that_are_still_under_it(world: Any) -> None:
+    def rounds(count: int, hours: int, down: str = "") -> None:
+        for _ in range(count):
+            world.later(hours=hours)
+            world.step()
+            for name in (*MEMBERS, "demo-mds"):
+                world.run(name, ready=name != down)
+
+    world.settle()
+    objects, world.mds = world.objects, replace(world.mds, level=1)
+    del objects["Secret", "demo-etcd-ca"], objects["Secret", "demo-etcd-client-tls"]
+    objects["Secret", "demo-etcd-tls"] = objects["Secret", "demo-mds-tls"]
+    rounds(7, 7)
+    started = objects["Secret", "demo-etcd-tls"]
+    leaves = [("Secret", "demo-etcd-tls"), ("Secret", "demo-etcd-client-tls")]
+    world.run(MEMBERS[0], ready=False)
+    del objects["Secret", "demo-ca"]
+    rounds(5, 13, down=MEMBERS[0])
+    assert all(trusts(started, objects[key]) for key in leaves)
+    rounds(4, 0)
+    assert not any(trusts(started, objects[key]) for key in leaves)
