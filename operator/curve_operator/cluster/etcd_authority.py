@@ -43,8 +43,11 @@ def plan_authority(settings: Settings, observed: Observed, hosts: Sequence[str],
     begun = tls.signed_by(members, own)
     # an older operator has put etcd back under the cluster's authority, or that has got a successor meanwhile
     under = split_pem(common.bundle()) if common and not begun and (shared or tls.signed_by(members, common)) else []
-    if lacking := [pem for pem in under if pem not in own.retired]:
-        both = replace(own, retired=(*own.retired, *lacking))
+    # what the cluster has forgotten may be stolen; it stays only while members may show a certificate of it
+    past = common and tls.signed_by(members, common) and now - tls.made(members) >= DELIVERY
+    kept = (pem for pem in own.retired if pem in under or not past)
+    if (retired := (*kept, *(pem for pem in under if pem not in own.retired))) != own.retired:
+        both = replace(own, retired=retired)
         plan.add(StoreAuthority(both, "etcd is still under the cluster's authority", secret=name))
         return
     if begun and not own.retired and not observed.etcd.known:

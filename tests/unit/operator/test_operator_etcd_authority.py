@@ -220,3 +220,39 @@ def test_a_new_authority_of_the_cluster_waits_for_members_that_are_still_under_i
     assert all(trusts(started, objects[key]) for key in leaves)
     rounds(4, 0)
     assert not any(trusts(started, objects[key]) for key in leaves)
+
+
+@pytest.mark.parametrize("back", [False, True])
+def test_etcd_forgets_an_authority_with_the_cluster_while_it_is_still_under_it(world: Any, back: bool) -> None:
+    """back: that happens under an older operator, which leaves etcd's new Secrets alone. Then a member dies."""
+
+    def rounds(count: int, hours: int, down: str = "") -> None:
+        for _ in range(count):
+            world.later(hours=hours)
+            world.step()
+            for name in (*MEMBERS, "demo-mds"):
+                world.run(name, ready=name != down)
+
+    world.settle()
+    objects, world.mds = world.objects, replace(world.mds, level=1)
+    del objects["Secret", "demo-etcd-ca"], objects["Secret", "demo-etcd-client-tls"]
+    objects["Secret", "demo-etcd-tls"] = objects["Secret", "demo-mds-tls"]
+    rounds(7, 7)
+    stolen = objects["Secret", "demo-admin-tls"]
+    left = {key: objects[key] for key in (("Secret", "demo-etcd-ca"), ("Secret", "demo-etcd-client-tls"))}
+    del objects["Secret", "demo-ca"]
+    rounds(8, 5)
+    del objects["Secret", "demo-ca"]["data"]["retired.crt"]
+    if back:
+        rounds(1, 0)
+        objects.update(left)
+        objects["Secret", "demo-etcd-tls"] = objects["Secret", "demo-mds-tls"]
+        for name in MEMBERS:
+            objects["StatefulSet", name]["metadata"]["annotations"][names.ANNOTATION_TEMPLATE] = "older"
+            objects["StatefulSet", name]["spec"]["template"]["metadata"].pop("annotations")
+        world.run(MEMBERS[0], ready=False)
+    started = objects["Secret", "demo-etcd-tls"]
+    rounds(3, 1, down=MEMBERS[0] if back else "")
+    assert trusts(started, objects["Secret", "demo-etcd-client-tls"])
+    assert not trusts(objects["Secret", "demo-etcd-tls"], stolen)
+    assert trusts(objects["Secret", "demo-etcd-tls"], objects["Secret", "demo-mds-tls"]), "the way back is open"
