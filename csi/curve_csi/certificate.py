@@ -39,10 +39,6 @@ _REQUESTS: Final = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 log = logs.get("curve_csi.certificate")
 
 
-class _Refused(PermissionDenied):
-    """By the signer, not by the API server: a request was made."""
-
-
 def fault(cert: bytes, key: bytes, authorities: bytes, node: str, now: datetime) -> str:
     """Why the cluster would not take it for this node's; empty when it is good. All are PEM."""
     try:
@@ -115,8 +111,9 @@ class NodeCertificate:
             except (CurveError, OSError) as error:
                 log.warning("this node gets no new certificate yet", reason=str(error))
                 failures += 1
-                # a refused request stays for an hour
-                pause = min(failures**2, _LONGEST_PAUSE if isinstance(error, _Refused) else _LOOK_EVERY)
+                # a request that the signer has refused stays for an hour; what the API server refuses was never made
+                refused = isinstance(error, PermissionDenied) and not str(error.where).startswith(_REQUESTS)
+                pause = min(failures**2, _LONGEST_PAUSE if refused else _LOOK_EVERY)
             await asyncio.sleep(pause)
 
     async def look(self) -> bool:
@@ -142,7 +139,7 @@ class NodeCertificate:
         if not why and not lacking and _start(held) <= now < _start(cert):
             why = f"it begins at {_start(cert):%Y-%m-%d}, so the operator's clock or this node's is wrong"
         if why:
-            raise _Refused(f"the certificate that was given is of no use: {why}", where=self._signer)
+            raise PermissionDenied(f"the certificate that was given is of no use: {why}", where=self._signer)
         await asyncio.to_thread(node_certificate.store, self._folder, cert, private)
         self._judge(cert, private, authorities)
         log.info("this node has a new certificate")
@@ -188,4 +185,4 @@ class NodeCertificate:
                 return base64.b64decode(status["certificate"])
             for condition in status.get("conditions") or ():
                 if condition["type"] != "Approved":
-                    raise _Refused(f"the request was refused: {condition.get('message')}", where=name)
+                    raise PermissionDenied(f"the request was refused: {condition.get('message')}", where=name)
