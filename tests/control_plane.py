@@ -19,6 +19,7 @@ import pytest
 import yaml
 from etcd_cluster import EtcdCluster
 from ports import free_ports
+from waiting import WaitTimeout
 
 from curve_operator import names
 from curve_operator.kube import Kube
@@ -121,7 +122,8 @@ class ControlPlane:
             for name, process in self._processes.items():
                 log = (self._folder / f"{name}.log").read_text(errors="replace")[-2000:]
                 assert process.poll() is None, f"{name} has ended: {log}"
-                assert time.monotonic() < deadline, f"{name}: {log}"
+                if time.monotonic() >= deadline:
+                    raise WaitTimeout(f"{name}: {log}")
             time.sleep(0.2)
 
 

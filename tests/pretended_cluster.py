@@ -19,6 +19,7 @@ from typing import Any
 import yaml
 from control_plane import ControlPlane
 from ports import free_ports
+from waiting import WaitTimeout
 
 from curve_operator import names
 from curve_operator.kube import Kube
@@ -146,7 +147,8 @@ class PretendedCluster:
             if status.get("observedGeneration") == found["metadata"]["generation"] and done(status):
                 return status
             shown = {key: status.get(key) for key in ("phase", "health", "ready", "message", "waitingFor")}
-            assert time.monotonic() < deadline, shown
+            if time.monotonic() >= deadline:
+                raise WaitTimeout(shown)
 
     async def forget_gone(self) -> None:
         """A pod that comes after fewer were wanted is no restart, though it has the same name."""

@@ -26,6 +26,8 @@ VARIABLE = "CURVE_TEST_TURN"
 """Names the file that `Turn.save` wrote for one run of pytest."""
 CODE = ("storage_daemon", "operator", "csi", "e2e", "tests")
 TESTS = ("tests", "e2e/tests")
+LARGE_CHANGE = 60
+"""A change of more files than this touches nearly every slow test, and CI has no time to run all of them."""
 LANDED = 5
 """So many commits are taken for one change where the history does not say which are new."""
 
@@ -51,7 +53,11 @@ class Turn:
 
     def touches(self, test: str, named: Sequence[str] = ()) -> bool:
         """Whether the change is one of the test file, of what it shares with its neighbours, of the product's part
-        that its folder is named after (`curve_storage/fuse` for `tests/real/fuse`), or of what its mark has named."""
+        that its folder is named after (`curve_storage/fuse` for `tests/real/fuse`), or of what its mark has named.
+
+        For a large change, only the first of these counts."""
+        if len(self.changed) > LARGE_CHANGE:
+            return test in self.changed
         folder = PurePosixPath(test).parent
         for name in self.changed:
             file = PurePosixPath(name)

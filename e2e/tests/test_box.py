@@ -40,7 +40,8 @@ def box(*arguments: str, stdin: str | None = None) -> str:
 def eventually(done: Callable[[], object], patience: float = PATIENCE, why: Sequence[str] = ()) -> None:
     end = time.monotonic() + patience
     while not done():
-        assert time.monotonic() < end, f"not within {patience} s; last seen: {why[-1:]}"
+        if time.monotonic() >= end:
+            raise TimeoutError(f"not within {patience} s; last seen: {why[-1:]}")
         time.sleep(0.3)
 
 

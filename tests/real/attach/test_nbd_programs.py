@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from waiting import WaitTimeout
 
 MiB = 1 << 20
 SIZE = 64 * MiB
@@ -37,7 +38,9 @@ class Server:
         )  # fmt: skip
         deadline = time.monotonic() + 60
         while not self.socket.exists():
-            assert self.process.poll() is None and time.monotonic() < deadline
+            assert self.process.poll() is None
+            if time.monotonic() >= deadline:
+                raise WaitTimeout("the condition was not met in time")
             time.sleep(0.02)
 
 

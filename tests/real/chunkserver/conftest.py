@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 import pytest
 import yaml
+from waiting import WaitTimeout
 
 from curve_storage.errors import ChunkNotExist, CurveError, NotLeader, PermissionDenied
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
@@ -199,7 +200,7 @@ class Cluster:
                     pytest.fail(f"{process.name} ended while waiting for {what}:\n{process.text()[-3000:]}")
             if time.monotonic() > end:
                 tails = "\n".join(f"--- {one.name}\n{one.text()[-2000:]}" for one in self.processes)
-                pytest.fail(f"no {what} within {deadline} s\n{tails}")
+                raise WaitTimeout(f"no {what} within {deadline} s\n{tails}")
             await asyncio.sleep(0.02)
 
     async def copyset(self, number: int, members: Iterable[int]) -> int:

@@ -11,6 +11,8 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
+from waiting import WaitTimeout
+
 from curve_storage.clock import SystemClock
 from curve_storage.consensus.api import CheckpointPace, GroupStatus, Membership, Piece, Role
 from curve_storage.consensus.config import ConsensusConfig, LogConfig
@@ -238,9 +240,11 @@ class Cluster:
                 await asyncio.sleep(0.005)
 
 
-async def until(condition: Callable[[], Any], what: str, timeout: float = 30.0) -> None:
+async def until(
+    condition: Callable[[], Any], what: str, timeout: float = 30.0, error: type[Exception] = WaitTimeout
+) -> None:
     deadline = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > deadline:
-            raise AssertionError(f"waited {timeout:g} s for {what}")
+            raise error(f"waited {timeout:g} s for {what}")
         await asyncio.sleep(0.005)

@@ -30,7 +30,11 @@ def texts(node: consensus_hosts.Node) -> list[str]:
 
 
 async def all_equal(cluster: Cluster, numbers: tuple[int, ...], last: str) -> None:
-    await until(lambda: all(texts(cluster.nodes[n])[-1:] == [last] for n in numbers), f"{last} on all of {numbers}")
+    await until(
+        lambda: all(texts(cluster.nodes[n])[-1:] == [last] for n in numbers),
+        f"{last} on all of {numbers}",
+        error=AssertionError,
+    )
     assert len({tuple(texts(cluster.nodes[number])) for number in numbers}) == 1, "the replicas differ"
 
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 from etcd_cluster import EtcdCluster
+from waiting import WaitTimeout
 
 from curve_storage.coordination.etcd import EtcdClient
 
@@ -84,7 +85,7 @@ class Scene:
                 return found
             if time.monotonic() > end:
                 logs = "\n".join(f"{writer.name}: {writer.log()}" for writer in self.writers)
-                pytest.fail(f"never happened: {what}\n{logs}")
+                raise WaitTimeout(f"never happened: {what}\n{logs}")
             await asyncio.sleep(0.05)
 
     async def writes(self, writer: Writer, more: int = 5) -> None:

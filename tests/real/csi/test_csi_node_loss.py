@@ -18,6 +18,7 @@ import control_plane
 import pytest
 import yaml
 from control_plane import ControlPlane, program
+from waiting import WaitTimeout
 
 from curve_csi.block.backend import BlockBackend
 from curve_csi.kubernetes_access import anywhere
@@ -109,7 +110,8 @@ def manifest(api: str, kind: str, name: str, spec: Any, **metadata: Any) -> dict
 async def until(what: str, found: Callable[[], Awaitable[Any]], patience: float = 60.0) -> Any:
     deadline = time.monotonic() + patience
     while not (result := await found()):
-        assert time.monotonic() < deadline, f"waited in vain for: {what}"
+        if time.monotonic() >= deadline:
+            raise WaitTimeout(f"waited in vain for: {what}")
         await asyncio.sleep(0.2)
     return result
 

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from waiting import WaitTimeout
 
 from curve_csi import mounts
 from curve_storage import mountinfo
@@ -62,7 +63,9 @@ def driver(layout: Layout, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         try:
             end = time.monotonic() + 60
             while not sock.exists():
-                assert process.poll() is None and time.monotonic() < end, (folder / "driver.log").read_text()[-3000:]
+                assert process.poll() is None, (folder / "driver.log").read_text()[-3000:]
+                if time.monotonic() >= end:
+                    raise WaitTimeout((folder / "driver.log").read_text()[-3000:])
                 time.sleep(0.05)
             yield sock
         finally:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from certificates import Authority
 from etcd_cluster import EtcdCluster
+from waiting import WaitTimeout
 
 from curve_storage.clock import SystemClock
 from curve_storage.coordination.election import Election
@@ -97,7 +98,8 @@ async def until(check: Callable[[], Any], timeout: float = 40) -> Any:
             found = None
         if found:
             return found
-        assert time.monotonic() < deadline, "did not happen in time"
+        if time.monotonic() >= deadline:
+            raise WaitTimeout("did not happen in time")
         await asyncio.sleep(0.1)
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from etcd_cluster import EtcdCluster
+from waiting import WaitTimeout
 
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.errors import CurveError, NoSpace
@@ -77,7 +78,8 @@ async def test_the_quota_is_used_up_and_freed(make_trio: Any, small_etcd: EtcdCl
         leader.start()
         end = time.monotonic() + 60
         while "database is full" not in leader.log.read_text():
-            assert time.monotonic() < end, leader.log.read_text()[-2000:]
+            if time.monotonic() >= end:
+                raise WaitTimeout(leader.log.read_text()[-2000:])
             await asyncio.sleep(0.2)
         await trio.leader(mds, timeout=60)
         assert await listed() == ["before"]

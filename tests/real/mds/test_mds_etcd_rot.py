@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from etcd_cluster import EtcdCluster
+from waiting import WaitTimeout
 
 from curve_storage.clock import SystemClock
 from curve_storage.coordination.election import Election
@@ -65,7 +66,8 @@ def flip(etcds: EtcdCluster, member: int, wanted: Sequence[bytes], at: int | Non
     path = etcds.directory / f"etcd{member}" / "member" / "snap" / "db"
     deadline = time.monotonic() + 60
     while not all(value in path.read_bytes() for value in wanted):
-        assert time.monotonic() < deadline, "etcd has not written its database"
+        if time.monotonic() >= deadline:
+            raise WaitTimeout("etcd has not written its database")
         time.sleep(0.1)
     etcds.kill(member)
     data = path.read_bytes()

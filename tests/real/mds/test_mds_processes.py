@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from etcd_cluster import EtcdCluster
 from ports import free_ports
+from waiting import WaitTimeout
 
 from curve_storage.errors import CurveError, InUse, NotFound, NotLeader, Unauthenticated, Unavailable
 from curve_storage.mds.lineage import STAMP_INTERVAL
@@ -34,7 +35,8 @@ async def eventually(check: Any, timeout: float = 30) -> Any:
         found = await check()
         if found:
             return found
-        assert time.monotonic() < deadline, "did not happen in time"
+        if time.monotonic() >= deadline:
+            raise WaitTimeout("did not happen in time")
         await asyncio.sleep(0.1)
 
 
@@ -264,7 +266,8 @@ async def test_sigterm_hands_over_at_once(trio: Trio, client: MdsClient) -> None
     assert await asyncio.to_thread(leader.end, signal.SIGTERM) == 0
     took = time.monotonic() - started
     assert (await trio.leader(client)) is not leader
-    assert took < 10  # 2 s is the aim; the rest is for a machine that is busy
+    if took >= 10:  # 2 s is the aim; the rest is for a machine that is busy
+        raise WaitTimeout(f"the takeover took {took:.1f} s")
 
 
 async def test_without_etcd_it_says_so_and_keeps_trying(make_trio: Any) -> None:

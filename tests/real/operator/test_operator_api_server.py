@@ -17,6 +17,7 @@ import pytest
 import yaml
 from cluster_edits import BASE
 from control_plane import ControlPlane, kubelets, program, resource
+from waiting import WaitTimeout
 
 from curve_operator import names
 from curve_operator.cluster.dependents import with_dependents
@@ -322,7 +323,8 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
     change({"status": {"volumes": 2}}, "--subresource=status")
     deadline = time.monotonic() + 30
     while not refusal():  # policies take effect after a moment
-        assert time.monotonic() < deadline, "the policy never took effect"
+        if time.monotonic() >= deadline:
+            raise WaitTimeout("the policy never took effect")
     for cascade in ("background", "foreground", "orphan"):
         assert "2 volume(s) exist" in refusal(cascade) and "operator.curve.io/confirm-deletion=full" in refusal(cascade)
     change({"status": {"storeVolumes": 2}}, "--subresource=status")

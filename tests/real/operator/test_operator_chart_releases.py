@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 from control_plane import ControlPlane, program
+from waiting import WaitTimeout
 
 from curve_operator import crd, resources
 
@@ -117,7 +118,8 @@ def test_a_rollback_to_the_release_before_is_refused_once_the_level_has_risen(
         trial = ("apply", "--server-side", "--force-conflicts", "--dry-run=server", "-f", "-")
         deadline, text = time.monotonic() + 60, json.dumps(definition)
         while ("no way back" in (said := kubernetes.kubectl(*trial, text=text).stderr)) != (level > 1):
-            assert time.monotonic() < deadline, said
+            if time.monotonic() >= deadline:
+                raise WaitTimeout(said)
             time.sleep(0.2)
 
     older = shutil.copytree(CHART, tmp_path / "older")

@@ -15,6 +15,7 @@ import pytest
 from aetcd import rpc
 from control_plane import ControlPlane
 from running_pods import RunningPods
+from waiting import WaitTimeout
 
 from curve_operator import names, tls
 from curve_operator.cluster.reconcile import Reconciler
@@ -64,7 +65,7 @@ class Site:
                     await asyncio.sleep(0.5)
         except TimeoutError:
             shown = {key: self.status[key] for key in ("message", "reasons", "waitingFor", "etcdMembers")}
-            pytest.fail(f"it stays so: {json.dumps(shown, indent=1)}", pytrace=False)
+            raise WaitTimeout(f"it stays so: {json.dumps(shown, indent=1)}") from None
 
     async def whole(self, count: int, without: str = "") -> None:
         def done() -> bool:

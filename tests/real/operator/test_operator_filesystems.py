@@ -19,6 +19,7 @@ from control_plane import ControlPlane, program
 from etcd_cluster import EtcdCluster
 from ports import free_ports
 from running_pods import RunningPods
+from waiting import WaitTimeout
 
 from curve_operator import names, scale_in, tls
 from curve_operator.cluster.reconcile import Reconciler
@@ -83,7 +84,7 @@ class Site:
                         return status
                     await asyncio.sleep(0.3)
         except TimeoutError:
-            pytest.fail(f"{kind} {name} stays so: {json.dumps(status, indent=1)}")
+            raise WaitTimeout(f"{kind} {name} stays so: {json.dumps(status, indent=1)}") from None
 
     async def cluster(self) -> Cluster:
         found = await self.kube.get(names.API, self.kind, "files", self.namespace)

@@ -20,6 +20,7 @@ from chart_objects import CHARTS, rendered
 from cluster_edits import BASE
 from control_plane import ControlPlane, program
 from operator_pods import pod_of, role_of, workloads
+from waiting import WaitTimeout
 
 from curve_operator import names
 
@@ -86,7 +87,8 @@ def run(plane: ControlPlane, *arguments: str, text: str | None = None) -> str:
 def until(what: str, done: Callable[[], Any]) -> None:
     deadline = time.monotonic() + 120
     while not done():
-        assert time.monotonic() < deadline, f"never: {what}"
+        if time.monotonic() >= deadline:
+            raise WaitTimeout(f"never: {what}")
         time.sleep(0.5)
 
 

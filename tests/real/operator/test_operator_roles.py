@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from control_plane import ControlPlane, program
+from waiting import WaitTimeout
 
 from curve_operator import names, resources
 
@@ -33,7 +34,8 @@ def test_only_storage_administrators_change_clusters(kubernetes: ControlPlane) -
 
     deadline = time.monotonic() + 60
     while not (may("admin", "list", names.PLURAL) and may("edit", "list", names.PLURAL)):
-        assert time.monotonic() < deadline, "the roles were never aggregated"
+        if time.monotonic() >= deadline:
+            raise WaitTimeout("the roles were never aggregated")
     for each in resources.ALL:
         assert [(user, verb) for user in ("admin", "edit") for verb in WRITING if may(user, verb, each.plural)] == []
         assert all(may("team-curve-admin", verb, each.plural) for verb in ("list", *WRITING))

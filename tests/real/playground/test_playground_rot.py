@@ -10,6 +10,7 @@ import time
 import pytest
 from playground_checker import Checker
 from playground_rot import Flip, Rot
+from waiting import WaitTimeout
 
 from curve_storage.cli.playground import Playground, PlaygroundOptions
 from curve_storage.cli.playground.processes import alive, send
@@ -57,7 +58,7 @@ async def restart(playground: Playground, cluster: Cluster, name: str) -> float:
         since = (since or time.monotonic()) if healthy else 0.0
         if since and time.monotonic() - since > STEADY:
             return since - started
-    pytest.fail(f"not healthy again: {last}")
+    raise WaitTimeout(f"not healthy again: {last}")
 
 
 def named(told: str, found: Flip) -> bool:

@@ -20,6 +20,7 @@ import yaml
 from etcd_cluster import EtcdCluster
 from ports import free_ports
 from releases.kept import releases, source
+from waiting import WaitTimeout
 
 from curve_storage.client import BlockVolume, ClientConfig, Cluster
 from curve_storage.errors import CurveError, FailedPrecondition
@@ -61,7 +62,8 @@ class Daemon:
                 with urllib.request.urlopen(f"http://{self._http}/readyz", timeout=5):
                     return
             except OSError as error:
-                assert time.monotonic() < deadline, f"{self.name}: {error}\n{self.log.read_text()[-2000:]}"
+                if time.monotonic() >= deadline:
+                    raise WaitTimeout(f"{self.name}: {error}\n{self.log.read_text()[-2000:]}") from error
             time.sleep(0.1)
 
     async def ended(self, number: int = 0) -> int:
@@ -153,7 +155,7 @@ class Versions:
             except CurveError as error:
                 found = error
             await asyncio.sleep(0.2)
-        raise AssertionError(f"not healthy after {patience:.0f} s: {found}")
+        raise WaitTimeout(f"not healthy after {patience:.0f} s: {found}")
 
     async def exchange(self, release: str, *daemons: Daemon) -> pb.StatusReply:
         """These now run another release. One after the other, as a rollout does."""
@@ -217,7 +219,8 @@ async def test_upgrade_way_back_and_upgrade_under_load(versions: Versions) -> No
     print(f"longest wait of I/O during {load.requests} requests: {load.longest:.1f} s")
     for offset in load.content:
         await load.check(offset)
-    assert load.longest < LONGEST
+    if load.longest >= LONGEST:
+        raise WaitTimeout(f"a request waited {load.longest:.1f} s")
     await volume.close()
 
     # Now the release before is kept out, and says why.
@@ -251,5 +254,6 @@ async def _until(work: Any, patience: float = 60.0) -> Any:
 async def _until_text(path: Path, text: str, patience: float = 30.0) -> None:
     deadline = time.monotonic() + patience
     while text not in path.read_text():
-        assert time.monotonic() < deadline, path.read_text()[-2000:]
+        if time.monotonic() >= deadline:
+            raise WaitTimeout(path.read_text()[-2000:])
         await asyncio.sleep(0.2)

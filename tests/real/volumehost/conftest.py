@@ -17,6 +17,7 @@ from typing import Any
 
 import grpc
 import pytest
+from waiting import WaitTimeout
 
 from curve_storage import mountinfo
 from curve_storage.attach import loop
@@ -37,7 +38,7 @@ def until(check: Callable[[], Any], what: str, patience: float = PATIENCE) -> An
         if found:
             return found
         if time.monotonic() > deadline:
-            raise AssertionError(f"not within {patience} s: {what}")
+            raise WaitTimeout(f"not within {patience} s: {what}")
         time.sleep(0.05)
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 import grpc
 import pytest
+from waiting import WaitTimeout
 
 from bench.commits import KINDS, Log
 from curve_storage.cli.playground import Playground, PlaygroundOptions
@@ -73,7 +74,8 @@ class Node:
             found = self.one(volume_id)
             if check(found):
                 return found
-            assert time.monotonic() < deadline, found
+            if time.monotonic() >= deadline:
+                raise WaitTimeout(found)
             time.sleep(0.1)
 
     def detach(self, volume_id: int) -> None:

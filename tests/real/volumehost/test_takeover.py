@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import WaitTimeout
 
 from curve_storage.proto import volumehost_pb2 as pb
 
@@ -47,7 +48,7 @@ def replaced(node: Any, old: int) -> pb.Attachment:
             if found.pid not in (0, old) and found.health == pb.HEALTH_HEALTHY:
                 return found
         time.sleep(0.05)
-    raise AssertionError("the data process was not replaced: " + (node.logs / "main.log").read_text()[-3000:])
+    raise WaitTimeout("the data process was not replaced: " + (node.logs / "main.log").read_text()[-3000:])
 
 
 def test_data_process_killed_under_io(make_node: Callable[..., Any], tmp_path: Path) -> None:
@@ -187,7 +188,8 @@ def test_keeper_restarted(make_node: Callable[..., Any], tmp_path: Path) -> None
 
     deadline = time.monotonic() + 60
     while True:
-        assert time.monotonic() < deadline, "the keeper did not get the descriptor back"
+        if time.monotonic() >= deadline:
+            raise WaitTimeout("the keeper did not get the descriptor back")
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
             connection.connect(str(node.root / "keeper.sock"))
             packet.send(connection, {"version": 1, "op": "list"})

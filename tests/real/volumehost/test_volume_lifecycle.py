@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import WaitTimeout
 
 from curve_storage import mountinfo
 from curve_storage.attach import loop
@@ -197,7 +198,8 @@ def test_nbd_after_a_crash_and_an_upgrade(make_node: MakeNode) -> None:
     os.kill(attachment.pid, signal.SIGKILL)
     deadline = time.monotonic() + 60
     while node.one(1).pid in (0, attachment.pid) or node.one(1).health != pb.HEALTH_HEALTHY:
-        assert time.monotonic() < deadline
+        if time.monotonic() >= deadline:
+            raise WaitTimeout("the condition was not met in time")
         time.sleep(0.1)
     found = command("qemu-io", "-f", "raw", "-c", "read -P 0x5a 1M 2M", uri)
     assert "Pattern verification failed" not in found.stdout

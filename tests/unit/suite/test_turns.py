@@ -143,7 +143,8 @@ import pytest
 @pytest.mark.turns(3)
 @pytest.mark.parametrize("number", range(6))
 def test_slow(number):
-    assert number != 4
+    if number == 4:
+        raise TimeoutError
 
 def test_always():
     pass
@@ -213,7 +214,7 @@ def test_a_run_counts_what_it_leaves_and_tries_again_what_failed(
     for name in [name for name in os.environ if name.startswith("PYTEST_")]:
         monkeypatch.delenv(name)
     (tmp_path / "pytest.ini").write_text(f"[pytest]\npythonpath = {suite.ROOT / 'tests'}\nmarkers = turns(n)")
-    (tmp_path / "conftest.py").write_text('pytest_plugins = ["turns"]')
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["second_try", "turns"]')
     (tmp_path / "test_slow.py").write_text(SLOW)
     monkeypatch.setattr(suite, "ROOT", tmp_path)
     monkeypatch.setattr(suite, "BUILD", tmp_path)
@@ -232,3 +233,12 @@ def test_every_seed_is_drawn_with_all(monkeypatch: pytest.MonkeyPatch) -> None:
     assert outcome.left == 0
     suite.run_new_seeds(outcome, suite.new_seeds.IN_TURN)
     assert outcome.left == 5 * (suite.new_seeds.COUNT - suite.new_seeds.IN_TURN) > 0
+
+
+def test_large_change_runs_only_changed_test_files_out_of_turn() -> None:
+    product = tuple(f"storage_daemon/curve_storage/fuse/{number}.py" for number in range(turns.LARGE_CHANGE))
+    changed, unchanged = "tests/real/fuse/test_a.py", "tests/real/fuse/test_b.py"
+    assert turns.Turn(0, product).touches(unchanged)
+    large = turns.Turn(0, (*product, changed))
+    assert large.touches(changed)
+    assert not large.touches(unchanged, ["storage_daemon"])
