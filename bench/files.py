@@ -28,7 +28,6 @@ from bench.peers import libfuse
 from bench.rig import Rig, progress, require, rig, workspace
 from curve_storage.cli.connect import volume_host
 from curve_storage.cli.playground import PlaygroundOptions
-from curve_storage.cli.playground.processes import kill
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import GiB, KiB, MiB
 
@@ -108,27 +107,17 @@ class Bench:
         yield Row("1 MiB writes, close", "the store", "MiB/s", sorted(ours)[1], sorted(theirs)[1], 0.6)
 
     def small(self) -> Iterator[Row]:
-        self._configure(passthrough_writes=True, free=0.01)
-        passed = self._mount("passed")
-        self._configure()
-        for place, how, size, goal in ((passed, "passed through", 256, 0.85), (self._ours, "not passed", 64, 0.08)):
-            ours: list[float] = []
-            theirs: list[float] = []
-            for turn in range(5):
-                for folder, rates in ((self._local, theirs), (place, ours)):
-                    os.sync()
-                    # Pages that were just freed are much cheaper than others: both get such.
-                    jobs.small_writes(self._local / "freed", self._scaled(size))
-                    (self._local / "freed").unlink()
-                    rates.append(jobs.small_writes(folder / f"small{turn}", self._scaled(size)))
-                    (folder / f"small{turn}").unlink()
-            yield Row(f"4 KiB writes, new file, {how}", "page cache", "MiB/s", max(ours), max(theirs), goal)
-
-    def _configure(self, **file_cache: bool | float) -> None:
-        """The volume host; data processes stay as they are."""
-        playground = self._cluster.playground
-        kill([host] if (host := playground.identity("volumehost")) else [])
-        asyncio.run(playground.up(PlaygroundOptions(file_cache=file_cache)))
+        ours: list[float] = []
+        theirs: list[float] = []
+        for turn in range(5):
+            for folder, rates in ((self._local, theirs), (self._ours, ours)):
+                os.sync()
+                # Pages that were just freed are much cheaper than others: both get such.
+                jobs.small_writes(self._local / "freed", self._scaled(64))
+                (self._local / "freed").unlink()
+                rates.append(jobs.small_writes(folder / f"small{turn}", self._scaled(64)))
+                (folder / f"small{turn}").unlink()
+        yield Row("4 KiB writes, new file", "page cache", "MiB/s", max(ours), max(theirs), 0.08)
 
     def reads(self) -> Iterator[Row]:
         paths = self._ours / "read", self._local / "read"

@@ -84,13 +84,6 @@ def up(
         typer.Option("--volumehost/--no-volumehost", help="To attach volumes; default: where root runs it."),
     ] = None,
     files: Annotated[bool, typer.Option("--files", help="With three metaservers, for shared file systems.")] = False,
-    passthrough_writes: Annotated[
-        bool | None,
-        typer.Option(
-            "--passthrough-writes/--no-passthrough-writes",
-            help="In mounts made from now on the kernel writes new files by itself; default: as before, at first not.",
-        ),
-    ] = None,
     timeout: Annotated[float, typer.Option(help="Seconds to wait until it is healthy.")] = 90.0,
 ) -> None:
     """Start etcd, three MDS, chunkservers, keeper and volume host, and wait until the cluster is healthy.
@@ -102,7 +95,6 @@ def up(
         pool_size=parse_size(pool_size) if pool_size is not None else None,
         volumehost=volumehost,
         files=files,
-        file_cache=None if passthrough_writes is None else {"passthrough_writes": passthrough_writes},
     )
     playground, steps = _playground(directory)
     try:

@@ -72,10 +72,10 @@ class Mount:
 
     async def take_over(
         self, folder: Path, caches: Path, device: int, limits: Limits, policy: Policy,
-        *, in_step: bool = False, writes: bool = False,
+        *, in_step: bool = False,
     ) -> FileRequests:  # fmt: skip
-        """caches: the node's `shelf`. device: the descriptor of the connection. in_step: no write-behind. writes: they
-        are passed through, too. Raises CurveError, OSError."""
+        """caches: the node's `shelf`. device: the descriptor of the connection. in_step: no write-behind. Raises
+        CurveError, OSError."""
         owner = Owner(shelf.identity(self._grant.filesystem), self._partitions.session)
         shelf.take(caches, owner.filesystem, folder / shelf.CACHE)
         cache = Cache(folder / shelf.CACHE, limits, owner)
@@ -86,11 +86,9 @@ class Mount:
         await self._partitions.recover(folder, Cargo(self._objects, self._cluster.clock), take_leases=not in_step)
         if self._read_only and policy == "unwritable":
             policy = "always"
-        passthrough = Passthrough(filesystem, cache, folder / "passed", device, policy, limits.free if writes else None)
-        self._drafts = passthrough.drafts
+        passthrough = Passthrough(filesystem, cache, folder / "passed", device, policy)
         filesystem.start(cache.keep())
         filesystem.start(passthrough.keep())
-        filesystem.start(passthrough.keep_drafts())
         return FileRequests(filesystem, passthrough)
 
     def served_by(self, session: Session, on_fenced: Callable[[CurveError], None]) -> None:
@@ -98,7 +96,7 @@ class Mount:
         filesystem = self._filesystem
         assert filesystem is not None
         filesystem.kernel = session
-        self._partitions.settled = lambda: session.settled and filesystem.settled and self._drafts.settled
+        self._partitions.settled = lambda: session.settled and filesystem.settled
         self._chores.start(read_only=self._read_only)
 
     async def finish(self) -> None:

@@ -1,11 +1,10 @@
-"""Which open files the kernel reads from the cache by itself, or writes into a backing file (see `drafts`).
+"""Which open files the kernel reads from the cache by itself.
 
 The kernel's rules: while one open of a file is passed through, all are, to the same backing file, and none is while one
 uses the page cache; else open(2) fails with EIO. With DIRECT_IO reads and writes of such an open come here all the
 same, but a mapping is always one of the backing file. Hence:
 
-- It begins only with a reader who is alone, or with such a writer of an empty file, and lasts until the last handle has
-  gone.
+- It begins only with a reader who is alone, and lasts until the last handle has gone.
 - The backing file follows each change: of this mount before that is answered, of others before an open or a lock is
   answered, and otherwise within seconds.
 - What a program wrote through a mapping would never be seen here, nor would its msync. So an open that could map the
@@ -31,7 +30,6 @@ from curve_storage.client.files.cached_file import Stamp
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.mirror import Mirror
 from curve_storage.errors import CurveError
-from curve_storage.filemount.drafts import TICK, Drafts, passes
 from curve_storage.fuse import abi, backing
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
@@ -42,7 +40,6 @@ LEAST: Final = MiB
 BUSY_AFTER: Final = 2.0
 """Seconds that an open for reading and writing waits."""
 _PASSTHROUGH: Final = int(abi.Init.PASSTHROUGH)
-_KILLPRIV: Final = int(abi.Init.HANDLE_KILLPRIV_V2)
 _LOOK_EVERY: Final = 2.0
 _NEVER: Final = (errno.EPERM, errno.ELOOP, errno.ENOTTY, errno.EOPNOTSUPP)
 _NOT_PLAIN: Final = os.O_ACCMODE | os.O_DIRECT | os.O_APPEND
@@ -52,30 +49,19 @@ _log = logs.get("passthrough")
 
 @dataclass
 class _Passed:
-    """mirror: None for a draft, and when somebody has removed its file. waiting: handles whose open is not answered
-    before `ended`. storing: the rest of its draft."""
+    """mirror: None when somebody has removed its file. waiting: handles whose open is not answered before `ended`."""
 
     backing: int
     mirror: Mirror | None
-    storing: bool = False
     waiting: set[int] = field(default_factory=set)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Passthrough:
-    """device: the descriptor of the connection. writes_above: the share of the disk that has to be free for writes to
-    be passed through; None: none are. What a predecessor has begun goes on under every policy. Methods raise as those
-    of `Filesystem`."""
+    """device: the descriptor of the connection. What a predecessor has begun goes on under every policy. Methods raise
+    as those of `Filesystem`."""
 
-    def __init__(
-        self,
-        filesystem: Filesystem,
-        cache: Cache,
-        folder: Path,
-        device: int,
-        policy: Policy,
-        writes_above: float | None = None,
-    ) -> None:
+    def __init__(self, filesystem: Filesystem, cache: Cache, folder: Path, device: int, policy: Policy) -> None:
         self._files = filesystem
         self._cache = cache
         self._folder = folder
@@ -83,9 +69,8 @@ class Passthrough:
         self._policy = policy
         self._passed: dict[int, _Passed] = {}
         folder.mkdir(mode=0o700, exist_ok=True)
-        self.drafts = Drafts(filesystem, cache, folder, writes_above)
         for node in map(int, filter(str.isdigit, os.listdir(folder))):
-            file = None if self.drafts.of(node) else cache.pin(node, None)
+            file = cache.pin(node, None)
             mirror = None if file is None else Mirror(cache, file)
             self._passed[node] = _Passed(int(os.readlink(folder / str(node))), mirror)
             self.released(node)
@@ -99,17 +84,13 @@ class Passthrough:
         try:
             while (passed := self._passed.get(node)) is not None and flags & os.O_ACCMODE == os.O_RDWR:
                 await self._wait_out(node, handle, passed)
-            if passed is None and granted & _PASSTHROUGH:
-                if not flags & _NOT_PLAIN:
-                    passed = self._begin(node)
-                elif granted & _KILLPRIV and self.drafts.free is not None:  # else each write would ask for capabilities
-                    passed = self._begin_draft(node, flags)
+            if passed is None and granted & _PASSTHROUGH and not flags & _NOT_PLAIN:
+                passed = self._begin(node)
             if passed is None:
                 return None
-            if flags & os.O_ACCMODE == os.O_RDONLY or self.drafts.of(node):
+            if flags & os.O_ACCMODE == os.O_RDONLY:
                 await self.follow(node)
-            plain = passes(flags) if self.drafts.of(node) else not flags & _NOT_PLAIN
-            how = abi.Open.PASSTHROUGH | (0 if plain else abi.Open.DIRECT_IO)
+            how = abi.Open.PASSTHROUGH | (abi.Open.DIRECT_IO if flags & _NOT_PLAIN else 0)
             return abi.OPEN_OUT.pack(handle, how, passed.backing)
         except Exception as error:
             failure = error
@@ -140,23 +121,6 @@ class Passthrough:
         passed = self._passed[node] = _Passed(number, Mirror(self._cache, file))
         return passed
 
-    def _begin_draft(self, node: int, flags: int) -> _Passed | None:
-        number = 0
-        try:
-            if (draft := self.drafts.begin(node, flags)) is None:
-                return None
-            number = backing.register(self._device, draft.file.descriptor)
-            os.symlink(str(number), self._folder / str(node))
-        except OSError as error:
-            self._let_go(node, number)
-            self.drafts.end(node)
-            if error.errno in _NEVER:
-                self.drafts.free = None
-                _log.warning("the kernel passes no writes through to the node's disk", reason=str(error))
-            return None
-        passed = self._passed[node] = _Passed(number, None)
-        return passed
-
     async def _wait_out(self, node: int, handle: int, passed: _Passed) -> None:
         passed.waiting.add(handle)
         try:
@@ -173,41 +137,20 @@ class Passthrough:
         """The kernel reads from here on what this mount knows of the file."""
         if (passed := self._passed.get(node)) is not None:
             with self._files.using(node) as file:
-                if passed.mirror is None and file.draft is None:
+                if passed.mirror is None:
                     raise _busy()
-                await (file.follow() if passed.mirror is None else passed.mirror.follow(file.content))
+                await passed.mirror.follow(file.content)
 
     def released(self, node: int) -> None:
         """After a handle has gone."""
         passed = self._passed.get(node)
-        if passed is None or not self._unused(node, passed):
-            return
-        if not self.drafts.may_end(node):
-            if not passed.storing:
-                passed.storing = True
-                self._files.start(self._store_rest(node, passed))
-        else:
+        if passed is not None and self._files.handles.of.get(node, {}).keys() <= passed.waiting:
             (self._folder / str(node)).unlink()  # first: an id that is given back may be given out again
             del self._passed[node]
             if passed.mirror is not None:
                 passed.mirror.ended = True
-            else:
-                self.drafts.end(node)
             self._let_go(node, passed.backing)
             passed.ended.set()
-
-    def _unused(self, node: int, passed: _Passed) -> bool:
-        return self._files.handles.of.get(node, {}).keys() <= passed.waiting
-
-    async def _store_rest(self, node: int, passed: _Passed) -> None:
-        """Of a draft that has outlived its handles."""
-        with suppress(OSError, CurveError):
-            await self._files.flush(node)
-        passed.storing = False
-        if self._unused(node, passed):
-            self._files.drop_refused(node)
-            if self.drafts.may_end(node):
-                self.released(node)
 
     def _let_go(self, node: int, number: int) -> None:
         self._cache.unpin(node)
@@ -224,20 +167,10 @@ class Passthrough:
                 try:
                     with self._files.using(node) as file:
                         await file.content.refresh()
-                        if not (file.draft and file.flushing.locked()):  # the others are not to wait for its upload
-                            await self.follow(node)
+                        await self.follow(node)
                 except (OSError, CurveError) as error:
                     if node in self._passed and said != (said := str(error)):
                         _log.warning("readers of a file do not get its changes", node=node, reason=said)
-
-    async def keep_drafts(self) -> None:
-        """Until cancelled: their writes go to the store, and those end that could not with their last handle."""
-        while True:
-            await asyncio.sleep(TICK)
-            for node in [node for node in self._passed if self.drafts.of(node)]:
-                with suppress(OSError):  # of the node's disk: close and fsync meet it, too
-                    self.released(node)
-                    self.drafts.tend(node)
 
 
 def _busy() -> OSError:

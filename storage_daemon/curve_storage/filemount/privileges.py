@@ -1,13 +1,13 @@
 """When setuid and setgid go, which a mount takes over from the kernel (HANDLE_KILLPRIV_V2).
 
-Only then does the kernel not ask for a file's capabilities before each write, also before one that is passed through.
+Only then does the kernel not ask for a file's capabilities before each write.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from curve_storage.client.files.filesystem import Filesystem, may_write
+from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.fuse.abi import SetAttr
 
 _ASKED: Final = int(SetAttr.KILL_SUIDGID)
@@ -23,14 +23,16 @@ async def before_write(filesystem: Filesystem, node: int, *, keeps_setid: bool) 
 
 
 async def before_setattr(filesystem: Filesystem, node: int, valid: int, uid: int) -> None:
-    """A SETATTR that sets nothing is all that is told of a write that is passed through. But anybody can cause one,
-    by chown(-1, -1). Raises as `Filesystem`."""
+    """Drop setuid, setgid and capabilities where a SETATTR request calls for it.
+
+    A request that sets nothing comes from chown(-1, -1), which anybody may call. It drops setuid and setgid only for
+    root and for the owner. Raises as `Filesystem`.
+    """
     asked = valid & _ASKED
     if asked or not valid & ~_NO_CHANGE:
         with filesystem.using(node) as file:
             owner = (await file.content.refresh()).uid
-            passed = file.draft is not None and any(map(may_write, filesystem.handles.of.get(node, ())))
-            if asked or uid in (0, owner) or passed:
+            if asked or uid in (0, owner):
                 await filesystem.drop_privileges(node)
     if valid & _SIZE:
         await filesystem.drop_capabilities(node)

@@ -193,13 +193,11 @@ class SetXattr(Request, tag=11):
 
 
 class Write(Request, tag=12):
-    """The objects are in the store. time: of the last write. unchanged_since: `records` and `cuts` of the inode; ERANGE
-    when bytes that the records cover may have changed since it had these, with the inode of now."""
+    """The objects are in the store. time: of the last write."""
 
     node: Number
     records: Annotated[list[Record], Meta(max_length=MOST_RECORDS)]
     time: Time
-    unchanged_since: tuple[Number, Number] | None = None
 
 
 class LateWrite(Request, tag=25):

@@ -32,27 +32,11 @@ def write(partition: Partition, wanted: Write) -> Reply:
     inode = partition.inode(wanted.node)
     if not all(map(fits, wanted.records)):
         refuse(errno.EINVAL)
-    if wanted.unchanged_since is not None and _changed_since(partition, inode, wanted.records, *wanted.unchanged_since):
-        return Reply(errno.ERANGE, inode=inode)
     before = _new_version(partition, inode)
     _add(partition, inode, wanted.records)
     _count(partition, inode, before)
     inode.mtime, inode.ctime = wanted.time, max(inode.ctime, wanted.time)
     return Reply(inode=inode)
-
-
-def _changed_since(partition: Partition, inode: Inode, records: list[Record], order: int, cuts: int) -> bool:
-    """Also when there are too many newer records to look at."""
-    if inode.cuts != cuts or inode.records <= order:
-        return bool(records) and (inode.records, inode.cuts) != (order, cuts)
-    left = STEP
-    for chunk in sorted({record.offset // CHUNK for record in records}):
-        first, end = keys.key(keys.RECORD, inode.node, chunk, order + 1), keys.key(keys.RECORD, inode.node, chunk + 1)
-        newer = [decode_record(value) for _, value in partition.scan(first, end, left)]
-        left -= len(newer)
-        if not left or any(old.offset < new.end and new.offset < old.end for old in newer for new in records):
-            return True
-    return False
 
 
 def late_write(partition: Partition, wanted: LateWrite) -> Reply:

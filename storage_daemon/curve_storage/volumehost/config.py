@@ -24,9 +24,6 @@ class FileCacheConfig(ConfigModel):
         default="unwritable",
         description="Which cached files the kernel reads by itself; unwritable: by their mode, or in a read-only mount",
     )
-    passthrough_writes: bool = Field(
-        default=False, description="The kernel writes new files to that disk by itself; a quota is told only at close"
-    )
 
 
 class VolumeHostConfig(ConfigModel):

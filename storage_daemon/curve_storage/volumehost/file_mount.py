@@ -131,7 +131,6 @@ class FileMount(Served):
             f"--filesystem={state.filesystem}", f"--mount={state.id}", f"--path={state.path}",
             f"--folder={self._folder}", f"--generation={state.generation}", f"--caches={self._config.caches}",
             f"--cache-size={cache.size}", f"--cache-free={cache.free}", f"--passthrough={cache.passthrough}",
-            *["--passthrough-writes"] * cache.passthrough_writes,
         ]  # fmt: skip
         return state.generation, arguments + ["--read-only"] * state.read_only + [
             "--in-step"

@@ -72,7 +72,6 @@ class FilesystemProcess(Serving):
                     limits,
                     given.passthrough,
                     in_step=given.in_step,
-                    writes=given.passthrough_writes,
                 )
             except (FailedPrecondition, InvalidArgument) as error:
                 if not self._arguments.takeover:
@@ -150,7 +149,6 @@ def main() -> None:
     parser.add_argument("--cache-size", type=int, default=0, help="bytes of contents that are kept in the folder")
     parser.add_argument("--cache-free", type=float, default=0.0, help="share of its disk that they leave free")
     parser.add_argument("--passthrough", choices=get_args(Policy), default="never", help="for which cached files")
-    parser.add_argument("--passthrough-writes", action="store_true", help="the kernel writes new files by itself")
     arguments = parser.parse_args(serving.command_line(lambda: None))
     serving.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))
 

@@ -49,8 +49,7 @@ def _running() -> Iterator[Files]:
     folder.chmod(0o755)  # other users work in the mounts
     playground = Playground(folder / "pg")
     try:
-        passed = {"passthrough_writes": True, "free": 0} if os.environ.get("CURVE_TEST_PASS_WRITES") else None
-        options = PlaygroundOptions(pool_size=GiB, log_size=LOG_SIZE, files=True, file_cache=passed)
+        options = PlaygroundOptions(pool_size=GiB, log_size=LOG_SIZE, files=True)
         asyncio.run(playground.up(options, timeout=UP_TIMEOUT))
         yield Files(playground, folder)
     finally:

@@ -242,7 +242,6 @@ def test_a_successor_goes_on_with_it(files: Files, cached: Cached, tmp_path: Pat
     os.close(os.open(cached.here, os.O_RDWR))
 
 
-@pytest.mark.skipif("CURVE_TEST_PASS_WRITES" in os.environ, reason="backing files are not moved to another disk")
 def test_a_full_disk_gives_misses_and_errors_never_wrong_bytes(files: Files, cached: Cached, mounted: Mounted) -> None:
     disk = folder_of(files, mounted.one) / "cache"
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "cache", disk], check=True)

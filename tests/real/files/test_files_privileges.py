@@ -73,7 +73,7 @@ def test_as_on_a_local_file_system(here: Path, change: str) -> None:
 
 
 def test_a_stranger_takes_no_setuid_from_a_file_that_is_open(here: Path) -> None:
-    with opened(here / "program") as file:  # for reading, too: its writes are not passed through
+    with opened(here / "program") as file:
         os.fchmod(file, 0o4755)
         with as_user(NOBODY), suppress(PermissionError):
             os.chown(here / "program", -1, -1)

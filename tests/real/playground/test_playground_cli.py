@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from curve_storage.cli.playground import Playground, PlaygroundOptions, node
 from curve_storage.cli.playground.processes import alive, send
@@ -157,19 +156,6 @@ def test_up_replaces_what_died(playground: Playground) -> None:
         assert known is not None and send(known, signal.SIGKILL)
     asyncio.run(playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT))
     assert all(one.running for one in playground.status())
-
-
-@needs_root
-@pytest.mark.root
-@pytest.mark.turns(3, "storage_daemon/curve_storage/cli")
-def test_up_with_passthrough_writes_starts_the_volume_host_anew(playground: Playground, curve: Any) -> None:
-    for flag, anew in (("--passthrough-writes", True), ("--volumehost", False)):
-        before = playground.identity("volumehost")
-        curve("playground", "up", "--dir", str(playground.directory), flag)
-        config = yaml.safe_load((playground.directory / "config" / "volumehost.yaml").read_text())
-        assert config["file_cache"] == {"passthrough_writes": True}
-        assert (playground.identity("volumehost") != before) == anew
-    asyncio.run(playground.up(PlaygroundOptions(file_cache={}), timeout=UP_TIMEOUT))
 
 
 @needs_root

@@ -307,8 +307,6 @@ def test_configuration_of_the_volume_host_is_one_it_reads() -> None:
     read, pods_after = made(config={"watchdog": 7}, fileCache={"size": 0, "passthrough": "never"}, filesInStep=True)
     assert (read.file_cache.size, read.file_cache.passthrough, read.files_in_step) == (0, "never", True)
     assert pods_after != pods_before, "the volume hosts would go on with the old one"
-    assert made(fileCache={"passthrough_writes": True})[0].file_cache.passthrough_writes
-    assert not read.file_cache.passthrough_writes
 
 
 @pytest.mark.parametrize(

@@ -34,8 +34,6 @@ WRITERS: dict[str, set[str]] = {
     "curve_storage/volumehost/mount_state.py": {"`state.json` of a file system's mount"},
     "curve_storage/client/files/staging.py": {"staged write to a file"},
     "curve_storage/client/files/journal.py": {"journal of a mount"},
-    "curve_storage/client/files/backing_file.py": {"backing file of writes"},
-    "curve_storage/client/files/baseline.py": {"baseline of a backing file"},
     "curve_storage/client/files/dumps.py": {"dump of a file system"},
     "curve_storage/client/files/cached_file.py": {
         "cached content of a file",

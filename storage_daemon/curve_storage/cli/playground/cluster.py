@@ -61,7 +61,7 @@ Progress = Callable[[str], None]
 class PlaygroundOptions:
     """None: as the playground was made, else the default. volumehost None: where root runs it. places: by name of
     process, where it lives; whoever starts the playground must reach those addresses. files: with metaservers, from
-    now on. file_cache: of the volume host's configuration; a change restarts it."""
+    now on. file_cache: of the volume host's configuration, from its next start on."""
 
     chunkservers: int | None = None
     pool_size: int | None = None
@@ -211,13 +211,10 @@ class Playground:
                 known.volumehost = options.volumehost
             if options.places is not None:
                 known.places = dict(options.places)
-        outdated = set()  # kinds of processes that have to read their configuration again
-        if options.file_cache is not None and options.file_cache != known.file_cache:
+        if options.file_cache is not None:
             known.file_cache = dict(options.file_cache)
-            outdated.add("volumehost")
-        if options.files and not known.metaservers:
-            known.metaservers = METASERVERS
-            outdated.add("mds")  # for `file_store`
+        adds_files = options.files and not known.metaservers
+        known.metaservers = METASERVERS if adds_files else known.metaservers
         layout = Layout(self.directory, known)
         if known.volumehost:
             if os.geteuid() != 0:
@@ -234,8 +231,8 @@ class Playground:
         choose_ports(known, anew=not running)
         state.save(self.directory, known)
         layout.write()
-        if outdated:
-            end([found for name in running if kind_of(name) in outdated and (found := known.identity(name))])
+        if adds_files:  # they have to read `file_store`
+            end([found for name in running if kind_of(name) == "mds" and (found := known.identity(name))])
         return layout
 
     def _check_same(self, known: state.State, options: PlaygroundOptions) -> None:

@@ -12,7 +12,6 @@ import errno
 import itertools
 import os
 import threading
-from array import array
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -123,31 +122,6 @@ class Cache:
             ranges = [(record.offset, record.end) for record in records]
             size = sum(record.length for record in records)
             self._soon(after.node, size, lambda: self._advance(before, after, ranges, read))
-
-    def adopt(self, inode: Inode, path: Path, sums: Callable[[], array[int]] | None) -> None:
-        """Soon the file at `path` is gone from there, and here if there is room. sums: gives those of its pieces; None:
-        it is not this content."""
-        node = inode.node
-
-        def take() -> None:
-            fits = inode.size <= self._limits.size // 2 and self.takes(inode)
-            if sums is not None and fits and self._drop(node):
-                with self._lock:
-                    path.rename(self._folder / str(node))
-                    file = CachedFile.around(self._folder / str(node), self._owner, Stamp.of(inode), sums())
-                    self._open[node] = file
-                    self._recent.append(file)
-                self._count(node, file)
-                if not self._make_room(0, node):
-                    self._drop(node)
-
-        def work() -> None:
-            self._attempt(node, take)
-            with suppress(OSError):
-                path.unlink()
-
-        if not self._stopped:
-            self._beside(work)
 
     async def clear(self) -> None:
         """The disk is full, and needed for what cannot be fetched again."""

@@ -88,16 +88,6 @@ class CachedFile:
         self._changed: set[int] = set()
         self._total = 0
 
-    @classmethod
-    def around(cls, path: Path, owner: Owner, stamp: Stamp, sums: array[int]) -> CachedFile:
-        """Of data that are there already."""
-        os.close(os.open(f"{path}{SUMS}", os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
-        file = cls(path, owner)
-        file.foreign, file.checked = False, True
-        file._note(0, sums.tobytes())
-        file.become(stamp)
-        return file
-
     def __del__(self, close: Callable[[int], None] = os.close) -> None:
         for file in (self.descriptor, self._sums):
             if file >= 0:

@@ -135,17 +135,6 @@ class Content:
                 after, more = reply.records[-1][0] if reply.records else after, reply.more
             number += 1
 
-    async def parts(self) -> list[tuple[int, int, Record]]:
-        """All that shows and is no hole, no older than `inode`."""
-        found: list[tuple[int, int, Record]] = []
-        number = 0
-        while True:
-            reply = await self._partitions.ask(self.node, NextChunk(self.node, number), expected=(errno.ENXIO,))
-            if reply.errno:
-                return found
-            found += [part for part in (await self._chunk(reply.number)).within(0, LARGEST) if not part[2].is_hole]
-            number = reply.number + 1
-
     async def next_data(self, offset: int) -> int:
         """The first offset from this one on that is in no hole; LARGEST when there is none."""
         while True:

@@ -66,7 +66,7 @@ class Use:
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         file = self._file
         file.users -= 1
-        if not (file.users or file.stages or file.draft or file.node in self._filesystem.handles.of):
+        if not (file.users or file.stages or file.node in self._filesystem.handles.of):
             del self._filesystem.files[file.node]
 
 
@@ -160,7 +160,7 @@ class Filesystem:
         handle = unique << 1 | (flags & os.O_ACCMODE != os.O_RDONLY)
         self.handles.opened(inode.node, handle)
         file = self._file(inode.node)
-        if not (file.stages or file.draft):  # else it is a view
+        if not file.stages:  # else it is a view
             file.content.learn(inode)
         file.kernel_has[handle] = inode.version
         return handle
@@ -308,24 +308,20 @@ class Filesystem:
 
     async def flush_all(self) -> None:
         """What is refused stays."""
-        for node in [node for node, file in self.files.items() if file.stages or file.draft]:
+        for node in [node for node, file in self.files.items() if file.stages]:
             with self.using(node) as file:
                 await self._flush_or_say(file)
 
     async def flush_or_lose(self, node: int) -> None:
         """Before a lock goes. What has no room now would later be stored over what the next holder writes, so it is
         lost; that and other errors are told at close and fsync."""
-        lost = False
         with self.using(node) as file:
             try:
                 await file.flush()
             except (OSError, CurveError) as error:
                 if no_room(error) and self.partitions.calls.dead is None:
-                    self.handles.lose(node, but=frozenset() if file.draft else file.warned)  # its writes are not seen
+                    self.handles.lose(node, but=file.warned)
                     self._give_up(file)
-                    lost = True
-            if lost:
-                await file.follow()  # its draft is empty now, and readers of that ask nothing
 
     def drop_refused(self, node: int) -> None:
         """After a flush, when the last handle goes."""
@@ -341,8 +337,6 @@ class Filesystem:
     def _give_up(self, file: OpenFile) -> None:
         if self.partitions.calls.dead is None and not file.flushing.locked():  # else they are a successor's
             size = sum(stage.size for stage in file.stages)
-            if file.draft is not None:  # at most
-                size += max(0, file.draft.file.stat().st_size - file.draft.unstored)
             _log.error("writes that were refused are lost", node=file.node, bytes=size)
             file.discard()
             self._cached.pop(file.node, None)

@@ -24,7 +24,6 @@ from curve_storage.client.files.basis import Basis
 from curve_storage.client.files.cache import Cache
 from curve_storage.client.files.cached_file import Read, down, up
 from curve_storage.client.files.content import Content
-from curve_storage.client.files.draft import Draft
 from curve_storage.client.files.objects import RecordObjects, all_or_undone
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.files.staging import Stage, forget_for_good
@@ -46,8 +45,8 @@ class OpenFile:
     """users: requests in hand. since: monotonic seconds of the oldest write that is staged. refused: the last flush has
     failed. kernel_has: by handle, the version of which the kernel's pages were when it was opened, or made since.
     releasing: held while a handle goes, so that one of them knows itself the last, and no new lock overtakes that.
-    warned: handles whose fsync has failed since the last write. draft: while the kernel writes it by itself; it has no
-    stages then. incapable_at: the `change` of its inode for which capabilities were last looked for.
+    warned: handles whose fsync has failed since the last write.
+    incapable_at: the `change` of its inode for which capabilities were last looked for.
     on_changed: told of each inode that this mount's changes result in."""
 
     def __init__(
@@ -62,7 +61,6 @@ class OpenFile:
         self.node = node
         self.content = Content(node, partitions, objects)
         self.stages: list[Stage] = []
-        self.draft: Draft | None = None
         self.users = 0
         self.since = 0.0
         self.refused = False
@@ -87,24 +85,11 @@ class OpenFile:
         """With what is staged."""
         inode = self.content.learn(inode)
         if not self.stages:
-            return inode if self.draft is None else self.draft.view(inode)
+            return inode
         time = self.stages[-1].time or inode.mtime
         size = max(inode.size, *(stage.extents.end for stage in self.stages))
         stored = inode.stored + sum(stage.size for stage in self.stages)
         return replace(inode, size=size, stored=stored, mtime=time, ctime=max(inode.ctime, time))
-
-    def back(self, path: Path, memory: asyncio.Semaphore, *, new: bool) -> Draft:
-        """See `Draft`. Raises OSError."""
-        empty, changed = self.content.inode if new else None, partial(self._changed, by_the_kernel=False)
-        self.draft = Draft(path, empty, self.content, self._partitions, self._objects, changed, memory)
-        return self.draft
-
-    async def follow(self) -> None:
-        """Its draft has what `content` knows."""
-        if self.draft is not None and self.draft.behind:
-            async with self.flushing:
-                if self.draft is not None:
-                    await self.draft.follow()
 
     @property
     def fullness(self) -> float:
@@ -153,13 +138,8 @@ class OpenFile:
     def stop(self) -> None:
         for task in self._uploads.values():
             task.cancel()
-        if self.draft is not None:
-            self.draft.stop()
 
     async def read(self, offset: int, size: int) -> bytes | bytearray:
-        if (draft := self.draft) is not None:
-            await self.follow()
-            return await draft.read(offset, size)
         # What is staged first: a flush that ends meanwhile takes it away, after the content has got it.
         staged = [part for stage in self.stages for part in stage.parts(offset, offset + size)]
         end = min(offset + size, max((stage.extents.end for stage in self.stages), default=0))
@@ -190,7 +170,7 @@ class OpenFile:
     async def flush(self, up_to: Stage | None = None) -> None:
         """All that was written before is durable, and seen by who opens the file. Raises OSError, CurveError: it stays
         staged then. up_to: no more than this one that was sealed, and nothing if that has been tried."""
-        if not (self.stages or self.draft or self.refused or self.flushing.locked()):
+        if not (self.stages or self.refused or self.flushing.locked()):
             return
         async with self.flushing:
             if up_to is None:
@@ -203,12 +183,6 @@ class OpenFile:
         await self._finish_cut()
         self._growing, self.refused = None, False
         await self._store_all(list(self.stages))
-        if self.draft is not None:
-            try:
-                await self.draft.flush()
-            except Exception:
-                self.refused = True
-                raise
 
     async def _store_all(self, stages: list[Stage]) -> None:
         try:
@@ -329,17 +303,11 @@ class OpenFile:
                 size = command.size if isinstance(command, SetAttributes) else None
                 if not no_room(error) or size is None or any(s.extents.within(0, size) for s in self.stages):
                     raise
-                if self.draft is not None and size > self.draft.unstored:
-                    raise
             else:
                 if unique and unique == self._cut_by:
                     return self.view(await self.content.known())
                 content = isinstance(command, Allocate) or command.size is not None
                 return self._changed(await self._in_steps(unique, command), by_the_kernel=content)
-            if self.draft is not None:
-                inode = await self._in_steps(0, command)  # a successor that finds the draft has to cut again
-                self.discard()
-                return self._changed(inode, by_the_kernel=True)
             last, self._growing = self.stages[-1], None  # all that has no room is cut off anyway
             last.note_cut(unique, command)
             # Without the note a successor would store it, and so has to cut again.
@@ -387,9 +355,6 @@ class OpenFile:
         while self.stages:
             self.stages.pop().remove()
         forget_for_good(self._folder)
-        if self.draft is not None:
-            self.draft.discard()
-            self.refused = False
 
 
 def no_room(error: Exception) -> bool:

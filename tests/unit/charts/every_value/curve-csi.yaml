@@ -61,7 +61,7 @@ volumehost:
   priorityClassName: volumehost-class
   podAnnotations: {example.com/volumehost-note: noted}
   updateStrategy: {type: OnDelete, rollingUpdate: {maxUnavailable: 42%}}
-  fileCache: {size: 37Gi, free: 0.25, keep: 77, passthrough: always, passthrough_writes: true}
+  fileCache: {size: 37Gi, free: 0.25, keep: 77, passthrough: always}
   filesInStep: true
   config: {watchdog: 7}
 keeper:
