@@ -18,6 +18,8 @@ BLOCK = 4096
 SECTOR = 512
 _PATTERN = Struct("<QII")
 _MOST_ORDERS = 20_000
+MAX_UNCHECKED_SHARE = 0.1
+"""The share of units that may have too many possible orders to be checked to the end."""
 
 Writer = tuple[int, int]
 """(epoch, number of the opening)"""
@@ -150,8 +152,20 @@ class History:
     # --- the check ---------------------------------------------------------------------------------------------------
 
     def check(self) -> int:
-        """Over everything so far; the number of units that were checked to the end. Raises Broken."""
-        return sum(_check_unit(unit, events) for unit, events in sorted(self._events.items()))
+        """Check all operations so far, and return the number of units that were checked to the end.
+
+        Raises Broken if no order explains a unit, or if the share of unchecked units exceeds MAX_UNCHECKED_SHARE.
+        """
+        unchecked = [unit for unit, events in sorted(self._events.items()) if not _check_unit(unit, events)]
+        if len(unchecked) > MAX_UNCHECKED_SHARE * len(self._events):
+            raise Broken(
+                f"{len(unchecked)} of {len(self._events)} units have too many possible orders to be checked, for "
+                f"example {unchecked[0]}. Reduce the number of concurrent writes in the workload",
+                self._line(),
+            )
+        for unit in unchecked:
+            self.world.note("-", f"{unit} has too many possible orders and was not checked to the end")
+        return len(self._events) - len(unchecked)
 
 
 _Config = tuple[int, Writer, frozenset[int]]

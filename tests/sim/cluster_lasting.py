@@ -55,7 +55,7 @@ class LastingFault:
     def judge(self) -> None:
         """And ends it, but for a wrong clock."""
         self.over = True
-        if self.name == "lost majority":
+        if self.name == "lost majority":  # test_lost_majority.py bounds the waits of the healthy copysets
             return
         waited, operation = self.history.longest_wait(self.began)
         if waited > LONGEST:

@@ -48,7 +48,7 @@ KINDS: dict[str, Callable[[int], None]] = {
 
 
 def stored() -> list[tuple[str, int, str]]:
-    """(kind, seed, reason) of every seed that ever failed. Raises ValueError naming the line."""
+    """(kind, seed, reason) of every stored seed. Raises ValueError naming the line."""
     found = []
     for number, line in enumerate(FAILED.read_text().splitlines(), 1):
         if not line.strip() or line.startswith("#"):

@@ -79,8 +79,17 @@ def longest_wait(
     what: str, fault: Callable[[World], None], *, seconds: float = 20.0, writers: int = 1, seed: int = 5
 ) -> float:
     """Seconds that the longest write took in the `seconds` after `fault`, which stays for good. Prints it."""
+    waits = write_waits(fault, seconds=seconds, writers=writers, seed=seed)
+    print(f"{what}: the longest write took {max(waits)} s; per chunk: {waits}")
+    return max(waits)
+
+
+def write_waits(
+    fault: Callable[[World], None], *, seconds: float, writers: int = 1, seed: int = 5, servers: int = 3
+) -> list[float]:
+    """Return the longest wait in seconds after `fault` for each writer's chunks and for its writes to new segments."""
     world = World(seed)
-    world.chunkservers += [StorageMachine(world, number) for number in (1, 2, 3)]
+    world.chunkservers += [StorageMachine(world, number) for number in range(1, servers + 1)]
     left = [fault]
 
     def strike() -> None:
@@ -96,6 +105,4 @@ def longest_wait(
                 world.step()
         finally:
             world.dispose([program.process for program in programs])
-    waits = [round(wait, 1) for program in programs for wait in program.longest or []]
-    print(f"{what}: the longest write took {max(waits)} s; per chunk: {waits}")
-    return max(waits)
+    return [round(wait, 1) for program in programs for wait in program.longest or []]

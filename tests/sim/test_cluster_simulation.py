@@ -112,6 +112,15 @@ def test_the_checker_takes_what_one_order_explains() -> None:
     assert history.check() == 1
 
 
+def test_the_checker_fails_when_it_cannot_check_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cluster_checker._MOST_ORDERS", 10)
+    history = History(_World())
+    for write in [history.begin("c", "write", (1, 1), [UNIT]) for _ in range(6)]:
+        history.end("c", write)
+    with pytest.raises(Broken, match="1 of 1 units have too many possible orders"):
+        history.check()
+
+
 def test_the_checker_finds_a_lost_write_and_a_stale_read() -> None:
     history = History(_World())
     first = _write(history)
