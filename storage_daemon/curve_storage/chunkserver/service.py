@@ -8,7 +8,7 @@ without a task per request. Reads with a valid lease and cached pages are answer
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from time import perf_counter
 from typing import Any, Final
@@ -21,6 +21,7 @@ from curve_storage.chunkserver.chunk_file import read_buffer
 from curve_storage.chunkserver.copyset import Copyset, fenced
 from curve_storage.chunkserver.disk_state import DiskMonitor
 from curve_storage.chunkserver.new_chunks import NewChunks
+from curve_storage.chunkserver.pending_owners import PendingOwners
 from curve_storage.chunkserver.placed import PlacedChunks
 from curve_storage.chunkserver.pool import ChunkPool
 from curve_storage.chunkserver.reading import read, read_checked, read_into, read_now, settled, show_deferred
@@ -85,6 +86,7 @@ class ChunkService:
         self._groups = copysets.by_group
         self._pool = pool
         self._new_chunks = NewChunks(pool)
+        self._pending = PendingOwners()
         self._notices = host.notices
         self._crowded = copysets.crowded
         self._placed = PlacedChunks(repairer.has_file)
@@ -127,21 +129,27 @@ class ChunkService:
         if length != meta.length:
             raise InvalidArgument(f"the payload has {length} bytes, the request says {meta.length}")
         copyset = self._check_mutation(request, meta)
+        if copyset.applied_term != copyset.term:
+            self._start(request, self._after_election(request, copyset, self.write))
+            return
         self._check_chunk(copyset, meta.chunk, meta.volume)
         if self._notices or self._crowded:
             self._space.check(copyset, (meta.chunk,))
         header = commands.WRITE_PREFIX + request.meta
         ended = partial(self._written, request, started, 1)
         if copyset.chunks.exists(meta.chunk):
-            self._host.submit(meta.group, header, request.payload, ended)
+            self._submit(meta.group, meta.volume, (meta.chunk,), header, request.payload, ended)
         else:
-            self._submit_new({meta.chunk}, copyset, header, request.payload, ended)
+            self._submit_new({meta.chunk}, copyset, meta.volume, (meta.chunk,), header, request.payload, ended)
 
     def write_vector(self, request: Request) -> None:
         """One command for all: they share a record of the log, its sync, and the messages to the other replicas."""
         started = perf_counter()
         meta, extents = unpack_vector(request.meta)
         copyset = self._check_writer(request, meta)
+        if copyset.applied_term != copyset.term:
+            self._start(request, self._after_election(request, copyset, self.write_vector))
+            return
         if self._notices or self._crowded:
             self._space.check(copyset, (extent[0] for extent in extents))
         exists, total = copyset.chunks.exists, 0
@@ -157,20 +165,57 @@ class ChunkService:
             raise InvalidArgument(f"the payload has {len(request.payload)} bytes, the request says {total}")
         ended = partial(self._written, request, started, len(extents))
         header = commands.WRITEV_PREFIX + request.meta
+        touched = [extent[0] for extent in extents]
         if new:
-            self._submit_new(new, copyset, header, request.payload, ended)
+            self._submit_new(new, copyset, meta.volume, touched, header, request.payload, ended)
         else:
-            self._host.submit(meta.group, header, request.payload, ended)
+            self._submit(meta.group, meta.volume, touched, header, request.payload, ended)
 
-    def _submit_new(self, chunks: set[int], copyset: Copyset, header: bytes, payload: Buffer, ended: Ended) -> None:
-        """A command that creates these chunks."""
+    async def _after_election(self, request: Request, copyset: Copyset, handler: Callable[[Request], None]) -> None:
+        """Handle a request once the commands of earlier leaders are applied: they can change chunk owners."""
+        await self._host.read_barrier(copyset.group)
+        if copyset.applied_term != copyset.term:
+            raise self._not_leader(copyset.group)
+        handler(request)
+
+    def _submit(
+        self, group: int, volume: int, chunks: Sequence[int], header: bytes, payload: Buffer, ended: Ended
+    ) -> None:
+        """Propose a command, and keep other volumes from its chunks until it has been applied."""
+        for chunk in chunks:
+            if self._pending.is_foreign(group, chunk, volume):
+                raise Unavailable(f"another volume is changing chunk {chunk}", where=f"volume {volume}", todo="Retry")
+        self._pending.add(group, chunks, volume)
+        try:
+            self._host.submit(group, header, payload, partial(self._command_ended, group, chunks, ended))
+        except CurveError:
+            self._pending.remove(group, chunks)
+            raise
+
+    def _command_ended(
+        self, group: int, chunks: Sequence[int], ended: Ended, result: Any, error: CurveError | None
+    ) -> None:
+        self._pending.remove(group, chunks)
+        ended(result, error)
+
+    def _submit_new(
+        self,
+        chunks: set[int],
+        copyset: Copyset,
+        volume: int,
+        touched: Sequence[int],
+        header: bytes,
+        payload: Buffer,
+        ended: Ended,
+    ) -> None:
+        """Propose a command that creates `chunks`. `touched` lists all chunks that it writes."""
         group = copyset.group
         if not self._new_chunks.admit(group, chunks, self._space.room(copyset)):
             if self._pool.accepts_new_chunk(len(self._new_chunks) + len(chunks)):
                 raise self._space.no_room(copyset)
             raise self._disk.no_space()
         try:
-            self._host.submit(group, header, payload, partial(self._created, chunks, group, ended))
+            self._submit(group, volume, touched, header, payload, partial(self._created, chunks, group, ended))
         except CurveError:
             self._new_chunks.release(group, chunks)
             raise
@@ -194,10 +239,14 @@ class ChunkService:
         if prefix is commands.DELETE_PREFIX:
             meta = meta._replace(offset=0, length=CHUNK_SIZE)
         copyset = self._check_mutation(request, meta)
+        if copyset.applied_term != copyset.term:
+            self._start(request, self._after_election(request, copyset, partial(self._chunk_mutation, prefix=prefix)))
+            return
         if not self._check_chunk(copyset, meta.chunk, meta.volume, wait):
             self._start(request, self._mutation_later(request, prefix, copyset, meta.chunk))
             return
-        self._host.submit(meta.group, commands.chunk_command(prefix, meta.pack()), b"", partial(self._mutated, request))
+        header = commands.chunk_command(prefix, meta.pack())
+        self._submit(meta.group, meta.volume, (meta.chunk,), header, b"", partial(self._mutated, request))
 
     async def _mutation_later(self, request: Request, prefix: bytes, copyset: Copyset, chunk: int) -> None:
         await copyset.chunks.ready(chunk, copyset.around.io)
@@ -209,11 +258,25 @@ class ChunkService:
         self._host.submit(meta.group, commands.fence(meta.volume, meta.epoch), b"", partial(self._mutated, request))
 
     def delete_volume(self, request: Request) -> None:
-        meta = decode(DeleteVolumeMeta, request.meta)
-        writers = self._group(meta.group).writers
-        forgotten = writers.too_old() if self._level.allows(Feature.FORGET_DELETED) else ()
-        command = commands.delete_volume(meta.volume, meta.chunks, forgotten)
-        self._host.submit(meta.group, *command, partial(self._mutated, request))
+        self._start(request, self._delete_volume(request, decode(DeleteVolumeMeta, request.meta)))
+
+    async def _delete_volume(self, request: Request, meta: DeleteVolumeMeta) -> None:
+        """Delete the listed chunks, except those of other volumes: after a restore, a client has supplied the list."""
+        copyset = self._group(meta.group)
+        if not copyset.leader:
+            raise self._not_leader(meta.group)
+        await self._host.read_barrier(meta.group)
+        for chunk in meta.chunks:
+            if copyset.chunks.exists(chunk):
+                await copyset.chunks.ready(chunk, copyset.around.io)
+        own = [
+            chunk
+            for chunk in meta.chunks
+            if copyset.owner(chunk) in (0, meta.volume) and not self._pending.is_foreign(meta.group, chunk, meta.volume)
+        ]
+        forgotten = copyset.writers.too_old() if self._level.allows(Feature.FORGET_DELETED) else ()
+        header, payload = commands.delete_volume(meta.volume, own, forgotten)
+        self._submit(meta.group, meta.volume, own, header, payload, partial(self._mutated, request))
 
     def _mutated(self, request: Request, refusal: CurveError | None, error: CurveError | None) -> None:
         """The answer leaves at once: what the command still has to do is not waited for."""
@@ -259,7 +322,9 @@ class ChunkService:
         """Verified bytes, whatever it takes. Raises as `read`, PermissionDenied."""
         await copyset.chunks.ready(chunk, copyset.around.io)
         self._check_chunk(copyset, chunk, volume)
-        return await read(copyset, chunk, offset, length, self._repairer)
+        data = await read(copyset, chunk, offset, length, self._repairer)
+        self._check_chunk(copyset, chunk, volume)  # Another volume may have created the chunk during the read.
+        return data
 
     # ---- reads
 

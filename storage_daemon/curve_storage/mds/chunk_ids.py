@@ -13,6 +13,8 @@ from curve_storage.units import CHUNKS_PER_SEGMENT
 
 SERIAL = "segment"
 """Name of the counter."""
+RESTORED_SERIAL = "segment_at_restore"
+"""Name of the counter that separates the serial numbers before the last restore from those after it."""
 _PLACED = 1 << 61
 _INDICES = 1 << 18
 _SERIAL_UNIT = _INDICES * CHUNKS_PER_SEGMENT

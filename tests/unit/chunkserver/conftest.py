@@ -114,6 +114,7 @@ class FakeHost:
     async def read_barrier(self, group: int) -> None:
         if not self.leading:
             raise Aborted("leadership lost")
+        self.machines[group].applied_term = 1  # A real leader has applied the first entry of its term by now.
 
     def status(self, group: int) -> GroupStatus:
         membership = self.memberships[group]

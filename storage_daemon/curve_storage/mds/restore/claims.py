@@ -40,6 +40,8 @@ def proven(core: Core, sessions: Sessions, request: pb.ClaimVolumeRequest, node:
     known = core.tables.entries.get(told.id)
     if known is not None and known.epoch == session.epoch and known.generation:
         check_node(known, node)  # the holder of this epoch is known: an old token does not undo a release
+    if len({each.index for each in request.segments}) < len(request.segments):
+        raise InvalidArgument("the claim names several segments at the same index", where=told.path)
     segments = []
     for each in request.segments if session.write else ():
         inside = each.index * SEGMENT_SIZE < core.config.max_volume_size

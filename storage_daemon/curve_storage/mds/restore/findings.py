@@ -53,6 +53,14 @@ def data_unplaced(volume: int, path: str, chunks: int) -> Finding:
     return Finding(kind="data_unplaced", id=volume, message=text)
 
 
+def chunks_invented(volume: int, chunks: int) -> Finding:
+    text = (
+        f"volume {volume} has written {chunks} chunks with ids that the MDS cannot have allocated. The restore did not "
+        "raise its counters to them. Check the MDS's clock, and whether a node that used the volume is compromised"
+    )
+    return Finding(kind="chunks_invented", id=volume, message=text)
+
+
 def chunks_nameless(chunks: int) -> Finding:
     text = (
         f"{chunks} chunks were written after the backup and no longer tell their volume, which LACKS DATA. They are "

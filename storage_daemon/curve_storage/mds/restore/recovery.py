@@ -39,6 +39,8 @@ from curve_storage.units import SEGMENT_SIZE
 _PAUSE = 0.25
 _UNSEEN_IDS = 1000
 """Of chunkservers and pools: given out after the highest one that has shown itself."""
+_MAX_SERIAL_LEAD = 1 << 30
+"""How far a segment's serial number can be ahead of both the restored counter and the clock: about one year."""
 _STAMPS_PER_MS = 1 << 12
 """More than a cluster can count, with a jump in every term."""
 
@@ -154,7 +156,14 @@ class Recovery:
         backup passes what followed the first."""
         core, found = self._core, self._survey
         tables, now = core.tables, core.later_than(0)
-        serials = (chunk_ids.serial_of(chunk) for traces in found.volumes.values() for chunk in traces.chunks)
+        # Clients choose the ids that they write to, so an invented one must not exhaust the counter.
+        limit = max(tables.counters.get(chunk_ids.SERIAL, 0), now << 5) + _MAX_SERIAL_LEAD
+        serials: list[int] = []
+        for volume, traces in sorted(found.volumes.items()):
+            possible = [serial for serial in map(chunk_ids.serial_of, traces.chunks) if serial <= limit]
+            serials += possible
+            if invented := len(traces.chunks) - len(possible):
+                await core.state.commit(findings.chunks_invented(volume, invented))
         seen = {
             "entry": (max(found.volumes, default=0), JUMP, now * 1000),
             chunk_ids.SERIAL: (max(serials, default=0), JUMP, (now << 5) + JUMP),
@@ -164,6 +173,7 @@ class Recovery:
         }
         for name, (highest, margin, by_time) in seen.items():
             await core.state.skip(name, max(max(highest, tables.counters.get(name, 0)) + margin, by_time))
+        await core.state.skip(chunk_ids.RESTORED_SERIAL, tables.counters[chunk_ids.SERIAL])
 
     # ---- volumes
 
@@ -205,7 +215,8 @@ class Recovery:
                 raise NotFound("the volume was deleted", where=claim.path)
             newest = max(traces.newest, (entry.epoch, entry.generation) if entry is not None else (0, 0))
             older = (session.epoch, session.generation) < newest
-            if older or volumes.contradicts(core.tables, session.volume, claim.segments):
+            foreign = volumes.covers_foreign_chunks(core.tables, self._survey, session.volume, claim.segments)
+            if older or foreign or volumes.contradicts(core.tables, session.volume, claim.segments):
                 raise Fenced(
                     "the metadata were restored, and this is not the volume's last writer",
                     where=claim.path,

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from curve_storage.mds import chunk_ids
 from curve_storage.mds.records import DELETING, Entry, Freed, Segment, Session, pack_ids
-from curve_storage.mds.restore.survey import Traces, recorded
+from curve_storage.mds.restore.survey import Survey, Traces, recorded
 from curve_storage.mds.state import CopysetKey, Tables
 from curve_storage.units import CHUNKS_PER_SEGMENT
 
@@ -105,6 +105,17 @@ def _whole(volume: int, first: int, chunks: dict[int, CopysetKey]) -> Segment:
     return Segment(volume=volume, index=index, pool=used[0][0], first_chunk=first, copysets=pack_ids(places))
 
 
+def covers_foreign_chunks(tables: Tables, survey: Survey, volume: int, claimed: Sequence[Segment]) -> bool:
+    """Return whether a claimed segment without a record contains a chunk that another volume has written."""
+    present = {each.first_chunk for each in tables.segments.get(volume, {}).values()}
+    new: list[Segment | Freed] = [each for each in claimed if each.first_chunk not in present]
+    if not new:
+        return False
+    covered = recorded(new)
+    others = (traces for owner, traces in survey.volumes.items() if owner not in (0, volume))
+    return any(covered(chunk) for traces in others for chunk in traces.chunks)
+
+
 def contradicts(tables: Tables, volume: int, told: Sequence[Segment]) -> bool:
     """Whether a writer would write elsewhere than the records say, or to chunks of another volume."""
     present = tables.segments.get(volume, {})
@@ -117,6 +128,10 @@ def contradicts(tables: Tables, volume: int, told: Sequence[Segment]) -> bool:
             return True
     if not new:
         return False
+    # The MDS has recorded every segment that it allocated since the restore. Any other such id is invented.
+    limit = tables.counters.get(chunk_ids.RESTORED_SERIAL)
+    if limit is not None and any(chunk_ids.serial_of(each.first_chunk) >= limit for each in new):
+        return True
     if any((each.pool, copyset) not in tables.copysets for each in new for copyset in set(each.copyset_ids())):
         return True
     if all(chunk_ids.index_of(each.first_chunk) is not None for each in new):  # only the same index can have its ids
