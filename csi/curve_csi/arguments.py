@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import Aborted, InvalidArgument
@@ -14,6 +14,8 @@ MAX_ID = 128
 """Bytes of a volume id, by the CSI specification."""
 RESERVED = "csi.storage.k8s.io/"
 """Parameters that begin so are the sidecars'."""
+_KUBERNETES_ATTRIBUTES = (RESERVED, "storage.kubernetes.io/")
+"""Prefixes of the volume attributes that the kubelet and the provisioner add."""
 _CLUSTER_ID = re.compile("[0-9a-f]{32}")
 _PLAIN_NAME = re.compile(r"^[a-z0-9]([a-z0-9-]{0,98}[a-z0-9])?$")
 
@@ -22,6 +24,20 @@ def require(value: str, name: str) -> str:
     if not value:
         raise InvalidArgument(f"{name} is empty", where=name, todo="The container orchestrator has to pass it")
     return value
+
+
+def refuse_unknown_attributes(attributes: Mapping[str, str], known: Sequence[str]) -> None:
+    """Raise InvalidArgument for a volume attribute that is neither known nor added by Kubernetes.
+
+    An attribute such as subDir is meant to restrict access, so ignoring it would expose data.
+    """
+    for key in sorted(attributes):
+        if key not in known and not key.startswith(_KUBERNETES_ATTRIBUTES):
+            raise InvalidArgument(
+                f"cannot mount the volume: the attribute {key!r} is not supported",
+                where="volumeAttributes",
+                todo=f"Create the PersistentVolume without it. Supported attributes: {', '.join(known)}",
+            )
 
 
 def plain_name(name: str, longest: int = 100) -> str:

@@ -117,9 +117,10 @@ def inconsistency(partition: Partition) -> str | None:
         counted = (_links(partition, inode, inodes, names[node]), stored[node], not names[node])
         if (inode.links, inode.stored, node in nameless) != counted:
             return f"{inode} has (links, stored, to be removed) {counted}"
-    usage, used = partition.state.usage, sum(inodes[node].used for node in reached)
-    if (usage.files, usage.bytes) != (len(reached), used):
-        return f"{usage}, but there are {len(reached)} files with {used} bytes"
+    usage, used = partition.state.usage, sum(inodes[node].charged_bytes for node in reached)
+    files = sum(inodes[node].charged_files for node in reached)
+    if (usage.files, usage.bytes) != (files, used):
+        return f"{usage}, but there are {files} files with {used} bytes"
     return None
 
 

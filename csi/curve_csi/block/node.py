@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from curve_csi import mounts, topology
-from curve_csi.arguments import require
+from curve_csi.arguments import refuse_unknown_attributes, require
 from curve_csi.block import blank, capabilities, filesystem, parameters, volume_id
 from curve_csi.block.controller import EPOCH, WRITTEN
 from curve_csi.health import HEALTHY, Condition, attachment_condition, volume_health
@@ -66,6 +66,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         require(request.volume_id, "volume_id")
         staging = require(request.staging_target_path, "staging_target_path")
         capability = capabilities.one(request.volume_capability)
+        refuse_unknown_attributes(request.volume_context, parameters.ATTRIBUTES)
         with self._locks.hold(request.volume_id, "NodeStageVolume") as doing:
             await self._attach_and_stage(request, staging, capability, doing)
         return csi.NodeStageVolumeResponse()
@@ -203,6 +204,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         require(request.volume_id, "volume_id")
         target = require(request.target_path, "target_path")
         capability = capabilities.one(request.volume_capability)
+        refuse_unknown_attributes(request.volume_context, parameters.ATTRIBUTES)
         staging = require(request.staging_target_path, "staging_target_path")
         number = volume_id.parse(request.volume_id).number
         with self._locks.hold(request.volume_id, "NodePublishVolume") as doing:

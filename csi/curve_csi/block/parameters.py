@@ -11,6 +11,8 @@ from curve_csi.block.capabilities import FILESYSTEMS
 from curve_storage.errors import InvalidArgument
 
 KNOWN = ("poolset", "owner", "user", "fsType", "fstype", "mkfsOptions", "onDelete", "accessibility", "clusterID")
+ATTRIBUTES = ("path", *KNOWN)
+"""The volumeAttributes that a PersistentVolume may have. Those that only matter at creation are harmless."""
 PURGE_LABEL = "csi.on-delete"
 
 

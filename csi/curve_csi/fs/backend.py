@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 
 from curve_csi.fs import volume_id
-from curve_csi.fs.parameters import Parameters
+from curve_csi.fs.parameters import Parameters, default_max_files
 from curve_csi.fs.volume_id import VolumeId
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files import administration, trees
@@ -69,9 +69,8 @@ class FilesBackend:
                 cluster, volume.filesystem, store=model.filesystem.store, options=model.store_options,
                 poolset=chosen.poolset,
             )  # fmt: skip
-        usage = await trees.create(
-            cluster, volume.filesystem, volume.tree, most_bytes=size, most_files=chosen.most_files
-        )
+        files = default_max_files(size) if chosen.most_files is None else chosen.most_files
+        usage = await trees.create(cluster, volume.filesystem, volume.tree, most_bytes=size, most_files=files)
         if usage.most_bytes < size or 0 < limit < usage.most_bytes:
             raise AlreadyExists(
                 f"a volume of this name exists with {format_size(usage.most_bytes)}",
@@ -86,7 +85,10 @@ class FilesBackend:
         if not volume.tree:
             raise InvalidArgument("the volume is a whole file system", where=text, todo="Use `curve fs quota`")
         if 0 < present < size:
-            await trees.set_quota(self._cluster, volume.filesystem, volume.tree, most_bytes=size)
+            # The request has no StorageClass parameters, so a default limit is recognized by its value.
+            usage = await trees.usage(self._cluster, volume.filesystem, volume.tree)
+            files = default_max_files(size) if usage.most_files == default_max_files(present) else None
+            await trees.set_quota(self._cluster, volume.filesystem, volume.tree, most_bytes=size, most_files=files)
         return max(present, size)
 
     async def delete(self, text: str) -> None:

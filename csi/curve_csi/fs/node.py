@@ -9,9 +9,9 @@ from contextlib import nullcontext, suppress
 from typing import Any, NoReturn
 
 from curve_csi import mounts
-from curve_csi.arguments import require
+from curve_csi.arguments import refuse_unknown_attributes, require
 from curve_csi.commands import run
-from curve_csi.fs import capabilities, regroup, volume_id
+from curve_csi.fs import capabilities, parameters, regroup, volume_id
 from curve_csi.fs.node_mounts import NodeMounts, shows
 from curve_csi.fs.volume_id import VolumeId
 from curve_csi.health import Condition, attachment_condition, volume_health
@@ -40,6 +40,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         require(request.volume_id, "volume_id")
         target = _resolved(require(request.target_path, "target_path"))
         capabilities.check([request.volume_capability])
+        refuse_unknown_attributes(request.volume_context, parameters.ATTRIBUTES)
         volume = volume_id.parse(request.volume_id)
         alone = request.volume_capability.access_mode.mode == capabilities.Mode.SINGLE_NODE_SINGLE_WRITER
         with (

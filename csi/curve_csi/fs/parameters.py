@@ -11,17 +11,21 @@ from curve_csi.fs.volume_id import FILESYSTEM
 from curve_storage.errors import InvalidArgument
 
 KNOWN = ("filesystem", "dedicated", "maxFiles", "poolset", "clusterID")
+ATTRIBUTES = ("filesystem", "clusterID")
+"""The volumeAttributes that a PersistentVolume may have."""
+_BYTES_PER_FILE = 4096
+_MIN_DEFAULT_FILES = 1024
 _WHERE = "StorageClass parameters"
 
 
 @dataclass(frozen=True)
 class Parameters:
     """dedicated: a claim is a file system of its own, in the store of `filesystem` and on the metaservers of `poolset`.
-    most_files: of each claim, 0 for no limit."""
+    most_files: of each claim, 0 for no limit, None for `default_max_files`."""
 
     filesystem: str
     dedicated: bool = False
-    most_files: int = 0
+    most_files: int | None = None
     poolset: str = ""
 
 
@@ -42,4 +46,10 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         raise InvalidArgument(
             "parameter poolset is for new file systems only", where=_WHERE, todo='Remove it, or add dedicated: "true"'
         )
-    return Parameters(filesystem, dedicated == "true", int(files), raw.get("poolset", ""))
+    max_files = int(files) if "maxFiles" in raw else None
+    return Parameters(filesystem, dedicated == "true", max_files, raw.get("poolset", ""))
+
+
+def default_max_files(size: int) -> int:
+    """Return the file limit of a claim of `size` bytes whose StorageClass does not set maxFiles."""
+    return max(_MIN_DEFAULT_FILES, size // _BYTES_PER_FILE)

@@ -32,6 +32,10 @@ LONGEST_NAME: Final = 255
 LONGEST_TARGET: Final = 4095
 LARGEST_XATTR: Final = 64 * KiB
 """Of one value, and of all names of a node together."""
+MAX_XATTR_BYTES: Final = 128 * KiB
+"""The limit of `Inode.xattr_bytes`."""
+XATTR_OVERHEAD: Final = 32
+"""Bytes that each extended attribute is charged in addition to its name and value."""
 MOST_LINKS: Final = 65000
 FIRST_POSITION: Final = 1 << 62
 """Entries of a directory count down from here and are listed upwards: a listing never meets what was made after it
@@ -81,6 +85,8 @@ class Inode(msgspec.Struct, array_like=True):
     origin: int = 0
     """The lease under which `version` was given; 0: none. The versions of a journal that is lost are given again, so
     only the two together name a content."""
+    xattr_bytes: int = 0
+    """The size of all extended attributes, including ACLs: names, values and XATTR_OVERHEAD for each."""
 
     @property
     def is_directory(self) -> bool:
@@ -101,6 +107,16 @@ class Inode(msgspec.Struct, array_like=True):
     def used(self) -> int:
         """Bytes that count for `du` and the quota: holes do not."""
         return min(self.stored, self.size)
+
+    @property
+    def charged_bytes(self) -> int:
+        """The bytes that the inode takes from a quota: its data and its extended attributes."""
+        return self.used + self.xattr_bytes
+
+    @property
+    def charged_files(self) -> int:
+        """The files that the inode takes from a quota. Each hard link counts as one, as on tmpfs."""
+        return 1 if self.is_directory else max(1, self.links)
 
 
 class Entry(msgspec.Struct, array_like=True):

@@ -6,7 +6,7 @@ import errno
 import os
 import stat
 
-from curve_storage.files.model import LARGEST_XATTR, LONGEST_NAME, Inode
+from curve_storage.files.model import LARGEST_XATTR, LONGEST_NAME, MAX_XATTR_BYTES, XATTR_OVERHEAD, Inode
 from curve_storage.files.requests import Reply, SetAttributes, SetXattr
 from curve_storage.metadata import acl, contents, keys
 from curve_storage.metadata.partition import Partition, refuse
@@ -54,7 +54,9 @@ def set_xattr(partition: Partition, wanted: SetXattr) -> Reply:
         refuse(errno.EEXIST)
     elif not there and (value is None or wanted.flags & os.XATTR_REPLACE):
         refuse(errno.ENODATA)
+    before = inode.charged_bytes
     _store(partition, inode, name, value)
+    contents.charge(partition, inode, before)
     partition.changed(inode, wanted.time)
     return Reply(inode=inode)
 
@@ -89,10 +91,17 @@ def inherit(partition: Partition, parent: Inode, inode: Inode, umask: int) -> No
         _store(partition, inode, acl.DEFAULT, default)
 
 
+def xattr_size(name: bytes, value: bytes | None) -> int:
+    """Return the bytes that an extended attribute is charged, or 0 if it does not exist."""
+    return 0 if value is None else len(name) + len(value) + XATTR_OVERHEAD
+
+
 def _store(partition: Partition, inode: Inode, name: bytes, value: bytes | None) -> None:
     key = keys.key(keys.XATTR, inode.node) + name
-    inode.xattr_names += (len(name) + 1) * ((value is not None) - (xattr(partition, inode, name) is not None))
-    if inode.xattr_names > LARGEST_XATTR:
+    old = xattr(partition, inode, name)
+    inode.xattr_names += (len(name) + 1) * ((value is not None) - (old is not None))
+    inode.xattr_bytes += xattr_size(name, value) - xattr_size(name, old)
+    if inode.xattr_names > LARGEST_XATTR or inode.xattr_bytes > MAX_XATTR_BYTES:
         refuse(errno.ENOSPC)
     if value is None:
         partition.delete(key)

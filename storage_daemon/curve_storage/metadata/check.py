@@ -13,7 +13,7 @@ import msgspec
 
 from curve_storage.files.dump import Pair
 from curve_storage.files.model import CHUNK, NODE_BITS, ROOT, Inode, Record, Usage
-from curve_storage.metadata import contents, keys, names
+from curve_storage.metadata import attributes, contents, keys, names
 from curve_storage.metadata.partition import Partition, decode_inode, decode_tree
 
 _PAGE: Final = 1000
@@ -166,16 +166,20 @@ class _Check:
                 yield node, "its tree was deleted, and it will never be removed"
             return
         if inode.links:
-            self._used[inode.tree].bytes += inode.used
-            self._used[inode.tree].files += 1
+            self._used[inode.tree].bytes += inode.charged_bytes
+            self._used[inode.tree].files += inode.charged_files
         links = self._names[at] + (node == ROOT)
         if inode.is_directory and links:
             links += 1 + self._directories[at]
             if not self._is_rooted(inode):
                 yield node, "its parents do not lead to the root"
         counts = [("links", inode.links, links), ("entries", inode.entries, self._entries[at])]
-        xattrs = sum(len(name) - 8 for name, _ in pairs(partition, keys.key(keys.XATTR, node)))
-        counts.append(("bytes in names of attributes", inode.xattr_names, xattrs))
+        name_bytes = xattr_bytes = 0
+        for name, content in pairs(partition, keys.key(keys.XATTR, node)):
+            name_bytes += len(name) - 8
+            xattr_bytes += attributes.xattr_size(name[9:], content)
+        counts.append(("bytes in names of attributes", inode.xattr_names, name_bytes))
+        counts.append(("bytes in extended attributes", inode.xattr_bytes, xattr_bytes))
         stored = 0
         for place, encoded in pairs(partition, keys.key(keys.RECORD, node)):
             (_, chunk, order), record = keys.numbers(place, 3), contents.decode_record(encoded)

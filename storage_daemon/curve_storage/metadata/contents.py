@@ -91,15 +91,20 @@ def _new_version(partition: Partition, inode: Inode) -> int:
     partition.changed(inode)
     inode.version += 1
     inode.origin = partition.lease
-    return inode.used
+    return inode.charged_bytes
 
 
 def _count(partition: Partition, inode: Inode, before: int) -> None:
+    charge(partition, inode, before)
+
+
+def charge(partition: Partition, inode: Inode, before: int) -> None:
+    """Charge the quotas for the change of `inode.charged_bytes` from `before`. Fails with ENOSPC beyond a quota."""
     if inode.links:
-        partition.count(inode, inode.used - before)
-    elif inode.used > before:  # without a name it does not count, but it has to fit
-        partition.count(inode, inode.used)
-        partition.count(inode, -inode.used)
+        partition.count(inode, inode.charged_bytes - before)
+    elif inode.charged_bytes > before:  # without a name it does not count, but it has to fit
+        partition.count(inode, inode.charged_bytes)
+        partition.count(inode, -inode.charged_bytes)
 
 
 def fits(record: Record) -> bool:

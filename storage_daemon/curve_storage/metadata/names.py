@@ -67,7 +67,7 @@ def make(partition: Partition, wanted: Make) -> Reply:
         sweep.hold(partition, inode)
     else:
         inode.links += 1
-        partition.count(inode, 0, 1)
+        partition.count(inode, inode.charged_bytes, 1)
         _enter(partition, parent, wanted.name, inode, time)
     return Reply(inode=inode)
 
@@ -84,7 +84,9 @@ def link(partition: Partition, wanted: Link) -> Reply:
         refuse(errno.EMLINK)
     if not inode.links:  # made by O_TMPFILE, or removed by another mount just now
         sweep.rescue(partition, inode)
-        partition.count(inode, inode.used, 1)
+        partition.count(inode, inode.charged_bytes, 1)
+    else:
+        partition.count(inode, 0, 1)
     inode.links += 1
     _enter(partition, parent, wanted.name, inode, wanted.time)
     return Reply(inode=inode)
@@ -193,6 +195,6 @@ def _count(partition: Partition, parent: Inode, inode: Inode, more: int, time: i
 
 def _unlink(partition: Partition, inode: Inode) -> None:
     inode.links = 0 if inode.is_directory else inode.links - 1
+    partition.count(inode, 0 if inode.links else -inode.charged_bytes, -1)
     if not inode.links:
-        partition.count(inode, -inode.used, -1)
         sweep.hold(partition, inode)

@@ -20,6 +20,7 @@ from curve_storage.metadata.partition import Partition, refuse
 _NODES: Final = 128
 """In one step."""
 _GARBAGE: Final = 128
+_XATTR_BYTES_PER_RECORD: Final = 256
 _ENDING: Final = -1
 """`Inode.held` of one whose removal has begun."""
 
@@ -71,12 +72,17 @@ def sweep(partition: Partition, wanted: Sweep) -> Reply:
         inode = partition.inode(keys.numbers(key, 2)[1])
         if records >= contents.STEP:
             break
-        records += inode.records
+        records += _weight(inode)
         if not _destroy(partition, inode):
             inode.held = _ENDING
             break
         partition.delete(key)
     return Reply()
+
+
+def _weight(inode: Inode) -> int:
+    """Estimate the work of removing an inode, in records, so that one step never loads many large attributes."""
+    return inode.records + inode.xattr_bytes // _XATTR_BYTES_PER_RECORD
 
 
 def _destroy(partition: Partition, inode: Inode) -> bool:
@@ -113,10 +119,12 @@ def _take_apart(partition: Partition, doomed: list[tuple[bytes, bytes]]) -> None
             partition.delete(key)
             partition.delete(keys.key(keys.ENTRY, node) + value[8:])
             doom(partition, node, keys.numbers(key, 2)[1])
-            left, records = left - 1, records + inode.records
+            left, records = left - 1, records + _weight(inode)
         if not left:
             return
-        _destroy(partition, partition.inode(node))
+        directory = partition.inode(node)
+        records += _weight(directory)
+        _destroy(partition, directory)
         partition.delete(mark)
-        if not (left := left - 1):
+        if not (left := left - 1) or records >= contents.STEP:
             return

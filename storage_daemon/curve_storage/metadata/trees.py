@@ -30,7 +30,7 @@ def make(partition: Partition, wanted: MakeTree) -> Reply:
     root = names.make(partition, Make(ROOT, wanted.name, mode, 0, 0, 0, wanted.time)).inode
     assert root is not None
     root.tree = root.node
-    tree = Tree(root.node, wanted.name, Usage(0, 1, wanted.most_bytes, wanted.most_files))
+    tree = Tree(root.node, wanted.name, Usage(root.charged_bytes, 1, wanted.most_bytes, wanted.most_files))
     partition.store_tree(tree)
     return Reply(usage=tree.usage)
 

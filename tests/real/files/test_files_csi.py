@@ -188,6 +188,16 @@ def test_pods_share_one_mount_that_goes_with_the_last(driver: Driver) -> None:
     driver.nothing_is_mounted()
 
 
+def test_the_default_file_limit_follows_the_size_of_a_claim(driver: Driver) -> None:
+    volume = driver.create("default-limit", 8 * MiB)
+    pod = driver.publish(volume, "default-limit")
+    assert driver.stats(volume, pod).usage[1].total == 2048
+    request = csi.ControllerExpandVolumeRequest(volume_id=volume, capacity_range={"required_bytes": 16 * MiB})
+    driver.controller.ControllerExpandVolume(request)
+    assert driver.stats(volume, pod).usage[1].total == 4096
+    driver.unpublish(volume, pod)
+
+
 def test_a_claim_holds_what_it_has_asked_for_and_grows(driver: Driver) -> None:
     volume = driver.create("small", 2 * MiB, maxFiles="100")
     pod = driver.publish(volume, "small")

@@ -60,7 +60,9 @@ def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, moun
 
         def set_one() -> bool:
             values.append(os.urandom(60_000))
-            os.setxattr(mounted.one, f"user.{len(values) - 1}", values[-1])
+            path = mounted.one / str(len(values) - 1)
+            path.touch()
+            os.setxattr(path, "user.large", values[-1])
             settle(mounted.one)
             return "this replica waits" in log.read_text()
 
@@ -75,7 +77,7 @@ def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, moun
         assert alive(process)
         assert "asked to lead" in log.read_text()
         files.make_lead("metaserver1", set_one)
-        assert [os.getxattr(mounted.other, f"user.{number}") for number in range(len(values))] == values
+        assert [os.getxattr(mounted.other / str(number), "user.large") for number in range(len(values))] == values
 
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/metaserver", "storage_daemon/curve_storage/metadata")

@@ -40,7 +40,8 @@ def test_a_dump_becomes_a_file_system_of_its_own(files: Files, mounted: Mounted,
     (one / "tree" / "large").write_bytes(DATA)
     os.link(one / "tree" / "large", one / "tree" / "link")
     for number in range(12):
-        os.setxattr(one / "tree", f"user.{number}", DATA[:60_000])
+        (one / "tree" / str(number)).touch()
+        os.setxattr(one / "tree" / str(number), "user.large", DATA[:60_000])
     (one / "lost").write_bytes(bytes(100_000))
     settle(one)
     files.curve("fs", "dump", mounted.name, file)
@@ -58,7 +59,7 @@ def test_a_dump_becomes_a_file_system_of_its_own(files: Files, mounted: Mounted,
     with files.made("copy") as copy:
         assert sorted(os.listdir(copy.one)) == ["lost", "tree"] and os.statvfs(copy.one / "tree").f_blocks == 2048
         assert (copy.one / "tree" / "link").read_bytes() == DATA
-        assert os.getxattr(copy.one / "tree", "user.11") == DATA[:60_000]
+        assert os.getxattr(copy.one / "tree" / "11", "user.large") == DATA[:60_000]
         (copy.one / "new").write_text("new")
         assert (copy.other / "new").read_text() == "new"
 

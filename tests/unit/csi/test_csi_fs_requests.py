@@ -12,9 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from curve_csi import sizes
+from curve_csi import arguments, sizes
 from curve_csi.fs import capabilities, parameters, volume_id
 from curve_csi.fs.controller import ControllerService
+from curve_csi.fs.node import NodeService
 from curve_csi.fs.regroup import command, regroup
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import InvalidArgument, NotFound, OutOfRange
@@ -39,6 +40,23 @@ def test_ids_written_by_hand() -> None:
 def test_no_id_leads_elsewhere(text: str) -> None:
     with pytest.raises(NotFound):
         volume_id.parse(text)
+
+
+@pytest.mark.parametrize("key", ["subDir", "subPath", "rootPath", "readOnly"])
+async def test_a_volume_with_an_unknown_attribute_is_not_mounted(key: str, tmp_path: Path) -> None:
+    request = csi.NodePublishVolumeRequest(
+        volume_id="/shared",
+        target_path=str(tmp_path),
+        volume_capability={"mount": {}, "access_mode": {"mode": Mode.MULTI_NODE_MULTI_WRITER}},
+        volume_context={key: "team-a"},
+    )
+    with pytest.raises(InvalidArgument, match=key):
+        await NodeService(AsyncMock(), "node").NodePublishVolume(request, None)
+
+
+def test_the_attributes_that_kubernetes_and_the_driver_add_are_accepted() -> None:
+    added = ("filesystem", "csi.storage.k8s.io/pod.name", "storage.kubernetes.io/csiProvisionerIdentity")
+    arguments.refuse_unknown_attributes(dict.fromkeys(added, "x"), parameters.ATTRIBUTES)
 
 
 def test_no_claim_is_made_in_the_file_system_of_another() -> None:

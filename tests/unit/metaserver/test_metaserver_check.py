@@ -99,12 +99,13 @@ def test_a_tree_that_is_being_taken_apart_is_no_damage(filled: Any) -> None:
 
 def test_an_export_is_of_one_moment_and_one_file_system(filled: Any) -> None:
     for number in range(5):
-        filled.do(r.SetXattr(FILE, b"user.%d" % number, bytes(60_000), 1))
+        node = filled.make(b"large%d" % number)
+        filled.do(r.SetXattr(node, b"user.large", bytes(60_000), 1))
     filled.do(r.Format(1, 60), filesystem=2)
     before = [(key[8:], value) for key, value in filled.everything() if key.startswith(keys.prefix(1, 0))]
     pairs = filled.ask(r.Export(7)).pairs
     assert len(pairs) < len(before)
-    filled.do(r.SetXattr(FILE, b"user.4", None, 1))
+    filled.do(r.SetXattr(node, b"user.large", None, 1))
     while page := filled.ask(r.Export(7, pairs[-1][0])).pairs:
         assert filled.ask(r.Export(7, pairs[-1][0])).pairs == page
         pairs += page

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import errno
 import stat
+import struct
 from typing import Any
 
 import pytest
 
 from curve_storage.files import requests as r
-from curve_storage.files.model import CHUNK, ROOT, Objects, Record, Usage
+from curve_storage.files.model import CHUNK, ROOT, XATTR_OVERHEAD, Objects, Record, Usage
+from curve_storage.metadata import check
+from curve_storage.metadata.partition import Partition
 
 DIRECTORY = stat.S_IFDIR | 0o755
 
@@ -17,6 +20,10 @@ DIRECTORY = stat.S_IFDIR | 0o755
 def tree(replica: Any, name: bytes, most_bytes: int = 0, most_files: int = 0) -> int:
     assert not replica.do(r.MakeTree(name, 0o777, 1, most_bytes, most_files)).errno
     return int(replica.ask(r.Lookup(ROOT, name)).inode.node)
+
+
+def problems(replica: Any) -> list[check.Problem]:
+    return list(check.problems(Partition(replica.machine.engine, 1, 0)))
 
 
 def write(replica: Any, node: int, length: int, offset: int = 0) -> int:
@@ -30,10 +37,10 @@ def test_a_tree_is_charged_exactly_and_so_is_the_file_system(replica: Any) -> No
     assert replica.do(r.Make(folder, b"three", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOSPC
     assert [write(replica, one, 60), write(replica, two, 41), write(replica, two, 40)] == [0, errno.ENOSPC, 0]
     assert not write(replica, replica.make(b"one", parent=other), 100)
-    assert not replica.do(r.Link(one, top, b"again", 1)).errno
+    assert replica.do(r.Link(one, top, b"again", 1)).errno == errno.ENOSPC
     assert replica.ask(r.GetUsage(one)).usage == Usage(100, 4, 100, 4)
     assert replica.ask(r.GetUsage(ROOT)).usage == Usage(200, 7)
-    replica.do(r.Rename(top, b"again", top, b"two", 1))
+    replica.do(r.Rename(folder, b"one", top, b"two", 1))
     replica.do(r.SetAttributes(one, 1, size=10))
     assert replica.do(r.MakeTree(b"a", 0, 1, 1, 1)).usage == Usage(10, 3, 100, 4)
     assert replica.do(r.SetQuota(500, None, b"a")).usage == Usage(10, 3, 500, 4)
@@ -47,6 +54,42 @@ def test_a_file_without_a_name_has_to_fit(replica: Any) -> None:
     node = replica.do(r.Make(top, None, stat.S_IFREG, 0, 0, 0, 1)).inode.node
     assert [write(replica, node, 100), write(replica, node, 1, 100)] == [0, errno.ENOSPC]
     assert replica.ask(r.GetUsage(top)).usage == Usage(0, 1, 100)
+
+
+def test_each_hard_link_counts_as_a_file(replica: Any) -> None:
+    top = tree(replica, b"a", 100, 3)
+    node = replica.make(b"file", parent=top)
+    write(replica, node, 10)
+    assert [replica.do(r.Link(node, top, name, 1)).errno for name in (b"one", b"two")] == [0, errno.ENOSPC]
+    assert not problems(replica)
+    replica.do(r.Remove(top, b"file", False, 1))
+    assert replica.ask(r.GetUsage(top)).usage == Usage(10, 2, 100, 3)
+
+
+def test_extended_attributes_are_charged_to_the_quota(replica: Any) -> None:
+    top, size = tree(replica, b"a", 1000), len(b"user.x") + 600 + XATTR_OVERHEAD
+    one, two = replica.make(b"one", parent=top), replica.make(b"two", parent=top)
+    assert [replica.do(r.SetXattr(node, b"user.x", bytes(600), 1)).errno for node in (one, two)] == [0, errno.ENOSPC]
+    assert replica.ask(r.GetUsage(top)).usage.bytes == size and not problems(replica)
+    replica.do(r.Remove(top, b"one", False, 1))
+    assert not replica.do(r.SetXattr(two, b"user.x", bytes(600), 1)).errno
+    replica.do(r.SetXattr(two, b"user.x", None, 1))
+    assert replica.ask(r.GetUsage(top)).usage.bytes == 0 and not problems(replica)
+
+
+def test_inherited_acls_are_charged_to_the_quota(replica: Any) -> None:
+    entries = [(1, 7, 0), (2, 7, 1000), (4, 5, 0), (16, 7, 0), (32, 5, 0)]
+    default = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    assert not replica.do(r.SetXattr(ROOT, b"system.posix_acl_default", default, 1)).errno
+    top = tree(replica, b"a", 400)
+    made = [replica.do(r.Make(top, b"%d" % number, stat.S_IFREG, 0, 0, 0, 1)).errno for number in range(3)]
+    assert made == [0, 0, errno.ENOSPC] and not problems(replica)
+
+
+def test_the_extended_attributes_of_an_inode_are_limited_without_a_quota(replica: Any) -> None:
+    node = replica.make(b"file")
+    results = [replica.do(r.SetXattr(node, b"user.%d" % number, bytes(60_000), 1)).errno for number in range(3)]
+    assert results == [0, 0, errno.ENOSPC]
 
 
 def test_nothing_moves_between_trees_and_their_roots_stay(replica: Any) -> None:
