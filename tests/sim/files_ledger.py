@@ -117,8 +117,9 @@ def inconsistency(partition: Partition) -> str | None:
         counted = (_links(partition, inode, inodes, names[node]), stored[node], not names[node])
         if (inode.links, inode.stored, node in nameless) != counted:
             return f"{inode} has (links, stored, to be removed) {counted}"
-    usage, used = partition.state.usage, sum(inodes[node].charged_bytes for node in reached)
-    files = sum(inodes[node].charged_files for node in reached)
+    charged = [inode for node, inode in inodes.items() if node in reached or inode.open_unlinked]
+    usage, used = partition.state.usage, sum(inode.charged_bytes for inode in charged)
+    files = sum(inode.charged_files for inode in charged)
     if (usage.files, usage.bytes) != (files, used):
         return f"{usage}, but there are {files} files with {used} bytes"
     return None

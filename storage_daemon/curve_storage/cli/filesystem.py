@@ -13,12 +13,12 @@ import typer
 from rich.text import Text
 
 from curve_storage.cli.attach import show_upgraded
-from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, mds, run, volume_host
+from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, run, volume_host
 from curve_storage.cli.output import Column, Format, console, plain, show_fields, show_rows, size, table, word
 from curve_storage.cli.volume import short_time
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
-from curve_storage.client.files import administration, trees
+from curve_storage.client.files import administration, eviction, trees
 from curve_storage.client.files.administration import KEEP, LEAST_KEEP
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.files.model import LARGEST, Usage
@@ -270,17 +270,16 @@ def release(
     mount_id: Annotated[str, typer.Argument(metavar="ID", help="Of the mount, as `curve fs mounts NAME` shows it.")],
     config: ConfigOption = None,
 ) -> None:
-    """Forget the mount of a node that is gone. If it still runs, its I/O fails within half a minute."""
+    """End the mount of a node that is gone or compromised. Metaservers and object servers refuse it from now on."""
 
-    async def work() -> None:
-        async with mds(config) as client:
-            known = await client.filesystems.Get(pb.NameRequest(name=name))
-            found = next((each for each in known.mounts if f"{each.id:016x}" == mount_id), None)
-            if found is None:
-                raise NotFound(f"it has no mount {mount_id}", where=name, todo=f"See `curve fs mounts {name}`")
-            await client.filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=found.id))
+    async def work(cluster: Cluster) -> None:
+        known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
+        found = next((each for each in known.mounts if f"{each.id:016x}" == mount_id), None)
+        if found is None:
+            raise NotFound(f"it has no mount {mount_id}", where=name, todo=f"See `curve fs mounts {name}`")
+        await eviction.release(cluster, name, found.id)
 
-    run(work())
+    on_cluster(config, work)
     print(f"mount {mount_id} released")
 
 

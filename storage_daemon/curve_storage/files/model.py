@@ -87,6 +87,8 @@ class Inode(msgspec.Struct, array_like=True):
     only the two together name a content."""
     xattr_bytes: int = 0
     """The size of all extended attributes, including ACLs: names, values and XATTR_OVERHEAD for each."""
+    open_unlinked: bool = False
+    """It has no links but counts towards the quotas, because a mount is known to have it open."""
 
     @property
     def is_directory(self) -> bool:
@@ -173,7 +175,7 @@ class Lock(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Usage(msgspec.Struct, array_like=True):
-    """What has a name counts. Limits of 0: none."""
+    """Files count while they have a name or are known to be open. Limits of 0: none."""
 
     bytes: int = 0
     files: int = 0

@@ -103,6 +103,18 @@ class DeleteTree(Request, tag=19):
     time: Time
 
 
+class Evict(Request, tag=34):
+    """End a mount's session as `Leave` does, on behalf of an administrator."""
+
+    session: Number
+
+
+class CloseUnlinked(Request, tag=35):
+    """The mount has closed this unlinked file, so it no longer counts towards a quota. See `Inode.open_unlinked`."""
+
+    node: Number
+
+
 class Load(Request, tag=20):
     """In the place of `Format`: keys of a dump, without their prefix. attempt: the same for all pages. EEXIST: the
     partition is another attempt's."""
@@ -453,10 +465,10 @@ class Reply(msgspec.Struct, omit_defaults=True):
     pairs: list[tuple[bytes, bytes]] = []
 
 
-Administration = Format | Drop | SetQuota | MakeTree | DeleteTree | Load
+Administration = Format | Drop | SetQuota | MakeTree | DeleteTree | Load | Evict
 Command = (
     Administration | Renew | Leave | Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | Append
-    | Allocate | SetLock | CloseLocks | Sweep | Acquire | Replay | Disown | GiveBack | LateWrite
+    | Allocate | SetLock | CloseLocks | Sweep | Acquire | Replay | Disown | GiveBack | LateWrite | CloseUnlinked
 )  # fmt: skip
 Query = (
     Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores | GetTree | ListTrees

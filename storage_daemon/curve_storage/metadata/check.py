@@ -165,7 +165,7 @@ class _Check:
             if inode.links and not self._names[at] and partition.get(keys.key(keys.DOOMED, node)) is None:
                 yield node, "its tree was deleted, and it will never be removed"
             return
-        if inode.links:
+        if inode.links or inode.open_unlinked:
             self._used[inode.tree].bytes += inode.charged_bytes
             self._used[inode.tree].files += inode.charged_files
         links = self._names[at] + (node == ROOT)

@@ -76,9 +76,19 @@ def _administer(partition: Partition, command: r.Command) -> Reply:
             return trees.make(partition, command)
         case r.DeleteTree():
             return trees.delete(partition, command)
+        case r.Evict():
+            session = sessions.load(partition, command.session)
+            reply = _end_session(partition, session)
+            sessions.store(partition, command.session, session)
+            return reply
         case r.Sweep():
             return sweep.sweep(partition, command)
     refuse(errno.EINVAL)
+
+
+def _end_session(partition: Partition, session: sessions.Session) -> Reply:
+    session.left, session.answers = True, {}
+    return leases.give_back(partition, session)
 
 
 def _change(stored: Keys, partition: Partition, session: sessions.Session, number: int, command: r.Command) -> Reply:
@@ -114,12 +124,15 @@ def _change(stored: Keys, partition: Partition, session: sessions.Session, numbe
         case r.Renew():
             for node in command.held:
                 if (inode := partition.peek(node)) is not None and not inode.links:
-                    sweep.hold(partition, partition.inode(node))
+                    sweep.hold_open(partition, partition.inode(node))
+            return Reply()
+        case r.CloseUnlinked():
+            if (inode := partition.peek(command.node)) is not None and inode.open_unlinked:
+                contents.uncharge_unlinked(partition, partition.inode(command.node))
             return Reply()
         case r.Leave():
-            session.left, session.answers = True, {}
-            return leases.give_back(partition, session)
-        case r.Format() | r.Drop() | r.SetQuota() | r.MakeTree() | r.DeleteTree() | r.Load():
+            return _end_session(partition, session)
+        case r.Format() | r.Drop() | r.SetQuota() | r.MakeTree() | r.DeleteTree() | r.Load() | r.Evict():
             refuse(errno.EINVAL)
         case _:
             assert_never(command)

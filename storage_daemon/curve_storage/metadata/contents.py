@@ -100,11 +100,26 @@ def _count(partition: Partition, inode: Inode, before: int) -> None:
 
 def charge(partition: Partition, inode: Inode, before: int) -> None:
     """Charge the quotas for the change of `inode.charged_bytes` from `before`. Fails with ENOSPC beyond a quota."""
-    if inode.links:
+    if inode.links or inode.open_unlinked:
         partition.count(inode, inode.charged_bytes - before)
-    elif inode.charged_bytes > before:  # without a name it does not count, but it has to fit
-        partition.count(inode, inode.charged_bytes)
-        partition.count(inode, -inode.charged_bytes)
+    elif inode.charged_bytes > before:  # only an open file can grow
+        charge_unlinked(partition, inode)
+
+
+def charge_unlinked(partition: Partition, inode: Inode, *, checked: bool = True) -> None:
+    """Start to count an unlinked file that is open. If `checked`, fails with ENOSPC beyond a quota."""
+    if not inode.open_unlinked:
+        partition.count(inode, inode.charged_bytes, 1, checked=checked)
+        inode.open_unlinked = True
+        partition.changed(inode)
+
+
+def uncharge_unlinked(partition: Partition, inode: Inode) -> None:
+    """Stop counting an unlinked file, if it was counted."""
+    if inode.open_unlinked:
+        partition.count(inode, -inode.charged_bytes, -1)
+        inode.open_unlinked = False
+        partition.changed(inode)
 
 
 def fits(record: Record) -> bool:

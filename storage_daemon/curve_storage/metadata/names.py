@@ -13,7 +13,7 @@ import msgspec
 
 from curve_storage.files.model import LONGEST_NAME, LONGEST_TARGET, MOST_LINKS, ROOT, Entry, Inode
 from curve_storage.files.requests import Link, Make, Remove, Rename, Reply, encode
-from curve_storage.metadata import attributes, keys, sweep
+from curve_storage.metadata import attributes, contents, keys, sweep
 from curve_storage.metadata.partition import Partition, refuse
 
 DIRECTORY_SIZE: Final = 4096
@@ -64,6 +64,7 @@ def make(partition: Partition, wanted: Make) -> Reply:
     attributes.inherit(partition, parent, inode, wanted.umask)
     partition.changed(inode)
     if wanted.name is None:
+        contents.charge_unlinked(partition, inode)
         sweep.hold(partition, inode)
     else:
         inode.links += 1
@@ -84,7 +85,8 @@ def link(partition: Partition, wanted: Link) -> Reply:
         refuse(errno.EMLINK)
     if not inode.links:  # made by O_TMPFILE, or removed by another mount just now
         sweep.rescue(partition, inode)
-        partition.count(inode, inode.charged_bytes, 1)
+        contents.charge_unlinked(partition, inode)
+        inode.open_unlinked = False  # the charge stays, now for the name
     else:
         partition.count(inode, 0, 1)
     inode.links += 1

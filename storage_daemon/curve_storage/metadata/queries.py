@@ -5,9 +5,10 @@ from __future__ import annotations
 import errno
 from typing import assert_never
 
+from curve_storage.errors import Fenced
 from curve_storage.files import requests as r
 from curve_storage.files.requests import PAGE, Head, Listed, Reply
-from curve_storage.metadata import attributes, contents, keys, locks, names, sweep, trees
+from curve_storage.metadata import attributes, contents, keys, locks, names, sessions, sweep, trees
 from curve_storage.metadata.partition import Keys, Occupied, Partition, ended_by, missing, refuse
 from curve_storage.units import MiB
 
@@ -16,10 +17,12 @@ _REPLY = MiB
 
 
 def answer(stored: Keys, head: Head, query: r.Query) -> Reply:
-    """Raises InvalidArgument without the partition, and what `stored` raises."""
+    """Raises InvalidArgument without the partition, Fenced for a session that has ended, and what `stored` raises."""
     partition = Partition(stored, head.filesystem, head.partition, passes=head.session)
     if not partition.exists or partition.state.dropped:
         raise missing(head)
+    if head.session and sessions.load(partition, head.session).left:
+        raise Fenced("the mount has ended or was released", where=f"mount {head.session:x}", todo="Mount it again")
     return answer_in(partition, query)
 
 

@@ -35,6 +35,13 @@ def hold(partition: Partition, inode: Inode) -> None:
     partition.changed(inode)
 
 
+def hold_open(partition: Partition, inode: Inode) -> None:
+    """Keep an unlinked file that a mount has open, and count it, even beyond a quota."""
+    hold(partition, inode)
+    if inode.held != _ENDING and not partition.doomed(inode):
+        contents.charge_unlinked(partition, inode, checked=False)
+
+
 def rescue(partition: Partition, inode: Inode) -> None:
     """It gets a name."""
     if inode.held == _ENDING:
@@ -87,6 +94,7 @@ def _weight(inode: Inode) -> int:
 
 def _destroy(partition: Partition, inode: Inode) -> bool:
     """False: it needs another step."""
+    contents.uncharge_unlinked(partition, inode)
     if inode.is_file and not contents.resize(partition, inode, 0):
         return False
     if inode.xattr_names:

@@ -33,7 +33,7 @@ from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
 _GROWING = (r.Format, r.Load, r.MakeTree, r.Make, r.Link, r.Write, r.LateWrite, r.Append, r.SetXattr)
-_READERS_TOO = (r.Renew, r.Leave, r.GiveBack, r.SetLock, r.CloseLocks)
+_READERS_TOO = (r.Renew, r.Leave, r.GiveBack, r.SetLock, r.CloseLocks, r.CloseUnlinked)
 
 log = logs.get("metaserver")
 

@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 from crc32c import crc32c
 
 from curve_storage.errors import (
+    Corruption,
     CurveError,
     Internal,
     InvalidArgument,
@@ -27,7 +28,7 @@ from curve_storage.errors import (
 )
 from curve_storage.files.requests import SCOPE
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.api import MARK, ObjectStore
+from curve_storage.objectstore.api import MARK, RELEASED, ObjectStore, release_marker
 from curve_storage.objectstore.protocol import Ask
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
@@ -101,6 +102,8 @@ class ObjectService:
 
     async def _in_folder(self, work: Work, request: Request, ask: Ask) -> bytes | None:
         async with self._place.folder(ask) as store:
+            if session := _session(request):
+                await _refuse_released(store, session)
             return await work(request, ask, store)
 
     def _start(self, request: Request, work: Awaitable[bytes | None]) -> None:
@@ -109,6 +112,8 @@ class ObjectService:
         task.add_done_callback(self._tasks.discard)
 
     async def _put(self, request: Request, ask: Ask, store: ObjectStore) -> None:
+        if ask.name.endswith(RELEASED):
+            _administrators_only(request)
         if ask.name == MARK:
             _administrators_only(request)
         else:
@@ -169,6 +174,8 @@ async def _delete(request: Request, ask: Ask, store: ObjectStore) -> None:
     names = protocol.decode_names(request.payload)
     for name in names:
         _check_name(name)
+        if name.endswith(RELEASED):
+            _administrators_only(request)
     await _check_mark(store)
     await store.delete(names)
 
@@ -197,6 +204,21 @@ def _session(request: Request) -> int:
 def _administrators_only(request: Request) -> None:
     if _session(request):
         raise PermissionDenied("a mount's token does not allow this", todo="Use `curve fs`")
+
+
+async def _refuse_released(store: ObjectStore, session: int) -> None:
+    """The marker is kept with the objects, so the refusal survives restarts and does not need the MDS."""
+    where = f"mount {session:x}"
+    try:
+        await store.get(release_marker(session), 0, 0)
+    except NotFound:
+        return
+    except (Corruption, Unavailable) as error:
+        failure = error.what
+    else:
+        raise PermissionDenied("the mount was released", where=where, todo="Mount the file system again")
+    await _check_mark(store)
+    raise Unavailable(f"cannot check whether the mount was released: {failure}", where=where)
 
 
 def _check_name(name: str) -> None:

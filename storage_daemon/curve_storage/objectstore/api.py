@@ -9,8 +9,15 @@ from typing import Final, Protocol
 
 MARK: Final = "filesystem"
 """The object that says whose the others are: without it this is not the right store."""
+RELEASED: Final = "/released"
+"""The end of the name of an object that marks a mount as released. An object server refuses that mount's token."""
 VOLUME_LABEL: Final = "object-store"
 """Of a volume on which object servers keep their objects."""
+
+
+def release_marker(session: int) -> str:
+    """Return the name of the object that marks this mount as released."""
+    return f"{session:016x}{RELEASED}"
 
 
 class ObjectStore(Protocol):

@@ -58,6 +58,16 @@ def test_a_successors_own_numbers_meet_no_old_answers(replica: Any) -> None:
     assert replica.apply(head(2, 1, 1), MAKE).inode is not None
 
 
+def test_an_evicted_session_can_neither_change_nor_read(replica: Any) -> None:
+    assert replica.do(r.Acquire(ROOT), session=5).grant is not None
+    replica.do(r.Evict(5))
+    with pytest.raises(Fenced):
+        replica.do(MAKE, session=5)
+    with pytest.raises(Fenced):
+        replica.machine.answer(r.Head(1, 1, 0, 5), r.GetInode(ROOT))
+    assert replica.do(MAKE, session=6).inode is not None
+
+
 def test_nothing_takes_effect_after_the_end(replica: Any) -> None:
     replica.apply(head(1, 2, 1), r.Leave())
     assert isinstance(replica.apply(head(1, 1, 1), MAKE), Fenced)

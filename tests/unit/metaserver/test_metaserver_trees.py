@@ -49,11 +49,35 @@ def test_a_tree_is_charged_exactly_and_so_is_the_file_system(replica: Any) -> No
     assert write(replica, one, 41, 10) == errno.ENOSPC
 
 
-def test_a_file_without_a_name_has_to_fit(replica: Any) -> None:
+def test_temporary_files_count_until_they_are_closed_linked_or_swept(replica: Any) -> None:
+    top = tree(replica, b"a", 100, 4)
+    temporary = r.Make(top, None, stat.S_IFREG, 0, 0, 0, 1)
+    closed, linked, abandoned = (replica.do(temporary).inode.node for _ in range(3))
+    assert replica.do(temporary).errno == errno.ENOSPC
+    assert [write(replica, node, 40) for node in (closed, linked, abandoned)] == [0, 0, errno.ENOSPC]
+    for _ in range(2):
+        replica.do(r.CloseUnlinked(closed))
+    assert not write(replica, abandoned, 60) and not replica.do(r.Link(linked, top, b"name", 1)).errno
+    replica.do(r.CloseUnlinked(linked))
+    assert replica.ask(r.GetUsage(top)).usage == Usage(100, 3, 100, 4) and not problems(replica)
+    replica.wait(62)
+    replica.do(r.Sweep())
+    assert replica.ask(r.GetUsage(top)).usage == Usage(40, 2, 100, 4) and not problems(replica)
+
+
+def test_a_removed_file_counts_again_when_it_grows_or_is_reported_open(replica: Any) -> None:
     top = tree(replica, b"a", 100)
-    node = replica.do(r.Make(top, None, stat.S_IFREG, 0, 0, 0, 1)).inode.node
-    assert [write(replica, node, 100), write(replica, node, 1, 100)] == [0, errno.ENOSPC]
+    held, growing = replica.make(b"held", parent=top), replica.make(b"growing", parent=top)
+    for node, name in ((held, b"held"), (growing, b"growing")):
+        write(replica, node, 40)
+        replica.do(r.Remove(top, name, False, 1))
     assert replica.ask(r.GetUsage(top)).usage == Usage(0, 1, 100)
+    replica.do(r.Renew([held]))
+    assert [write(replica, growing, length, 40) for length in (21, 20)] == [errno.ENOSPC, 0]
+    assert replica.ask(r.GetUsage(top)).usage == Usage(100, 3, 100) and not problems(replica)
+    replica.do(r.DeleteTree(top, 1))
+    assert not replica.do(r.Renew([held])).errno and not replica.do(r.CloseUnlinked(held)).errno
+    assert replica.ask(r.GetUsage()).usage == Usage(0, 1)
 
 
 def test_each_hard_link_counts_as_a_file(replica: Any) -> None:

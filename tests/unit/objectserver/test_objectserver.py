@@ -28,7 +28,7 @@ from curve_storage.objectserver.daemon import ObjectServer
 from curve_storage.objectserver.disk import Disk
 from curve_storage.objectserver.service import ObjectService
 from curve_storage.objectstore import directory, location, protocol, remote
-from curve_storage.objectstore.api import MARK
+from curve_storage.objectstore.api import MARK, release_marker
 from curve_storage.objectstore.remote import RemoteStore
 from curve_storage.units import MiB
 from curve_storage.wire.channel import ChannelPool
@@ -90,6 +90,23 @@ async def test_objects_are_put_read_listed_and_deleted(rig: Rig, monkeypatch: py
         await store.get(NAME, 0, 1)
     await administrator.clear()
     assert not list(rig.data.iterdir())
+
+
+async def test_a_released_mount_is_refused_also_after_a_restart(rig: Rig) -> None:
+    await rig.store(0).put(release_marker(6), b"released")
+    await rig.server.stop()
+    rig.server = ObjectServer(rig.config)
+    await rig.server.start()
+    released, other = rig.store(6), rig.store(5)
+    for refused in (
+        released.get(NAME, 0, 1),
+        released.delete([NAME]),
+        released.put(f"{6:016x}/2_1_0_0", b"x"),
+        other.delete([release_marker(6)]),
+    ):
+        with pytest.raises(PermissionDenied):
+            await refused
+    assert await other.get(NAME, 0, 2) == b"01"
 
 
 async def test_connections_come_and_go(rig: Rig) -> None:

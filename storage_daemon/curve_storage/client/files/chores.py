@@ -74,6 +74,9 @@ class Chores:
             self._keep = reply.number / 1000
             if reply.nodes:
                 await self._partitions.change(nodes[0], Renew(reply.nodes))
+                self._filesystem.open_unlinked.update(reply.nodes)
+                for node in reply.nodes:  # it may have been closed in the meantime
+                    await self._filesystem.uncharge_if_closed(node)
 
     async def _sweep(self) -> None:
         for first in self._partitions.firsts:

@@ -1,20 +1,61 @@
-"""Ending a mount from outside, for a node that is lost."""
+"""Ending a mount from outside, for a node that is lost or compromised."""
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import Final
 
 from curve_storage.client.cluster import Cluster
+from curve_storage.client.files.administration import administered
 from curve_storage.client.files.grant import FileGrant
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.stall import StallMonitor
-from curve_storage.errors import Fenced
+from curve_storage.errors import CurveError, Fenced, Unavailable
 from curve_storage.files.model import NODE_BITS, ROOT
-from curve_storage.files.requests import Leave
+from curve_storage.files.requests import Evict, Leave
+from curve_storage.objectstore.api import release_marker
+from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.telemetry import logs
 
 _LAST_GENERATION: Final = 0xFFFF_FFFF
+_STORE_TIMEOUT: Final = 30.0
+_LOST_NODE_STORE_TIMEOUT: Final = 3.0
+"""Short, because the object server may have been on the lost node, and the node's pods wait for the eviction."""
+
+log = logs.get("files")
+
+
+async def release(cluster: Cluster, name: str, mount: int) -> None:
+    """Fence a mount at the metaservers and the object server, and remove it from the MDS.
+
+    Raises CurveError. If only the object server fails, the mount is removed all the same, so that it gets no new token.
+    """
+    async with administered(cluster, name) as (_, partitions):
+        for first in partitions.firsts:
+            await partitions.change(first, Evict(mount))
+    failure = await _fence_objects(cluster, name, mount, _STORE_TIMEOUT)
+    await cluster.mds.filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=mount))
+    if failure:
+        raise Unavailable(
+            f"the mount was released, but the object server could not be told: {failure}",
+            where=f"mount {mount:016x}",
+            todo="Its token reaches the objects until it expires (token_ttl). If the node is compromised, cut it off",
+        )
+
+
+async def _fence_objects(cluster: Cluster, name: str, mount: int, seconds: float) -> str:
+    """Make the object server, if there is one, refuse the mount. Return the reason for a failure, or ""."""
+    try:
+        async with asyncio.timeout(seconds), administered(cluster, name) as (grant, _):
+            if server_of(grant.filesystem.store) is not None:
+                await grant.store(cluster).put(release_marker(mount), b"released")
+    except CurveError as error:
+        return error.what
+    except TimeoutError:
+        return f"no answer within {seconds:.0f} s"
+    return ""
 
 
 async def evict(cluster: Cluster, name: str, mount: int, token: bytes, patience: float) -> None:
@@ -37,3 +78,7 @@ async def evict(cluster: Cluster, name: str, mount: int, token: bytes, patience:
                 await partitions.change(each.number << NODE_BITS | ROOT, Leave())
         finally:
             await partitions.close()
+    if server_of(grant.filesystem.store) is not None and (
+        failure := await _fence_objects(cluster, name, mount, _LOST_NODE_STORE_TIMEOUT)
+    ):
+        log.warning("the object server accepts an evicted mount until its token expires", mount=mount, reason=failure)

@@ -84,6 +84,8 @@ class Filesystem:
         self.clock = clock
         self.handles = Handles(folder / "handles")
         self.files: dict[int, OpenFile] = {}
+        self.open_unlinked: set[int] = set()
+        """Unlinked files that count towards a quota until this mount reports that it has closed them."""
         self._staged = folder / "staged"
         self._staged.mkdir(mode=0o700, exist_ok=True)
         self._written: OrderedDict[int, Inode] = OrderedDict()
@@ -112,6 +114,8 @@ class Filesystem:
     def view(self, inode: Inode | None) -> Inode:
         """As programs here are to see it."""
         assert inode is not None
+        if inode.open_unlinked:
+            self.open_unlinked.add(inode.node)
         if (written := self._written.get(inode.node)) is not None and written.change > inode.change:
             inode = written
         file = self.files.get(inode.node)
@@ -285,6 +289,16 @@ class Filesystem:
                 self._give_up(file)
             elif version is not None:
                 _remember(self._cached, node, version)
+        await self.uncharge_if_closed(node)
+
+    async def uncharge_if_closed(self, node: int) -> None:
+        """Free the quota of an unlinked file that is no longer open here. If this fails, the sweep frees it later."""
+        if node in self.open_unlinked and node not in self.handles.of:
+            self.open_unlinked.remove(node)
+            try:
+                await self.partitions.change(node, r.CloseUnlinked(node))
+            except (OSError, CurveError) as error:
+                _log.warning("cannot free the quota of a closed, unlinked file", node=node, reason=str(error))
 
     async def take_news(self, inode: Inode | None) -> None:
         """After a lock was taken: what others wrote under it is read here."""
@@ -371,6 +385,8 @@ class Filesystem:
         return file
 
     def _changed(self, inode: Inode) -> None:
+        if inode.open_unlinked:
+            self.open_unlinked.add(inode.node)
         _remember(self._written, inode.node, inode)
 
 

@@ -22,7 +22,7 @@ from curve_storage.files.requests import GetRecords
 from curve_storage.metadata import check, keys
 from curve_storage.metadata.partition import Partition
 from curve_storage.metaserver.engine import Engine
-from curve_storage.objectstore.api import MARK, ObjectStore
+from curve_storage.objectstore.api import MARK, RELEASED, ObjectStore
 
 MOST_SHOWN: Final = 1000
 _READERS: Final = 8
@@ -76,7 +76,7 @@ class _Run:
         report, after = self._report, ""
         while page := await self._store.listing(after):  # after the metadata: objects are stored before their records
             after = page[-1][0]
-            sizes = {_key(name): size for name, size in page if name != MARK}
+            sizes = {_key(name): size for name, size in page if name != MARK and not name.endswith(RELEASED)}
             self._engine.write({key: size.to_bytes(8) for key, size in sizes.items()})
             report.unnamed += len(sizes)
             report.unnamed_bytes += sum(sizes.values())
