@@ -377,7 +377,7 @@ async def test_an_index_that_cannot_be_read_says_nothing_of_objects(failure: Cur
     else:
 
         async def fail(kind: str, offset: int, length: int) -> None:
-            if length > B:
+            if offset:
                 raise failure
 
         blocks.before = fail
@@ -386,6 +386,32 @@ async def test_an_index_that_cannot_be_read_says_nothing_of_objects(failure: Cur
     blocks.before = None
     if failure is not None:
         assert len(await content(folder)) == len(names) and store.broken is None
+
+
+async def test_only_blocks_that_are_needed_must_be_readable() -> None:
+    blocks = MemoryBlocks(GiB)
+    store = await objects.VolumeObjects.open(blocks, "store")
+    await store.folder(1).prepare()
+    stored = {f"o{number}": b"x" * 100 for number in range(130)}
+    for name, data in stored.items():
+        await store.folder(1).put(name, data)
+    layout, used, length = Layout(), store._pages._used, store._pages.count
+    assert 0 < used < layout.lap - 2 and length < 15
+
+    async def open_without(block: int) -> ObjectStore:
+        async def fail(kind: str, offset: int, length: int) -> None:
+            if kind == "read" and offset <= block * B < offset + length:
+                raise Corruption("no replica has a good copy")
+
+        damaged = blocks.successor()
+        damaged.before = fail
+        return (await objects.VolumeObjects.open(damaged, "store")).folder(1)
+
+    for unused in (used, used + 1, used + 2, layout.lap, layout.home(15)):  # the first is the last record's trailer
+        assert await content(await open_without(unused)) == stored
+    for needed in (1, 2, used - 1):  # acknowledged changes must not vanish silently
+        with pytest.raises(Corruption):
+            await open_without(needed)
 
 
 async def test_data_that_are_gone_are_not_zeros() -> None:

@@ -44,6 +44,18 @@ class Device:
     async def read(self, start: int, count: int) -> memoryview:
         return memoryview(await self._call(lambda: self._blocks.read(start * BLOCK_SIZE, count * BLOCK_SIZE)))
 
+    async def read_around_damage(self, start: int, count: int) -> tuple[memoryview, set[int]]:
+        """Reads the blocks, with zeros in place of corrupt ones. Also returns their positions, counted from `start`."""
+        try:
+            return await self.read(start, count), set()
+        except Corruption:
+            if count == 1:
+                return memoryview(bytes(BLOCK_SIZE)), {0}
+        half = count // 2
+        left, bad_left = await self.read_around_damage(start, half)
+        right, bad_right = await self.read_around_damage(start + half, count - half)
+        return memoryview(b"".join((left, right))), bad_left | {half + position for position in bad_right}
+
     async def write(self, start: int, data: bytes | memoryview) -> None:
         await self._call(lambda: self._blocks.write(start * BLOCK_SIZE, data))
 

@@ -1,8 +1,9 @@
 """The pages of the index: changed in memory, made durable together by one write to a journal, later moved home.
 
 A record of the journal is a header (checksum, the lap's name, the number of pages that the index has, and which ones
-follow) and those pages. One is written at a time, so only the last can be torn. When a lap is full its pages go
-to their homes, and then the superblock names a new lap: all records so far are void.
+follow), those pages, and a trailer block with the lap's name. The trailer tells a record whose header is unreadable
+from an unreadable block after the last record. One is written at a time, so only the last can be torn. When a lap is
+full its pages go to their homes, and then the superblock names a new lap: all records so far are void.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from typing import Final
 
 from crc32c import crc32c
 
-from curve_storage.errors import CurveError, FailedPrecondition, Internal, NoSpace
+from curve_storage.errors import Corruption, CurveError, FailedPrecondition, Internal, NoSpace
 from curve_storage.objectserver.volume.device import Device, together
-from curve_storage.objectserver.volume.layout import Layout, Superblock
+from curve_storage.objectserver.volume.layout import BEYOND_REPAIR, Layout, Superblock
 from curve_storage.units import BLOCK_SIZE
 
 CACHED: Final = 8192
@@ -61,16 +62,28 @@ class Pages:
         return pages
 
     async def _replay(self) -> None:
-        journal = await self._device.read(1, self.layout.lap)
+        """Applies the journal's records. Raises Corruption only if an unreadable block belongs to one of them."""
+        journal, unreadable = await self._device.read_around_damage(1, self.layout.lap)
         while (at := self._used * BLOCK_SIZE) < len(journal):
+            if self._used in unreadable:
+                if self._superblock.lap in bytes(journal[at:]) or self._used + 1 in unreadable:
+                    raise self._damaged_journal()
+                if not self._used:  # the first record may be longer than a lap
+                    journal, _ = await self._device.read_around_damage(1, self.layout.head - 1)
+                    if self._superblock.lap in bytes(journal):
+                        raise self._damaged_journal()
+                return
             checksum, lap, count, changed = _HEADER.unpack_from(journal, at)
             if lap != self._superblock.lap:
                 return
-            first, blocks = at + _header_blocks(changed) * BLOCK_SIZE, _header_blocks(changed) + changed
-            end = at + blocks * BLOCK_SIZE
+            first, blocks = at + _header_blocks(changed) * BLOCK_SIZE, _record_blocks(changed)
+            end = at + (blocks - 1) * BLOCK_SIZE
             if end > len(journal):
-                journal = await self._device.read(1, min(self._used + blocks, self.layout.head - 1))
+                length = min(self._used + blocks, self.layout.head - 1)
+                journal, unreadable = await self._device.read_around_damage(1, length)
             if crc32c(journal[at + 4 : end]) != checksum:
+                if unreadable.intersection(range(self._used, self._used + blocks - 1)):
+                    raise self._damaged_journal()
                 # No more in this lap: a part of another record in this place could complete the torn one.
                 self._used = self.layout.lap
                 return
@@ -78,6 +91,9 @@ class Pages:
                 self._journaled[number] = bytes(journal[first + n * BLOCK_SIZE : first + (n + 1) * BLOCK_SIZE])
             self.count = self._journaled_count = count
             self._used += blocks
+
+    def _damaged_journal(self) -> Corruption:
+        return Corruption("a record of the index's journal is unreadable", where=self._device.where, todo=BEYOND_REPAIR)
 
     def get(self, number: int) -> bytes | None:
         """None: it has to be loaded."""
@@ -101,7 +117,11 @@ class Pages:
         within = number % self.layout.index
         before, first = self._superblock, number - within % _READ_TOGETHER
         count = min(_READ_TOGETHER, self.layout.index - first % self.layout.index)
-        data = await self._device.read(self.layout.home(first), count)
+        try:
+            data = await self._device.read(self.layout.home(first), count)
+        except Corruption:  # the damaged block may be a neighbour
+            first, count = number, 1
+            data = await self._device.read(self.layout.home(first), count)
         if self._superblock is before:  # else their homes have been written meanwhile
             self._keep({first + n: bytes(data[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE]) for n in range(count)})
 
@@ -138,7 +158,7 @@ class Pages:
 
     async def _commit(self) -> None:
         self._writing, self._dirty, count = self._dirty, {}, self.count
-        blocks = _header_blocks(len(self._writing)) + len(self._writing)
+        blocks = _record_blocks(len(self._writing))
         try:
             if blocks >= self.layout.head:
                 raise Internal(f"a change of {blocks} blocks does not fit into the journal")
@@ -168,10 +188,14 @@ def _header_blocks(changed: int) -> int:
     return -(-(_HEADER.size + 4 * changed) // BLOCK_SIZE)
 
 
+def _record_blocks(changed: int) -> int:
+    return _header_blocks(changed) + changed + 1
+
+
 def _record(lap: bytes, count: int, pages: dict[int, bytes]) -> bytes:
     header = _HEADER.pack(0, lap, count, len(pages)) + struct.pack(f"<{len(pages)}I", *pages)
     rest = b"".join([header.ljust(_header_blocks(len(pages)) * BLOCK_SIZE, b"\0")[4:], *pages.values()])
-    return crc32c(rest).to_bytes(4, "little") + rest
+    return crc32c(rest).to_bytes(4, "little") + rest + lap.ljust(BLOCK_SIZE, b"\0")
 
 
 async def _blank(device: Device, layout: Layout) -> bool:
