@@ -61,7 +61,8 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         entry = term.namespace.find(request.volume.path, request.volume.id)
         check_node(entry, calling_node())
         check_server(entry)
-        return pb.VolumeReply(volume=messages.volume(term.core, term.sessions, entry))
+        now_ms = term.core.now_ms() if term.core.knows_time() else 0
+        return pb.VolumeReply(volume=messages.volume(term.core, term.sessions, entry), now_ms=now_ms)
 
     async def ListDirectory(
         self, request: pb.ListDirectoryRequest, context: Context[Any, Any]

@@ -11,6 +11,7 @@ from typing import Final
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
+from curve_storage.clock import ClusterClock, SystemClock
 from curve_storage.objectserver.config import ObjectServerConfig, VolumeConfig
 from curve_storage.objectserver.disk import Disk
 from curve_storage.objectserver.holder import Holder
@@ -46,23 +47,25 @@ class ObjectServer:
         """Raises CurveError: a directory that is missing or another server's, an address in use."""
         config = self._config
         keyring = None if config.keyring is None else Keyring.load(config.keyring)
-        verifier = None if keyring is None else TokenVerifier(keyring)
+        clock = ClusterClock(SystemClock())  # a server on a directory has no MDS, and keeps its machine's time
+        verifier = None if keyring is None else TokenVerifier(keyring, clock)
         server = Server(verifier=verifier, tls=config.tls, max_inflight=_IN_HAND, max_inflight_bytes=_IN_HAND_BYTES)
         place: Place
         if config.volume is not None:
-            place = self.holder = self._on_volume(config.volume, keyring)
-            trouble: Callable[[], str | None] = _no_trouble
+            place = self.holder = self._on_volume(config.volume, keyring, clock)
+            liveness, readiness = self.holder.liveness_problem, self.holder.readiness_problem
         else:
             assert config.data is not None
             place = disk = Disk(config.data)
             self._closing.callback(os.close, disk.lock())
-            trouble = disk.trouble
+            liveness = readiness = disk.trouble
         service = ObjectService(place)
         service.register(server)
         self._closing.push_async_callback(service.finish)
         if self.holder is not None:
             service.register_peers(server, self.holder.answer)
             self._closing.push_async_callback(self.holder.close)
+            self.holder.start()
             text = "1 while this server has the volume"
             metrics.gauge("curve_objectserver_holder", text).set_function(lambda: place.space() is not None)
         self.port = await server.start(*split_address(config.listen))
@@ -70,18 +73,18 @@ class ObjectServer:
         for index, (name, text) in enumerate((("total", "Room for objects"), ("free", "What is left of it"))):
             metrics.gauge(f"curve_objectserver_disk_{name}_bytes", text).set_function(partial(_space, place, index))
         host, port = split_address(config.http)
-        http = HttpEndpoint(host, port, metrics.registry(), trouble, trouble)
+        http = HttpEndpoint(host, port, metrics.registry(), liveness, readiness)
         self.http_port = await http.start()
         self._closing.push_async_callback(http.stop)
         log.info("serving", port=self.port, data=config.volume.path if config.volume else str(config.data))
 
-    def _on_volume(self, volume: VolumeConfig, keyring: Keyring | None) -> Holder:
+    def _on_volume(self, volume: VolumeConfig, keyring: Keyring | None, clock: ClusterClock) -> Holder:
         cluster = self._cluster(ClientConfig(mds=volume.mds, tls=self._config.tls))
         self._closing.push_async_callback(cluster.close)
-        peers = cluster.channels(bytes if keyring is None else ClusterToken(keyring, cluster.clock))
-        self._closing.push_async_callback(peers.close)
+        channels = partial(cluster.channels, bytes if keyring is None else ClusterToken(keyring, clock))
         reference = pb.VolumeRef(path=volume.path, id=volume.id)
-        return Holder(cluster, peers, volume=reference, address=self._config.advertise, service=volume.service)
+        address = self._config.advertise
+        return Holder(cluster, channels, clock, volume=reference, address=address, service=volume.service)
 
     async def hand_over(self) -> None:
         """Before `stop`, so that no client has to wait."""
@@ -91,10 +94,6 @@ class ObjectServer:
     async def stop(self) -> None:
         """Safe after a failed start."""
         await self._closing.aclose()
-
-
-def _no_trouble() -> None:
-    """A server on a volume: what is wrong with MDS or chunkservers no restart mends, and clients are told of it."""
 
 
 def _space(place: Place, index: int) -> float:

@@ -3,26 +3,32 @@
 The MDS decides, and fences: whatever is guessed here about who lives, two never write. The others name the holder to
 clients. One of them takes the volume when a client asks and nobody has it, when neither that client nor it reaches the
 holder, or when the holder asks to be relieved; the holder serves on until it is fenced.
+
+A standby also takes the volume when the holder cannot reach it and the standby can (see `reachability`). It forwards
+the requests of a client that does not reach a working holder (see `relay`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.volume import BlockVolume
-from curve_storage.errors import CurveError, InUse, NotLeader, Overloaded
+from curve_storage.clock import ClusterClock
+from curve_storage.errors import CurveError, InUse, NotFound, NotLeader, Overloaded, Unavailable
+from curve_storage.objectserver.reachability import WatchedVolume, can_reach
+from curve_storage.objectserver.relay import RelayStore
 from curve_storage.objectserver.volume.objects import VolumeObjects
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.objectstore.protocol import Ask
 from curve_storage.proto import mds_pb2 as pb
-from curve_storage.telemetry import logs
+from curve_storage.telemetry import logs, metrics
 from curve_storage.wire.channel import ChannelPool
 
 LINGER = 4.0
@@ -30,7 +36,13 @@ LINGER = 4.0
 handed over: a takeover needs MDS and chunkservers, serving on does not need the MDS."""
 RELIEF_PATIENCE = 15.0
 PROBE_TIMEOUT = 3.0
+POLL_INTERVAL = 1.0
 _MDS_TIMEOUT: Final = 5.0
+_MDS_RETRY_TIMEOUT: Final = 0.5
+"""Seconds that a client's request waits for an MDS that did not answer the last poll. Another server may reach it."""
+_MDS_POLL_TIMEOUT: Final = 3.0
+_UNREADY_AFTER: Final = 15.0
+"""Seconds without an answer from the MDS. An election of the MDS takes less."""
 _FENCE_TIMEOUT: Final = 30.0
 """More than the MDS allows itself: each attempt begins with a new epoch."""
 _LAST_WORDS: Final = 2.0
@@ -42,6 +54,7 @@ log = logs.get("objectserver")
 class _Tenure:
     volume: BlockVolume
     objects: VolumeObjects
+    watched: WatchedVolume
 
     @property
     def over(self) -> bool:
@@ -49,21 +62,66 @@ class _Tenure:
 
 
 class Holder:
-    """Implements service.Place. peers: present a cluster token. address: of this server; service: of any of them."""
+    """Implements service.Place.
+
+    Args:
+        channels: Creates a pool of connections that present a cluster token.
+        clock: Is kept at the time of the MDS from `start` on.
+        address: The address of this server.
+        service: The address that leads to any server of the volume.
+    """
 
     def __init__(
-        self, cluster: Cluster, peers: ChannelPool, *, volume: pb.VolumeRef, address: str, service: str
+        self,
+        cluster: Cluster,
+        channels: Callable[[], ChannelPool],
+        clock: ClusterClock,
+        *,
+        volume: pb.VolumeRef,
+        address: str,
+        service: str,
     ) -> None:
         self.name = protocol.holder_name(address, secrets.token_hex(4))
         self._cluster = cluster
-        self._peers = peers
+        self._channels = channels
+        self._peers = channels()
+        self._relays = channels()
+        self._clock = clock
         self._volume = volume
         self._service = service
         self._tenure: _Tenure | None = None
         self._search: asyncio.Task[_Tenure] | None = None
         self._taking = False
         self._leaving = False
-        self._closings: set[asyncio.Task[None]] = set()
+        self._closings: set[asyncio.Task[object]] = set()
+        self._monitors: list[asyncio.Task[None]] = []
+        self._mds_failing_since: float | None = None
+        self._attachment = pb.Volume()
+        """The volume as the last poll of the MDS returned it."""
+        self._working_holder = ""
+        """Another server that answered the last probe."""
+        self._unreachable: list[int] = []
+        """Offsets at which this holder's I/O is stalled and which it cannot read."""
+        self._takeovers = metrics.counter("curve_objectserver_takeovers_total", "Times this server took the volume")
+        self._relayed = metrics.counter("curve_objectserver_relayed_total", "Requests forwarded to the holder")
+
+    def start(self) -> None:
+        """Starts to follow the cluster's time and to monitor the holder."""
+        loop = asyncio.get_running_loop()
+        self._monitors = [loop.create_task(_repeat(step)) for step in (self._poll_mds, self._check_holder)]
+
+    def liveness_problem(self) -> str | None:
+        """Returns a problem that a restart would solve. An outage of the cluster is not one."""
+        return "the monitoring of the volume has stopped" if any(task.done() for task in self._monitors) else None
+
+    def readiness_problem(self) -> str | None:
+        """Returns why this server can neither serve requests nor direct them to the holder, or None."""
+        if self._present() is not None:
+            return f"volume {self._volume.path} is unreachable from this server" if self._unreachable else None
+        since = self._mds_failing_since
+        if since is not None and self._clock.monotonic() - since >= _UNREADY_AFTER:
+            return "this standby does not reach the MDS"
+        return self.liveness_problem()
 
     @property
     def holds(self) -> bool:
@@ -79,7 +137,18 @@ class Holder:
         """Raises NotLeader, with the holder's name where that is known."""
         if ask.holder not in ("", self.name):  # its address may even be that of another store's server now
             raise NotLeader("this is not the object server that was meant", where=ask.holder)
-        tenure = await self._find(doubt=ask.doubt)
+        if ask.doubt and not ask.holder and self._unreachable and self._mds_failing_since is not None:
+            raise NotLeader("this object server reaches neither its volume nor the MDS", where=self.name)
+        found = await self._route(ask)
+        if isinstance(found, str):
+            self._relayed.inc()
+            try:
+                yield RelayStore(found, ask.filesystem, self._relays)
+            except Unavailable:
+                self._working_holder = ""
+                raise
+            return
+        tenure = found
         try:
             yield tenure.objects.folder(ask.filesystem)
         except CurveError as error:
@@ -87,12 +156,81 @@ class Holder:
                 raise NotLeader(f"this server has lost the volume: {error.what}", where=self._volume.path) from error
             raise
 
-    async def answer(self, kind: int, name: str) -> None:
-        """To another server: see protocol.PROBE and protocol.RELIEVE. Raises NotLeader for no."""
+    async def _route(self, ask: Ask) -> _Tenure | str:
+        """Returns this server's tenure, or the name of the holder to which the request is forwarded."""
+        relay = ask.relay and not ask.holder
+        if relay and self._working_holder and not ask.doubt and self._present() is None:
+            return self._working_holder
+        try:
+            return await self._find(doubt=ask.doubt or relay)
+        except NotLeader as error:
+            if relay and error.leader:
+                return error.leader
+            raise
+
+    async def answer(self, kind: int, name: str) -> bytes:
+        """Answers another server: see protocol.PROBE, RELIEVE and SUPERSEDED. Raises NotLeader for no."""
         if kind == protocol.RELIEVE and name != self.name:
             await self._find(relieve=name)
-        elif kind != protocol.PROBE or name != self.name or not self.holds:
+        elif kind == protocol.RELIEVE or name != self.name or not self.holds:
             raise NotLeader("not this object server", where=self.name)
+        elif kind == protocol.SUPERSEDED:
+            self._end()
+        return protocol.encode(self._unreachable)
+
+    async def _poll_mds(self) -> None:
+        try:
+            self._attachment = await self._get_volume(_MDS_POLL_TIMEOUT)
+        except NotFound:
+            self._attachment, self._mds_failing_since = pb.Volume(), None
+        except CurveError:
+            if self._mds_failing_since is None:
+                self._mds_failing_since = self._clock.monotonic()
+
+    async def _get_volume(self, timeout: float) -> pb.Volume:
+        reply = await self._cluster.mds.namespace.GetVolume(pb.GetVolumeRequest(volume=self._volume), timeout=timeout)
+        self._mds_failing_since = None
+        if reply.now_ms:
+            self._clock.hear(reply.now_ms / 1000)
+        return reply.volume
+
+    async def _check_holder(self) -> None:
+        """Tests this server's stalled I/O if it is the holder. A standby replaces a holder that is cut off."""
+        other = self._attachment.attached_node
+        if (tenure := self._present()) is not None:
+            self._working_holder = ""
+            stalled = tenure.watched.stalled_offsets()
+            if stalled and await can_reach(self._cluster, tenure.volume.volume_id, stalled):
+                stalled = []
+            if self._tenure is tenure:
+                self._unreachable = sorted(set(stalled).intersection(tenure.watched.stalled_offsets()))
+                if self._unreachable and self._attachment.epoch > tenure.volume.epoch:
+                    self._end()  # the chunkservers cannot tell it that it has been fenced
+        elif other != self.name and protocol.address_of(other) and not self._leaving:
+            unreachable = await self._probe(other)
+            self._working_holder = "" if unreachable is None else other
+            if unreachable and await self._can_do_better(other, self._attachment.id, unreachable):
+                with suppress(NotLeader):
+                    await self._find(relieve=other)
+
+    async def _can_do_better(self, holder: str, volume_id: int, unreachable: list[int]) -> bool:
+        if not await can_reach(self._cluster, volume_id, [0, *unreachable]):
+            return False
+        # An outage of both may have ended just now. The holder gets the time to notice that.
+        await asyncio.sleep(POLL_INTERVAL)
+        return bool(await self._probe(holder))
+
+    async def _probe(self, holder: str) -> list[int] | None:
+        """Returns the offsets that the holder cannot reach, or None if it does not answer as the holder."""
+        channel = self._peers.channel(protocol.address_of(holder))
+        try:
+            reply = await channel.call(protocol.PROBE, holder.encode(), timeout=PROBE_TIMEOUT)
+        except Overloaded:  # any other server would be just as busy
+            return []
+        except CurveError:
+            await self._peers.drop(channel.address, channel)
+            return None
+        return protocol.decode_offsets(reply.payload)
 
     async def hand_over(self) -> None:
         """Returns when another has the volume, or none would take it."""
@@ -106,11 +244,16 @@ class Holder:
     async def close(self) -> None:
         """What is under way fails."""
         self._leaving, held = True, self.holds
+        for task in self._monitors:
+            task.cancel()
+        await asyncio.gather(*self._monitors, return_exceptions=True)
         if self._search is not None:
             self._search.cancel()
             await asyncio.wait([self._search])
         self._end()
         await asyncio.gather(*self._closings)
+        await self._peers.close()
+        await self._relays.close()
         if held:  # so that the next one need not find out that this one is gone
             with suppress(CurveError):
                 await self._release(self.name, _LAST_WORDS)
@@ -122,11 +265,14 @@ class Holder:
         return self._tenure
 
     def _end(self) -> None:
-        tenure, self._tenure = self._tenure, None
+        tenure, self._tenure, self._unreachable = self._tenure, None, []
         if tenure is not None:
-            task = asyncio.get_running_loop().create_task(_close(tenure.volume, tenure.objects))
-            self._closings.add(task)
-            task.add_done_callback(self._closings.discard)
+            self._in_background(_close(tenure.volume, tenure.objects))
+
+    def _in_background(self, work: Coroutine[Any, Any, object]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._closings.add(task)
+        task.add_done_callback(self._closings.discard)
 
     async def _find(self, *, doubt: bool = False, relieve: str = "") -> _Tenure:
         """All who ask meanwhile share one search."""
@@ -142,17 +288,20 @@ class Holder:
 
     async def _look(self, doubt: bool, relieve: str) -> _Tenure:
         try:
-            request = pb.GetVolumeRequest(volume=self._volume)
-            other = (await self._cluster.mds.namespace.GetVolume(request, timeout=_MDS_TIMEOUT)).volume.attached_node
+            timeout = _MDS_TIMEOUT if self._mds_failing_since is None else _MDS_RETRY_TIMEOUT
+            other = (await self._get_volume(timeout)).attached_node
             if other not in ("", self.name, relieve):
                 address = protocol.address_of(other)
                 if not address:
                     raise InUse(f"it is attached to node {other}", todo="Detach it there")
-                if not doubt or await self._says_yes(address, protocol.PROBE, other, PROBE_TIMEOUT):
+                if not doubt or await self._probe(other) is not None:
                     raise _Elsewhere(other)
             if self._leaving:
                 raise InUse("this object server is stopping")
-            return await self._take(other)
+            tenure = await self._take(other)
+            if other not in ("", self.name):  # if it is cut off, its clients would wait for their timeout
+                self._in_background(self._says_yes(protocol.address_of(other), protocol.SUPERSEDED, other, _LAST_WORDS))
+            return tenure
         except _Elsewhere as found:
             raise NotLeader("another object server has the volume", leader=str(found), where=self.name) from None
         except CurveError as error:  # also NotFound and NoSpace, which a client would take for its object's
@@ -171,7 +320,9 @@ class Holder:
             request = pb.AttachVolumeRequest(volume=self._volume, node=self.name)
             given = await self._cluster.mds.namespace.AttachVolume(request, timeout=_FENCE_TIMEOUT)
             volume = await BlockVolume.open(self._cluster, volume_id=given.volume.id, epoch=given.epoch)
-            self._tenure = tenure = _Tenure(volume, await VolumeObjects.open(volume, self._volume.path))
+            watched = WatchedVolume(volume, self._clock)
+            objects = await self._open(watched, volume.volume_id)
+            self._tenure = tenure = _Tenure(volume, objects, watched)
         except BaseException:
             if volume is not None:
                 await _close(volume, None)
@@ -179,8 +330,31 @@ class Holder:
         finally:
             self._taking = False
         seconds = round(self._cluster.clock.monotonic() - began, 3)
+        self._takeovers.inc()
         log.info("volume_taken", volume=self._volume.path, epoch=given.epoch, taken_from=other, seconds=seconds)
         return tenure
+
+    async def _open(self, watched: WatchedVolume, volume_id: int) -> VolumeObjects:
+        """Opens the store. Meanwhile, probes report the offsets that this server cannot reach."""
+
+        async def test() -> None:
+            stalled = watched.stalled_offsets()
+            self._unreachable = [] if not stalled or await can_reach(self._cluster, volume_id, stalled) else stalled
+            if self._unreachable and self._attachment.attached_node not in ("", self.name):
+                opening.cancel()
+
+        loop = asyncio.get_running_loop()
+        opening = loop.create_task(VolumeObjects.open(watched, self._volume.path))
+        testing = loop.create_task(_repeat(test))
+        try:
+            await asyncio.wait([opening])
+        finally:
+            opening.cancel()
+            testing.cancel()
+            self._unreachable = []
+        if opening.cancelled():
+            raise Unavailable("another server took it while this one could not reach it")
+        return opening.result()
 
     async def _release(self, holder: str, timeout: float) -> None:
         request = pb.ReleaseVolumeRequest(volume=self._volume, node=holder)
@@ -188,15 +362,20 @@ class Holder:
 
     async def _says_yes(self, address: str, kind: int, name: str, timeout: float) -> bool:
         """On a connection of its own: the service may then lead to another server."""
+        channels = self._channels()
         try:
-            await self._peers.channel(address).call(kind, name.encode(), timeout=timeout)
-        except Overloaded:  # it has its hands full, as any other would
-            return kind == protocol.PROBE
+            await channels.channel(address).call(kind, name.encode(), timeout=timeout)
         except CurveError:
             return False
         finally:
-            await self._peers.drop(address)
+            await channels.close()
         return True
+
+
+async def _repeat(step: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        await step()
+        await asyncio.sleep(POLL_INTERVAL)
 
 
 class _Elsewhere(Exception):

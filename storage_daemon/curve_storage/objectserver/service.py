@@ -80,14 +80,15 @@ class ObjectService:
         }  # fmt: skip
         for kind, work in routes.items():
             server.handle(kind, partial(self._begin, work), scope=SCOPE)
+        server.handle(protocol.PING, _ping, scope=SCOPE)
 
-    def register_peers(self, server: Server, answer: Callable[[int, str], Coroutine[Any, Any, None]]) -> None:
+    def register_peers(self, server: Server, answer: Callable[[int, str], Coroutine[Any, Any, bytes]]) -> None:
         """answer: gets the type of a request of another server, and the name in it."""
 
         def begin(request: Request) -> None:
             self._start(request, answer(request.type, bytes(request.meta).decode(errors="replace")))
 
-        for kind in (protocol.PROBE, protocol.RELIEVE):
+        for kind in (protocol.PROBE, protocol.RELIEVE, protocol.SUPERSEDED):
             server.handle(kind, begin, scope=CLUSTER_SCOPE)
 
     async def finish(self) -> None:
@@ -168,6 +169,11 @@ async def _answer(request: Request, work: Awaitable[bytes | None]) -> None:
     else:
         request.reply(b"", result or b"")
         request.flush()
+
+
+def _ping(request: Request) -> None:
+    request.reply(b"", b"")
+    request.flush()
 
 
 async def _delete(request: Request, ask: Ask, store: ObjectStore) -> None:

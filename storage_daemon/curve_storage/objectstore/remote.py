@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
@@ -29,6 +30,11 @@ TIMEOUT = 10.0
 """Seconds for an answer at first; after each one that was too late twice as many."""
 _LONGEST: Final = 160.0
 _HOPS: Final = 5
+RELAY_SECONDS = 60.0
+"""How long requests go through a standby before the holder is tried again."""
+_HOLDER_PING_TIMEOUT: Final = 2.0
+_SERVICE_PING_TIMEOUT: Final = 0.4
+_SERVICE_PINGS: Final = 8
 
 
 class RemoteStore:
@@ -46,6 +52,9 @@ class RemoteStore:
         self._timeout = TIMEOUT
         self._holder = ""
         self._doubt = False
+        self._relay_until = 0.0
+        self._connecting = asyncio.Lock()
+        self._next_search = 0.0
 
     async def prepare(self) -> None:
         await self._call(protocol.PREPARE, Ask(self._filesystem))
@@ -93,9 +102,16 @@ class RemoteStore:
         holder, hops, named = self._holder, _HOPS, False
         while True:
             address, hops = address_of(holder) or self._address, hops - 1
+            if self._doubt and not holder:
+                await self._connect_to_service()
             channel, timeout = self._channels.channel(address), self._timeout
-            connected, meta = channel.connected, encode(replace(ask, holder=holder, doubt=self._doubt))
+            relay = asyncio.get_running_loop().time() < self._relay_until
+            connected, meta = channel.connected, encode(replace(ask, holder=holder, doubt=self._doubt, relay=relay))
+            pinging = named and not connected
             try:
+                if pinging:  # a holder that this client does not reach must not cost the whole timeout
+                    await channel.call(protocol.PING, b"", timeout=_HOLDER_PING_TIMEOUT)
+                    pinging = False
                 reply = await channel.call(kind, meta, payload, timeout=max(timeout, least))
             except NotLeader as error:
                 if named and not error.leader:  # a new process at its address, or one that cannot open the volume
@@ -109,6 +125,9 @@ class RemoteStore:
                 if error.where != address:  # an answer
                     raise
                 self._doubt, late = True, isinstance(error, DeadlineExceeded)
+                if late or named:
+                    self._relay_until = asyncio.get_running_loop().time() + RELAY_SECONDS
+                late = late and not pinging
                 if late:  # its machine may be gone without a word, and the name another's by now
                     self._timeout = min(2 * timeout, _LONGEST)
                 if late or holder:
@@ -119,6 +138,26 @@ class RemoteStore:
             else:
                 self._holder, self._doubt, self._timeout = holder, False, TIMEOUT
                 return reply.payload
+
+    async def _connect_to_service(self) -> None:
+        """Tries new connections in quick succession, because the service may lead to a server that is unreachable.
+
+        If none answers in time, the caller connects with the normal timeout, which also suits a slow network."""
+        loop = asyncio.get_running_loop()
+        async with self._connecting:
+            if loop.time() < self._next_search:
+                return
+            for _ in range(_SERVICE_PINGS):
+                channel = self._channels.channel(self._address)
+                if channel.connected:
+                    return
+                try:
+                    await channel.call(protocol.PING, b"", timeout=_SERVICE_PING_TIMEOUT)
+                except DeadlineExceeded:
+                    await self._channels.drop(self._address, channel)
+                except CurveError:  # the request itself will report it
+                    return
+            self._next_search = loop.time() + TIMEOUT
 
     async def _forget(self, holder: str, channel: Channel) -> None:
         if self._holder == holder:

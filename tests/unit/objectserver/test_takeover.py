@@ -30,6 +30,8 @@ NAME = f"{5:016x}/old"
 
 
 class Blocks(MemoryBlocks):
+    volume_id, epoch = 7, 0
+
     async def close(self, grace: float) -> None:
         pass
 
