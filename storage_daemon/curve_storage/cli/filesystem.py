@@ -38,7 +38,7 @@ DirectoryArgument = Annotated[Path, typer.Argument(metavar="DIRECTORY", help="Th
 StoreOption = Annotated[
     str,
     typer.Option(
-        help="For its data: s3://BUCKET[/PATH], curve://HOST:PORT or a directory; empty: `file_store` of the MDS."
+        help="For its data: s3://BUCKET/PATH, curve://HOST:PORT or a directory; empty: `file_store` of the MDS."
     ),
 ]
 EndpointOption = Annotated[str, typer.Option(help="URL of the S3 server; empty: Amazon's.")]

@@ -175,17 +175,23 @@ class DataProcess:
         """Until it serves (or is on standby): its report. Raises the error it failed with, DeadlineExceeded, or
         Unavailable when it ended."""
         deadline = self._clock.monotonic() + timeout
+        reported: Unavailable | None = None
         while True:
             left = deadline - self._clock.monotonic()
             if left <= 0:
                 raise DeadlineExceeded(f"it was not opened within {timeout:g} s", where=str(self.control))
             if not self.alive:
-                raise Unavailable(f"the data process {self.status}", where=str(self.control.parent / "process.log"))
+                log = self.control.parent / "process.log"
+                raise reported or Unavailable(f"the data process {self.status}", where=str(log))
             try:
                 self.report = await self.ask("wait_ready", timeout=left)
                 return self.report
-            except Unavailable:
-                await asyncio.wait([self.exited], timeout=_POLL)  # its socket is not there yet
+            except Unavailable as error:
+                # An error about the control socket means that the process is not listening yet, or has exited.
+                # Any other error is the reason that the process itself gives, shortly before it exits.
+                if error.where != str(self.control):
+                    reported = error
+                await asyncio.wait([self.exited], timeout=_POLL)
 
     async def watch(self, interval: float, patience: float, observe: Callable[[dict[str, Any]], None]) -> None:
         """Ping until it ends; `observe` each report. One that does not answer for `patience` seconds is killed;
