@@ -18,8 +18,8 @@ HOT = {
     "attach": "device nbd_protocol nbd_server volume_file",
     "chunkserver": "chunk_directory chunk_file commands copyset joined_checksum reading service statistics writers",
     "client": "datapath group_caller health ordering pieces segments sequence throttle vectors volume",
-    "client.files": "behind cargo content extents filesystem handles held lease lease_policy locking open_file"
-    " partitions staging",
+    "client.files": "admission behind cargo content extents filesystem handles held lease lease_policy locking"
+    " open_file partitions staging",
     "consensus": "api codec disk disk_wait engine entry group host host_state log log_copies log_end log_group"
     " log_record log_scan log_segment log_sync peers raft raft_clock raft_election raft_follower raft_hibernation"
     " raft_leadership raft_log raft_membership raft_messages raft_outbox raft_output raft_pace raft_progress"

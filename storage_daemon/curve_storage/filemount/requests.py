@@ -285,14 +285,16 @@ class FileRequests(Operations):
         return await self._files.read(inode, offset, size, request.flags)
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
-        if not request.write_flags & abi.WRITE_CACHE:
+        passed = self._passthrough is not None and inode in self._passthrough
+        flags = request.flags | os.O_DIRECT if passed else request.flags  # its readers do not see what is staged
+        if request.write_flags & abi.WRITE_CACHE:
+            await self._files.write_back(request.unique, inode, offset, data, flags)
+        else:
             keeps_setid = not request.write_flags & abi.WRITE_KILL_SUIDGID
             await privileges.before_write(self._files, inode, keeps_setid=keeps_setid)
-        if self._passthrough is not None and inode in self._passthrough:  # its readers do not see what is staged
-            await self._files.write(request.unique, inode, offset, data, request.flags | os.O_DSYNC)
+            await self._files.write(request.unique, inode, offset, data, flags, handle)
+        if passed:
             await self._follow(inode)
-        else:
-            await self._files.write(request.unique, inode, offset, data, request.flags)
         self._sizes.written(inode, offset + len(data))
         return len(data)
 

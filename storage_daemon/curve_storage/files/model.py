@@ -89,6 +89,8 @@ class Inode(msgspec.Struct, array_like=True):
     """The size of all extended attributes, including ACLs: names, values and XATTR_OVERHEAD for each."""
     open_unlinked: bool = False
     """It has no links but counts towards the quotas, because a mount is known to have it open."""
+    write_error: int = 0
+    """The errno with which acknowledged writes were dropped, until an fsync on any mount has reported it."""
 
     @property
     def is_directory(self) -> bool:

@@ -205,11 +205,12 @@ class SetXattr(Request, tag=11):
 
 
 class Write(Request, tag=12):
-    """The objects are in the store. time: of the last write."""
+    """The objects are in the store. time: of the last write. reserved: it uses the mount's quota reservation."""
 
     node: Number
     records: Annotated[list[Record], Meta(max_length=MOST_RECORDS)]
     time: Time
+    reserved: bool = False
 
 
 class LateWrite(Request, tag=25):
@@ -265,6 +266,32 @@ class Sweep(Request, tag=17):
     administrators."""
 
     deleted: Annotated[list[bytes], Meta(max_length=PAGE)] = []
+
+
+class Reserve(Request, tag=26):
+    """Replace the mount's quota reservation in a tree (0: outside all trees). See `metadata.reservations`.
+
+    `staged` is the number of bytes that the mount's staged writes need, and `wanted` what it needs in addition. The
+    reply's `number` is the new size of the reservation, or LARGEST if there is no quota. `more` means that the
+    reservation was recalled.
+    """
+
+    tree: Number
+    staged: Number
+    wanted: Number
+
+
+class RecallReservations(Request, tag=27):
+    """Ask all mounts to release their reservations in a tree (0: in the whole file system)."""
+
+    tree: Number
+
+
+class SetWriteError(Request, tag=28):
+    """Set `Inode.write_error` after writes were dropped, or clear it with 0 after fsync has reported it."""
+
+    node: Number
+    errno: Word
 
 
 # ---- leases
@@ -426,7 +453,10 @@ class Grant(msgspec.Struct, array_like=True):
 
 
 class Leased(msgspec.Struct, array_like=True):
-    """Nothing was done: ask again when this lease is over. node 0: it has a share of the quota."""
+    """Nothing was done: ask again when this lease is over. node 0: it has a share of the quota.
+
+    Lease 0 means that quota reservations are in the way. `node` then names their tree, see `RecallReservations`.
+    """
 
     lease: int
     session: int
@@ -468,7 +498,8 @@ class Reply(msgspec.Struct, omit_defaults=True):
 Administration = Format | Drop | SetQuota | MakeTree | DeleteTree | Load | Evict
 Command = (
     Administration | Renew | Leave | Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | Append
-    | Allocate | SetLock | CloseLocks | Sweep | Acquire | Replay | Disown | GiveBack | LateWrite | CloseUnlinked
+    | Allocate | SetLock | CloseLocks | Sweep | Acquire | Replay | Disown | GiveBack | LateWrite
+    | Reserve | RecallReservations | SetWriteError | CloseUnlinked
 )  # fmt: skip
 Query = (
     Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores | GetTree | ListTrees

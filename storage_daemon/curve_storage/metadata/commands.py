@@ -8,7 +8,19 @@ from typing import NamedTuple, assert_never
 from curve_storage.errors import CurveError
 from curve_storage.files import requests as r
 from curve_storage.files.requests import Head, Reply, encode
-from curve_storage.metadata import contents, journaled, keys, leases, loading, locks, names, sessions, sweep, trees
+from curve_storage.metadata import (
+    contents,
+    journaled,
+    keys,
+    leases,
+    loading,
+    locks,
+    names,
+    reservations,
+    sessions,
+    sweep,
+    trees,
+)
 from curve_storage.metadata.keys import Range
 from curve_storage.metadata.partition import NOBODY, Keys, Occupied, Partition, ended_by, missing, refuse
 from curve_storage.metadata.state import Lease, State
@@ -78,7 +90,7 @@ def _administer(partition: Partition, command: r.Command) -> Reply:
             return trees.delete(partition, command)
         case r.Evict():
             session = sessions.load(partition, command.session)
-            reply = _end_session(partition, session)
+            reply = _end_session(partition, session, command.session)
             sessions.store(partition, command.session, session)
             return reply
         case r.Sweep():
@@ -86,8 +98,9 @@ def _administer(partition: Partition, command: r.Command) -> Reply:
     refuse(errno.EINVAL)
 
 
-def _end_session(partition: Partition, session: sessions.Session) -> Reply:
+def _end_session(partition: Partition, session: sessions.Session, number: int) -> Reply:
     session.left, session.answers = True, {}
+    reservations.release_all(partition, number)
     return leases.give_back(partition, session)
 
 
@@ -97,6 +110,8 @@ def _change(stored: Keys, partition: Partition, session: sessions.Session, numbe
         partition.unreturned = dict.fromkeys(session.journals, Lease(number, 0))
     if journaled.of_content(command):
         locks.refuse_loser(partition, command.node, number)  # type: ignore[union-attr]
+    if isinstance(command, r.Write) and command.reserved:
+        partition.spender = number
     match command:
         case (
             r.Make() | r.Write() | r.Remove() | r.SetAttributes() | r.Rename() | r.Link() | r.Allocate() | r.SetXattr()
@@ -107,6 +122,14 @@ def _change(stored: Keys, partition: Partition, session: sessions.Session, numbe
         case r.LateWrite():
             locks.refuse_late(partition, command.write.node, number)
             return contents.late_write(partition, command)
+        case r.Reserve():
+            return reservations.reserve(partition, number, command)
+        case r.RecallReservations():
+            return reservations.recall(partition, command)
+        case r.SetWriteError():
+            if command.errno:  # the file belongs to the new holder of the lock, who must not get this error
+                locks.refuse_loser(partition, command.node, number)
+            return contents.set_write_error(partition, command)
         case r.Replay():
             return leases.replay(stored, partition, session, command)
         case r.Acquire():
@@ -131,7 +154,7 @@ def _change(stored: Keys, partition: Partition, session: sessions.Session, numbe
                 contents.uncharge_unlinked(partition, partition.inode(command.node))
             return Reply()
         case r.Leave():
-            return _end_session(partition, session)
+            return _end_session(partition, session, number)
         case r.Format() | r.Drop() | r.SetQuota() | r.MakeTree() | r.DeleteTree() | r.Load() | r.Evict():
             refuse(errno.EINVAL)
         case _:

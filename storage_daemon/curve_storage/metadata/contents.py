@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.files.model import CARRIED, CHUNK, INLINE, LARGEST, PIECE, Inode, Record
-from curve_storage.files.requests import Allocate, Append, LateWrite, Reply, Write, encode
+from curve_storage.files.requests import Allocate, Append, LateWrite, Reply, SetWriteError, Write, encode
 from curve_storage.metadata import keys
 from curve_storage.metadata.partition import Partition, refuse
 
@@ -76,9 +76,19 @@ def allocate(partition: Partition, wanted: Allocate) -> Reply:
     return Reply(inode=inode) if done else Reply(errno.EINPROGRESS)
 
 
+def set_write_error(partition: Partition, request: SetWriteError) -> Reply:
+    """Record or clear the error with which a mount has dropped writes to a file."""
+    inode = partition.inode(request.node)
+    inode.write_error = request.errno
+    partition.changed(inode)
+    return Reply(inode=inode)
+
+
 def resize(partition: Partition, inode: Inode, size: int) -> bool:
     """False: it has only become shorter, and needs another step."""
     before = _new_version(partition, inode)
+    if not size:
+        inode.write_error = 0  # the dropped writes would be gone now anyway
     inode.size = _clear(partition, inode, size, LARGEST, inode.size) if size < inode.size else size
     _count(partition, inode, before)
     return inode.size == size

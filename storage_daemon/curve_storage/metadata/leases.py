@@ -76,7 +76,9 @@ def _renew(partition: Partition, number: int, with_numbers: bool) -> Grant:
     for usage, within in [(state.usage, 0), *([(tree.usage, tree.node)] if tree else [])]:
         others = [each for each in partition.leases_in(within).values() if each is not lease]
         if usage.most_bytes:
-            size = min(size, usage.most_bytes - usage.bytes - sum(each.bytes - each.used_bytes for each in others))
+            promised = sum(each.bytes - each.used_bytes for each in others)
+            promised += sum(each.bytes for each in partition.reservations_in(within))
+            size = min(size, usage.most_bytes - usage.bytes - promised)
         if usage.most_files:
             files = min(files, usage.most_files - usage.files - sum(each.files - each.used_files for each in others))
     lease.bytes = max(lease.bytes, lease.used_bytes + size // 4)

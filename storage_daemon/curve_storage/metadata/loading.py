@@ -38,4 +38,4 @@ def load(partition: Partition, wanted: Load) -> int:
 
 def _without_leases(state: bytes) -> bytes:
     """Their count stays: inodes still carry their numbers."""
-    return encode(msgspec.structs.replace(decode_state(state), leases={}))
+    return encode(msgspec.structs.replace(decode_state(state), leases={}, reservations=[]))

@@ -14,7 +14,7 @@ from curve_storage.files.dump import Pair
 from curve_storage.files.model import LARGEST, NODE_BITS, Inode, Tree, Usage
 from curve_storage.files.requests import LEASE_TTL, Head, Leased, Reply, encode
 from curve_storage.metadata import keys
-from curve_storage.metadata.state import Lease, State
+from curve_storage.metadata.state import Lease, Reservation, State
 
 LONGEST_TICK: Final = 5000
 """Milliseconds by which one command moves the partition's clock at most."""
@@ -67,7 +67,7 @@ class Partition:
 
     passes: the session whose leased nodes are given as they are stored; ANYBODY, NOBODY. state: is not read then.
     keys, inodes: what it has changed. lease: that of new nodes. unreturned: leases that are in the way although they
-    may have ended."""
+    may have ended. spender: the session whose quota reservation this request may use, or 0."""
 
     def __init__(
         self, stored: Keys, filesystem: int, number: int, *, passes: int | None = ANYBODY, state: State | None = None
@@ -75,6 +75,7 @@ class Partition:
         self.filesystem = filesystem
         self.number = number
         self.lease = 0
+        self.spender = 0
         self.unreturned: Mapping[int, Lease] = {}
         self.prefix = keys.prefix(filesystem, number)
         self.keys: dict[bytes, bytes | None] = {}
@@ -91,8 +92,10 @@ class Partition:
         """wall: the leader's time of day, milliseconds."""
         self.state.clock += max(0, min(wall - self.state.wall, LONGEST_TICK))
         self.state.wall = wall
+        oldest = self.state.clock - LEASE_TTL * 1000
+        if self.state.reservations:
+            self.state.reservations = [each for each in self.state.reservations if each.seen >= oldest]
         if self.state.leases:
-            oldest = self.state.clock - LEASE_TTL * 1000
             self.state.leases = {number: each for number, each in self.state.leases.items() if each.seen >= oldest}
 
     def get(self, key: bytes) -> bytes | None:
@@ -187,9 +190,35 @@ class Partition:
         """Whether its tree was deleted."""
         return bool(inode.tree) and self.get(keys.key(keys.TREE, inode.tree)) is None
 
+    def reservations_in(self, tree: int) -> list[Reservation]:
+        """Return the reservations that count against a tree's quota, or with 0 against that of the file system."""
+        return [each for each in self.state.reservations if tree in (0, each.tree)]
+
+    def reservation(self, session: int, tree: int) -> Reservation | None:
+        """Return the reservation of a session in exactly this tree."""
+        for each in self.state.reservations:
+            if each.session == session and each.tree == tree:
+                return each
+        return None
+
+    def unpromised_bytes(self, node: int) -> int:
+        """Return the free bytes of a tree that no lease or reservation has been promised. LARGEST: it has no quota."""
+        free, tree = LARGEST, self.tree(node)
+        if node and tree is None:
+            return 0
+        for usage, within in [(self.state.usage, 0), *([(tree.usage, node)] if tree else [])]:
+            if usage.most_bytes:
+                promised = sum([each.bytes - each.used_bytes for each in self.leases_in(within).values()])
+                promised += sum([each.bytes for each in self.reservations_in(within)])
+                free = min(free, usage.most_bytes - usage.bytes - promised)
+        return free
+
     def count(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
         """So much more is in use for it, or less. ENOSPC: beyond a quota. ESTALE: more in a tree that was deleted.
-        Raises Occupied where it needs the share of a lease."""
+        Raises Occupied where it needs the share of a lease or a reservation."""
+        if size > 0 and self.spender and (reserved := self.reservation(self.spender, inode.tree)) is not None:
+            checked = checked and size > reserved.bytes
+            reserved.bytes = max(0, reserved.bytes - size)
         if inode.tree:
             tree = self.tree(inode.tree)
             if tree is None:
@@ -213,6 +242,8 @@ class Partition:
         if free_bytes < 0 or free_files < 0:
             self.without_leases(tree)
             refuse(errno.ENOSPC)
+        if free_bytes < sum([each.bytes for each in self.reservations_in(tree)]):
+            raise Occupied(0, Lease(0, tree), tree)
 
     def store_inodes(self) -> None:
         for node, inode in self.inodes.items():

@@ -19,6 +19,16 @@ class Lease(msgspec.Struct, array_like=True):
     used_files: int = 0
 
 
+class Reservation(msgspec.Struct, array_like=True):
+    """Quota that a session has set aside in a tree. `seen` is its last renewal, on the partition's clock."""
+
+    session: int
+    tree: int
+    bytes: int
+    seen: int
+    recalled: bool = False
+
+
 class State(msgspec.Struct, array_like=True):
     """clock: milliseconds in which commands came. It stands still while the copyset does not serve, and no wrong time
     of day moves it far: sessions and nameless files end by it. wall: the leader's time at the last command. keep:
@@ -33,3 +43,4 @@ class State(msgspec.Struct, array_like=True):
     dropped: bool = False
     leased: int = 0
     leases: dict[int, Lease] = {}
+    reservations: list[Reservation] = []

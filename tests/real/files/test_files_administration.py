@@ -71,14 +71,13 @@ def test_a_quota_holds_for_all_mounts(files: Files, mounted: Mounted) -> None:
 
 
 @pytest.mark.parametrize("size", [0, MiB])
-def test_writes_beyond_the_quota_can_be_cut_off(files: Files, mounted: Mounted, size: int) -> None:
+def test_write_beyond_the_quota_fails_and_truncation_works(files: Files, mounted: Mounted, size: int) -> None:
     files.curve("fs", "quota", mounted.name, "--size", "1Mi")
     with (mounted.one / "log").open("wb", buffering=0) as file:
         file.write(b"x" * MiB)
-        os.fsync(file.fileno())
-        file.write(b"too much")
         with pytest.raises(OSError, match="No space"):
-            os.fsync(file.fileno())
+            file.write(b"too much")
+        os.fsync(file.fileno())
         os.truncate(mounted.one / "log", size)
     assert (mounted.other / "log").read_bytes() == b"x" * size
 

@@ -92,15 +92,18 @@ class Mount:
     async def open(self, flags: int = os.O_RDWR) -> int:
         return (await self.files.open(next(self._world.numbers), self._world.node, flags))[0]
 
-    async def write(self, data: bytes, offset: int = 0, flags: int = 0) -> None:
+    async def write(self, data: bytes, offset: int = 0, flags: int = 0, handle: int = 0) -> None:
         unique = next(self._world.numbers)
-        await asyncio.create_task(self.files.write(unique, self._world.node, offset, memoryview(data), flags))
+        await asyncio.create_task(self.files.write(unique, self._world.node, offset, memoryview(data), flags, handle))
 
     async def read(self, flags: int = 0) -> bytes:
         return bytes(await self.files.read(self._world.node, 0, MiB, flags))
 
     async def flush(self) -> None:
         await self.files.flush(self._world.node)
+
+    async def sync(self, handle: int) -> None:
+        await asyncio.create_task(self.files.sync(self._world.node, handle))
 
     async def lock(self, handle: int, *, exclusive: bool = True) -> None:
         await self.locking.take(self._world.node, handle, Lock(0, handle, 0, LARGEST, exclusive, True))

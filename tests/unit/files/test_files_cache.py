@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.client.files import cache, cached_file, objects, open_file
+from curve_storage.client.files import admission, cache, cached_file, objects, open_file
 from curve_storage.client.files.cache import Cache, Limits
 from curve_storage.client.files.cached_file import CachedFile, Owner, Stamp
 from curve_storage.client.files.mirror import Mirror
@@ -264,23 +264,21 @@ async def test_full_stages_are_uploaded_side_by_side_committed_in_order_and_boun
     assert await world.mount(3).read() == b"end" + bytes(997) + b"\1" * 1000 + b"\2" * 1000 + b"\3" * PIECE
 
 
-async def test_uploads_behind_a_refused_one_leave_no_objects_and_are_stored_later(
-    world: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_uploads_behind_a_refused_one_leave_no_objects(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
     mount, written = world.mount(1), asyncio.Event()
     await mount.open()
-    world.apply(r.Head(1, 1, 0), r.SetQuota(1, None))
-    mount.calls.before = lambda _: written.wait()
+    mount.calls.before = lambda command: written.wait() if isinstance(command, r.Write) else asyncio.sleep(0)
     for offset in range(0, 3 * PIECE, PIECE):
         await mount.write(DATA[offset : offset + PIECE], offset)
+    world.apply(r.Head(1, 1, 0), r.SetQuota(1, None))
     written.set()
     with pytest.raises(OSError, match="No space"):
-        await mount.flush()
+        await mount.sync(0)
     assert list(world.store.glob("*/*")) == []
     world.apply(r.Head(1, 1, 0), r.SetQuota(0, None))
     await mount.flush()
-    assert await world.mount(2).read() == await mount.read() == DATA[: 3 * PIECE]
+    assert await world.mount(2).read() == await mount.read() == b""
 
 
 async def test_the_data_of_an_upload_that_was_given_up_do_not_change_under_it(world: Any) -> None:
@@ -310,6 +308,7 @@ async def test_readers_beside_uploads_refusals_eviction_and_kills_get_what_was_w
     monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
     monkeypatch.setattr(open_file, "MOST_RECORDS", 2)
     monkeypatch.setattr(objects, "_STEP", PIECE)
+    monkeypatch.setattr(admission, "_FULL_COOLDOWN_SECONDS", 0)
     rng, versions, full = random.Random(seed), [b""], False
 
     def start(generation: int) -> Any:
@@ -346,13 +345,16 @@ async def test_readers_beside_uploads_refusals_eviction_and_kills_get_what_was_w
         reader = asyncio.create_task(read())
         for _ in range(25):
             kind, offset, old = rng.random(), rng.randrange(6 * PIECE), versions[-1]
-            data, full = rng.randbytes(rng.choice((1, 3000, PIECE, 2 * PIECE))), rng.random() < 0.4
+            data, full = rng.randbytes(rng.choice((1, 3000, PIECE, 2 * PIECE))), False
+            if 0.6 <= kind < 0.9:  # only synchronous writes are refused: staged ones would be dropped
+                await mount.flush()
+                full = True
             new = old.ljust(offset, b"\0")[:offset]
             versions.append(new + data + old[offset + len(data) :] if kind < 0.9 else new)
             changing = True
             try:
                 if kind < 0.9:
-                    await mount.write(data, offset, 0 if kind < 0.8 else os.O_DSYNC)
+                    await mount.write(data, offset, 0 if kind < 0.6 else os.O_DSYNC)
                 else:
                     await mount.files.alter(0, r.SetAttributes(world.node, 1, size=offset))
             except NoSpace:

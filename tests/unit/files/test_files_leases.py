@@ -393,7 +393,7 @@ async def test_a_loss_is_told_to_every_handle_that_was_open_whoever_hears_of_it_
         requests = served(await mount(1, 2))
     for handle in handles:
         with pytest.raises(OSError, match="Input/output"):
-            await requests.fsync(request, file, handle, False)
+            await asyncio.create_task(requests.fsync(request, file, handle, False))
     await requests.fsync(request, file, (await requests._files.open(3, file, os.O_RDWR))[0], False)
 
 

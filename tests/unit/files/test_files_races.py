@@ -155,25 +155,6 @@ async def test_a_synced_write_that_the_kernel_repeats_is_done_once(world: Any, s
     assert await other.read(os.O_DIRECT) == await successor.read(os.O_DIRECT) == b"b" * size
 
 
-async def test_a_successor_does_not_store_again_what_was_committed_after_a_refusal(world: Any) -> None:
-    first, other = world.mount(1), world.mount(2)
-    await first.open()
-    await first.write(b"aaa")
-    world.apply(r.Head(1, 1, 0), r.SetQuota(1, None))
-    with pytest.raises(OSError, match="No space"):
-        await first.flush()
-    world.apply(r.Head(1, 1, 0), r.SetQuota(0, None))
-    first.calls.after = killed
-    with pytest.raises(asyncio.CancelledError):
-        await first.flush()
-    assert await other.read() == b"aaa"
-    await other.write(b"bbb", flags=os.O_DSYNC)
-    successor = world.mount(1, generation=2)
-    await successor.files.partitions.change(world.node, r.Renew())
-    await successor.flush()
-    assert await other.read(os.O_DIRECT) == b"bbb"
-
-
 @pytest.mark.parametrize("slow", [r.SetLock, r.CloseLocks])
 async def test_a_lock_that_is_taken_while_another_thread_closes_can_be_given_up(world: Any, slow: type) -> None:
     one, other = world.mount(1), world.mount(2)
@@ -187,20 +168,6 @@ async def test_a_lock_that_is_taken_while_another_thread_closes_can_be_given_up(
     await asyncio.gather(one.locking.closed(world.node, lock.owner), one.locking.take(world.node, handle, lock))
     await one.locking.give_up(world.node, lock)
     await other.locking.take(world.node, await other.open(), lock)
-
-
-async def test_writes_that_the_store_has_no_room_for_can_be_cut_off(world: Any) -> None:
-    async def full(name: str, data: bytes) -> None:
-        raise NoSpace("the store is full")
-
-    mount = world.mount(1)
-    mount.files.objects.store.put = full
-    await mount.open()
-    await mount.write(bytes(2 * INLINE))
-    with pytest.raises(NoSpace):
-        await mount.files.alter(0, r.SetAttributes(world.node, 1, size=1))
-    assert (await mount.files.alter(0, r.SetAttributes(world.node, 1, size=0))).size == 0
-    await mount.flush()
 
 
 @pytest.mark.parametrize("kind", [fcntl.F_UNLCK, fcntl.F_WRLCK], ids=["unlock", "conversion"])

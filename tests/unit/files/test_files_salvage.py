@@ -159,7 +159,7 @@ async def test_writes_that_went_with_their_lock_are_gone_from_the_disk_before_it
     loser.calls.before = sent
     monkeypatch.setattr(os, "fsync", lambda directory: events.append(os.listdir(directory)))
     await loser.release(handle)
-    assert events == [r.Write, [], r.CloseLocks]
+    assert events == [r.Write, [], r.SetWriteError, r.CloseLocks]
 
 
 async def test_a_lock_that_nobody_has_wanted_is_not_lost(world: Any) -> None:
@@ -322,12 +322,13 @@ async def test_a_bad_sector_costs_only_what_lies_behind_it_in_its_file(
     lost, nodes = await mount(1), [world.node]
     nodes.append(await lost.make(ROOT, b"other"))
     files = world.mount(3).files
-    files.partitions.session, files._staged = 1, staged(world)
+    files._staged = staged(world)
     staged(world).mkdir()
     for node in nodes:
         files.opened(node, (await lost.behind.ask(node, r.GetInode(node))).inode, os.O_RDWR)
+        files.partitions.session = 1
         for number in range(2):
-            await files.write(0, node, number * PART, memoryview(part(number)), 0)
+            files.files[node].write(number * PART, memoryview(part(number)), files.now())
     work = await lost.busy_in(b"busy")
     lost.link.up.clear()
     for name in (b"first", b"second"):

@@ -41,7 +41,7 @@ _MOST_NAMES: Final = 40_000
 """Of a directory whose names are fetched all."""
 _JOURNALED: Final = frozenset(get_args(r.Journaled))
 _OF_NAMES: Final = frozenset({r.Make, r.Remove, r.Rename, r.Link})
-_OF_NO_NODE: Final = frozenset({r.Renew, r.Sweep, r.CloseLocks})
+_OF_NO_NODE: Final = frozenset({r.Renew, r.Sweep, r.CloseLocks, r.Reserve})
 _LOCAL: Final = frozenset({r.Lookup, r.GetInode, r.GetXattr, r.GetRecords, r.NextChunk})
 _AFTER_JOURNALS: Final = frozenset({r.List, r.GetUsage})
 

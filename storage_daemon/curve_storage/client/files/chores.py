@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from curve_storage.client.files.admission import RENEW_INTERVAL
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.errors import CurveError
 from curve_storage.files.model import NODE_BITS
@@ -37,6 +38,7 @@ class Chores:
         self._filesystem.start(self._rounds(RENEW_EVERY, self._renew))
         if not read_only:
             self._filesystem.start(self._rounds(1.0, self._flush_old))
+            self._filesystem.start(self._rounds(RENEW_INTERVAL, self._filesystem.admission.renew))
             self._filesystem.start(self._rounds(SWEEP_EVERY, self._sweep))
 
     async def _rounds(self, interval: float, work: Callable[[], Awaitable[None]]) -> None:
@@ -54,7 +56,7 @@ class Chores:
         filesystem = self._filesystem
         now = filesystem.clock.monotonic()
         for file in list(filesystem.files.values()):
-            if file.stages and now - file.since >= STAGED_FOR and not (file.flushing.locked() or file.refused):
+            if file.stages and now - file.since >= STAGED_FOR and not file.flushing.locked():
                 file.since = now
                 filesystem.flush_beside(file)
 

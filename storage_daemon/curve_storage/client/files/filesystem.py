@@ -4,6 +4,11 @@ Names and attributes are asked of `partitions` each time; only the kernel keeps 
 to-open: close returns when `partitions` has the records and they or the store the data, and open looks whether the
 kernel's pages are still of the present version. Methods raise OSError for what a program is to see, CurveError for the
 rest.
+
+When acknowledged writes are dropped, every handle that is open gets the error from its next write, and from fsync and
+close. The inode keeps the error too, here and at the metaserver, until an fsync has reported it. An error that close
+returns does not count, because nobody receives it when a process exits. A repeated fsync through one of those handles
+fails again until the handle has written something, so that a retry is not mistaken for success.
 """
 
 from __future__ import annotations
@@ -14,17 +19,20 @@ import os
 from collections import OrderedDict
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
+from curve_storage import errand
 from curve_storage.client.files import staging
+from curve_storage.client.files.admission import Admission
 from curve_storage.client.files.cache import Cache
 from curve_storage.client.files.handles import Handles
 from curve_storage.client.files.objects import RecordObjects
-from curve_storage.client.files.open_file import OpenFile, no_room
+from curve_storage.client.files.open_file import OpenFile, errno_of
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.clock import Clock
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, NoSpace
 from curve_storage.files import requests as r
 from curve_storage.files.model import LARGEST, Inode
 from curve_storage.telemetry import logs
@@ -86,6 +94,7 @@ class Filesystem:
         self.files: dict[int, OpenFile] = {}
         self.open_unlinked: set[int] = set()
         """Unlinked files that count towards a quota until this mount reports that it has closed them."""
+        self.admission = Admission(partitions, self.files, self.flush_beside)
         self._staged = folder / "staged"
         self._staged.mkdir(mode=0o700, exist_ok=True)
         self._written: OrderedDict[int, Inode] = OrderedDict()
@@ -129,7 +138,13 @@ class Filesystem:
 
     async def alter(self, unique: int, command: r.SetAttributes | r.Allocate) -> Inode:
         with self.using(command.node) as file:
-            return await file.alter(unique, command)
+            inode = await file.alter(unique, command)
+        if isinstance(command, r.SetAttributes) and command.size is not None:
+            for handle in list(self.handles.of.get(inode.node, ())):
+                self.handles.clear_reported(inode.node, handle)
+            if not command.size:  # the dropped writes would be gone now anyway
+                self.handles.set_inode_error(inode.node, 0)
+        return inode
 
     def refuse_replaced(self, inode: Inode) -> None:
         """ESTALE for a file that the kernel has reached by a name that it has lost: it looks that up anew."""
@@ -175,21 +190,52 @@ class Filesystem:
                 await file.content.refresh()
             return await file.read(offset, size)
 
-    async def write(self, unique: int, node: int, offset: int, data: memoryview, flags: int) -> None:
+    async def write(self, unique: int, node: int, offset: int, data: memoryview, flags: int, handle: int = 0) -> None:
+        """Stage a write, or commit it if its flags or `Admission` require that.
+
+        `handle` is 0 for the writeback of a mapping, which does not fail because of earlier writes.
+        """
+        self.handles.clear_reported(node, handle)
         with self.using(node) as file:
+            if flags & (os.O_APPEND | _IN_STEP):
+                await self._flush_or_say(file)
+            else:
+                if file.fullness >= 2:
+                    await file.flush()
+                await file.room()
+                if await self.admission.admit(file, await file.content.known(), offset, len(data)):
+                    self._fail_write_once(handle)
+                    await self._stage(file, offset, data)
+                    if (full := file.seal()) is not None:
+                        self.flush_beside(file, full)
+                    return
+            if flags & os.O_DSYNC and handle in self.handles.errors:
+                await self.sync(node, handle)  # such a program calls no fsync that could report the error
+            self._fail_write_once(handle)
             if flags & os.O_APPEND:
                 await file.append(unique, bytes(data), self.now())
                 return
-            if flags & _IN_STEP:
+            try:
                 await file.write_through(unique, offset, data, self.now())
-                await self._tell_loss(node, 0, synced=True)
-                return
-            if file.fullness >= 2 or (file.refused and not file.flushing.locked()):
-                await file.flush()
-            await file.room()
-            await self._stage(file, offset, data)
-            if (full := file.seal()) is not None:
-                self.flush_beside(file, full)
+            except NoSpace:
+                self.admission.out_of_space()
+                raise
+            if flags & _IN_STEP:
+                await self._check_journal(node, synced=True)
+                self._fail_write_once(handle)
+
+    async def write_back(self, unique: int, node: int, offset: int, data: memoryview, flags: int) -> None:
+        """Write dirty pages of a mapping. No program receives the result, so a failure is recorded for fsync."""
+        try:
+            await self.write(unique, node, offset, data, flags)
+            return
+        except (OSError, CurveError) as error:
+            failure = error
+        if self.partitions.calls.dead is None:
+            self.handles.record_error(node, errno_of(failure))
+            with self.using(node) as file:
+                await file.set_write_error(errno_of(failure))
+        raise failure
 
     async def _stage(self, file: OpenFile, offset: int, data: memoryview) -> None:
         if self.partitions.calls.dead is not None:
@@ -234,36 +280,53 @@ class Filesystem:
     async def close(self, node: int, handle: int) -> None:
         """close(2) of one descriptor of a handle that may write."""
         await self.flush(node)
-        await self._tell_loss(node, handle, synced=False)
+        await self._check_journal(node, synced=False)
+        if (number := self.handles.errors.get(handle)) and handle not in self.handles.reported:
+            raise OSError(number, os.strerror(number))
 
     async def sync(self, node: int, handle: int = 0) -> None:
-        """fsync(2); without a handle, of a directory."""
+        """fsync(2); without a handle, of a directory. Raises ENOSPC or EIO if writes to the file were dropped."""
         with self.using(node) as file:
-            try:
-                await file.flush()
-            except (OSError, CurveError):
-                file.warned.add(handle)
-                raise
-        await self._tell_loss(node, handle, synced=True)
+            await self._flush_or_say(file)
+            if self.partitions.calls.dead is not None:
+                raise self.partitions.calls.dead
+            await self._check_journal(node, synced=True)
+            stored = 0 if file.content.inode is None else file.content.inode.write_error
+            number = self.handles.errors.get(handle) or self.handles.inode_errors.get(node) or stored
+            if not number:
+                return
+            self.handles.mark_reported(node, handle)
+            if stored:
+                self.handles.set_inode_error(node, number)
+                await file.set_write_error(0)
 
-    async def _tell_loss(self, node: int, handle: int, *, synced: bool) -> None:
-        """`partitions` tells it once, perhaps to a child that only closes what it has inherited. So it sticks to all
-        handles that are open then. synced: after all changes so far are durable."""
+        def answered(cancelled: bool) -> None:
+            unreported = self.handles.errors.get(handle) and handle not in self.handles.reported  # it failed again
+            if self.partitions.calls.dead is None and not (cancelled or unreported):
+                self.handles.set_inode_error(node, 0)
+
+        errand.when_over(answered)  # until then the kernel may repeat the request to a successor
+        raise OSError(number, os.strerror(number))
+
+    async def _check_journal(self, node: int, *, synced: bool) -> None:
+        """Record EIO if journaled changes of the file were refused. synced: first wait until they are durable."""
         try:
             if synced:
                 await self.partitions.sync(node)
             else:
                 self.partitions.tell_loss(node)
         except OSError:
-            self.handles.lose(node)
-            raise
-        if handle in self.handles.lost:
-            raise OSError(errno.EIO, os.strerror(errno.EIO))
+            self.handles.record_error(node, errno.EIO)
+
+    def _fail_write_once(self, handle: int) -> None:
+        if (number := self.handles.errors.get(handle)) and handle not in self.handles.failed_write:
+            self.handles.failed_write.add(handle)
+            raise OSError(number, os.strerror(number))
 
     async def seek(self, node: int, offset: int, *, data: bool) -> int:
         """SEEK_DATA or SEEK_HOLE of lseek(2)."""
         with self.using(node) as file:
-            await file.flush()
+            await self._flush_or_say(file)
             size = (await file.content.refresh()).size
             found = LARGEST
             if 0 <= offset < size:
@@ -275,8 +338,7 @@ class Filesystem:
             return found
 
     async def release(self, node: int, handle: int) -> None:
-        """What a mapping wrote may still be staged. What cannot be stored goes with the last handle: all that could
-        be told of it have been."""
+        """Forget a handle after a flush, because what a mapping wrote may still be staged."""
         with self.using(node) as file:
             last = self.handles.of.get(node, {}).keys() <= {handle}
             try:
@@ -285,9 +347,7 @@ class Filesystem:
             finally:
                 version = file.kernel_has.pop(handle, None)
             self.handles.released(node, handle)
-            if file.refused and node not in self.handles.of:
-                self._give_up(file)
-            elif version is not None:
+            if version is not None:
                 _remember(self._cached, node, version)
         await self.uncharge_if_closed(node)
 
@@ -315,46 +375,34 @@ class Filesystem:
         async def flush() -> None:
             with self.using(file.node) as mine:
                 await self._flush_or_say(mine, up_to)
-                if mine.refused and mine.node not in self.handles.of:
-                    self._give_up(mine)
 
         self.start(flush())
 
     async def flush_all(self) -> None:
-        """What is refused stays."""
+        """Flush every file. Failures are recorded for fsync and close, not raised."""
         for node in [node for node, file in self.files.items() if file.stages]:
             with self.using(node) as file:
                 await self._flush_or_say(file)
 
-    async def flush_or_lose(self, node: int) -> None:
-        """Before a lock goes. What has no room now would later be stored over what the next holder writes, so it is
-        lost; that and other errors are told at close and fsync."""
-        with self.using(node) as file:
-            try:
-                await file.flush()
-            except (OSError, CurveError) as error:
-                if no_room(error) and self.partitions.calls.dead is None:
-                    self.handles.lose(node, but=file.warned)
-                    self._give_up(file)
-
-    def drop_refused(self, node: int) -> None:
-        """After a flush, when the last handle goes."""
-        if (file := self.files.get(node)) is not None and file.refused:
-            self._give_up(file)
-
     async def _flush_or_say(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
-        try:
+        with suppress(OSError, CurveError):  # `_dropped` has recorded it, or the mount has ended
             await file.flush(up_to)
-        except (OSError, CurveError) as error:
-            _log.warning("writes to a file cannot be stored", node=file.node, reason=str(error))
 
-    def _give_up(self, file: OpenFile) -> None:
-        if self.partitions.calls.dead is None and not file.flushing.locked():  # else they are a successor's
-            size = sum(stage.size for stage in file.stages)
-            _log.error("writes that were refused are lost", node=file.node, bytes=size)
-            file.discard()
-            self._cached.pop(file.node, None)
-            self.kernel.invalidate_attributes(file.node)
+    def _dropped(self, file: OpenFile, cause: Exception) -> None:
+        _log.error(
+            "discarding staged writes after a failed flush; the next fsync of the file reports the error",
+            ino=file.node, lost_bytes=sum([stage.written for stage in file.stages]), reason=str(cause),
+        )  # fmt: skip
+        self.handles.record_error(file.node, errno_of(cause))
+        if errno_of(cause) == errno.ENOSPC:
+            self.admission.out_of_space()
+        self._cached.pop(file.node, None)
+        self.kernel.invalidate_attributes(file.node)
+        self.start(self._drop_pages(file.node))
+
+    async def _drop_pages(self, node: int) -> None:
+        """Not awaited by a request: a write that is in progress holds page locks that this needs."""
+        await asyncio.get_running_loop().run_in_executor(self._dropping, self.kernel.invalidate_pages, node)
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
         """Until it ends or `stop` is called."""
@@ -380,7 +428,7 @@ class Filesystem:
         file = self.files.get(node)
         if file is None:
             file = self.files[node] = OpenFile(
-                node, self._staged, self.partitions, self.objects, self._changed, self.cache
+                node, self._staged, self.partitions, self.objects, self._changed, self._dropped, self.cache
             )
         return file
 

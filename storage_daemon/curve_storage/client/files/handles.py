@@ -1,34 +1,42 @@
 """Which files are open in a mount, and through which of them locks were taken: the kernel never tells a successor.
 
 A file of changes, each written before its request is answered: kind u8, handle, node, owner (u64, little-endian). Doing
-one twice does no harm.
+one twice does no harm. In the changes about write errors, the owner field holds the errno.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Set
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
 from typing import Final
 
 _CHANGE: Final = Struct("<BQQQ")
-_OPENED, _RELEASED, _LOCKED, _UNLOCKED, _EVER_LOCKED, _LOST = range(6)
+_OPENED, _RELEASED, _LOCKED, _UNLOCKED, _EVER_LOCKED, _FAILED, _REPORTED, _INODE_ERROR = range(8)
 _SLACK: Final = 20_000
 """Changes beyond what is needed, after which the file is written anew."""
 
 
 class Handles:
     """of: by node its handles, each with the owners that may have locks by it. ever_locked: nodes of which a lock was
-    asked for since they are open. lost: handles that were open when changes of their file were lost. Methods raise
-    OSError, but `lose` and those that only take something away."""
+    asked for since they are open. Only `opened` and `locked` raise OSError.
+
+    Attributes:
+        errors: The errno for each handle that was open when writes to its file were dropped.
+        reported: The handles in `errors` whose fsync has returned the error.
+        failed_write: The handles in `errors` for which a write has returned the error in this process.
+        inode_errors: The errno for each inode whose dropped writes no fsync in this mount has reported yet.
+    """
 
     def __init__(self, path: Path) -> None:
         self.of: dict[int, dict[int, set[int]]] = {}
         self.ever_locked: set[int] = set()
-        self.lost: set[int] = set()
+        self.errors: dict[int, int] = {}
+        self.reported: set[int] = set()
+        self.failed_write: set[int] = set()
+        self.inode_errors: dict[int, int] = {}
         self._path = path
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         data = path.read_bytes()
@@ -53,9 +61,26 @@ class Handles:
     def unlocked(self, node: int, owner: int) -> None:
         self._note(_UNLOCKED, 0, node, owner)
 
-    def lose(self, node: int, but: Set[int] = frozenset()) -> None:
-        for handle in self.of.get(node, {}).keys() - but - self.lost:
-            self._note(_LOST, handle, node, 0)
+    def record_error(self, node: int, number: int) -> None:
+        """Record that writes to a file were dropped, for its inode and for every handle that is open now."""
+        self.set_inode_error(node, number)
+        for handle in list(self.of.get(node, ())):
+            self._note(_FAILED, handle, node, number)
+
+    def mark_reported(self, node: int, handle: int) -> None:
+        """Record that fsync returns a handle's error, if it has one. The handle keeps it until `clear_reported`."""
+        if handle in self.errors and handle not in self.reported:
+            self._note(_REPORTED, handle, node, 0)
+
+    def clear_reported(self, node: int, handle: int) -> None:
+        """Forget a handle's error if its program knows of it."""
+        if handle in self.reported:
+            self._note(_FAILED, handle, node, 0)
+
+    def set_inode_error(self, node: int, number: int) -> None:
+        """Set the error that the next fsync of an inode returns, through any handle. 0 clears it."""
+        if self.inode_errors.get(node, 0) != number:
+            self._note(_INODE_ERROR, 0, node, number)
 
     def _note(self, kind: int, handle: int, node: int, owner: int) -> None:
         try:
@@ -64,7 +89,7 @@ class Handles:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
             self._count += 1
         except OSError:
-            if kind not in (_RELEASED, _UNLOCKED, _LOST):
+            if kind in (_OPENED, _LOCKED):
                 raise
             self._limit = 0  # written anew as soon as that works
         self._take(kind, handle, node, owner)
@@ -82,9 +107,17 @@ class Handles:
             self.ever_locked.add(node)
         elif kind == _RELEASED:
             handles.pop(handle, None)
-            self.lost.discard(handle)
-        elif kind == _LOST:
-            self.lost.add(handle)
+            self._forget_error(handle)
+        elif kind == _FAILED:
+            self._forget_error(handle)
+            if owner:
+                self.errors[handle] = owner
+        elif kind == _REPORTED:
+            self.reported.add(handle)
+        elif kind == _INODE_ERROR:
+            self.inode_errors.pop(node, None)
+            if owner:
+                self.inode_errors[node] = owner
         elif kind == _UNLOCKED:
             for owners in handles.values():
                 owners.discard(owner)
@@ -92,13 +125,21 @@ class Handles:
             del self.of[node]
             self.ever_locked.discard(node)
 
+    def _forget_error(self, handle: int) -> None:
+        self.errors.pop(handle, None)
+        self.reported.discard(handle)
+        self.failed_write.discard(handle)
+
     def _write_anew(self) -> None:
         changes = []
         for node, handles in self.of.items():
             for handle, owners in handles.items():
                 changes += [(_OPENED, handle, node, 0), *((_LOCKED, handle, node, owner) for owner in owners)]
-                if handle in self.lost:
-                    changes.append((_LOST, handle, node, 0))
+                if handle in self.errors:
+                    changes.append((_FAILED, handle, node, self.errors[handle]))
+                if handle in self.reported:
+                    changes.append((_REPORTED, handle, node, 0))
+        changes += [(_INODE_ERROR, 0, node, number) for node, number in self.inode_errors.items()]
         changes += [(_EVER_LOCKED, 0, node, 0) for node in self.ever_locked]
         fresh = self._path.with_suffix(".new")
         fresh.write_bytes(b"".join(_CHANGE.pack(*change) for change in changes))

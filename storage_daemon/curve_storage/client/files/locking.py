@@ -43,10 +43,9 @@ class Locking:
 
     async def take(self, node: int, handle: int, lock: Lock) -> None:
         """EAGAIN when another has it."""
-        had_one = self._handles.has_locked(node, lock.owner)
         await self._note(node, handle, lock)
         if not lock.exclusive:
-            await self._store(node, lock_goes=had_one)  # it may take the place of an exclusive one
+            await self._store(node)  # it may take the place of an exclusive one
         reply = await self._partitions.change(node, SetLock(node, lock))
         await self._note(node, handle, lock)  # a close by another thread may have taken the first note away
         await self._filesystem.take_news(reply.inode)
@@ -95,14 +94,12 @@ class Locking:
         """The last descriptor of an open file has gone, and with it the locks that belong to that."""
         if node not in self._handles.ever_locked or handle not in self._handles.of[node]:
             return
-        await self._store(node, lock_goes=bool(self._handles.of[node][handle]))
+        await self._store(node)
         owners = list(self._handles.of[node][handle])
         last = len(self._handles.of[node]) == 1
-        if last:  # before the metaserver forgets that a lock was lost: it would take those writes then
-            self._filesystem.drop_refused(node)
         if owners or last:
             await self._partitions.change(node, CloseLocks(node, owners, last))
 
-    async def _store(self, node: int, *, lock_goes: bool = True) -> None:
+    async def _store(self, node: int) -> None:
         with suppress(OSError, CurveError):  # said at close and fsync; a lock that could not go would help nobody
-            await (self._filesystem.flush_or_lose if lock_goes else self._filesystem.flush)(node)
+            await self._filesystem.flush(node)

@@ -4,6 +4,9 @@ A write goes to the newest stage. A flush takes the stages that are there, puts 
 records committed, and only then removes them; writes meanwhile begin a new stage. Whatever else changes the content
 flushes first, so that the order of changes is the same here and for everybody. A stage that is full is
 uploaded at once, beside those before it, and only committed after them.
+
+If a flush fails for a reason that waiting does not cure, all staged writes of the file are dropped, as Linux drops
+dirty pages after a writeback error. They are never retried, because by then another mount may have written the file.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.files.staging import Stage, forget_for_good
 from curve_storage.errors import CurveError, NoSpace
 from curve_storage.files.model import CARRIED, CHUNK, INLINE, Inode, Record
-from curve_storage.files.requests import MOST_RECORDS, Allocate, Append, Command, SetAttributes, Write
+from curve_storage.files.requests import MOST_RECORDS, Allocate, Append, Command, SetAttributes, SetWriteError, Write
 from curve_storage.units import MiB
 
 FLUSH_AT: Final = 16 * MiB
@@ -42,12 +45,12 @@ _CHUNKS_AT_ONCE: Final = 8
 
 
 class OpenFile:
-    """users: requests in hand. since: monotonic seconds of the oldest write that is staged. refused: the last flush has
-    failed. kernel_has: by handle, the version of which the kernel's pages were when it was opened, or made since.
+    """users: requests in hand. since: monotonic seconds of the oldest write that is staged.
+    kernel_has: by handle, the version of which the kernel's pages were when it was opened, or made since.
     releasing: held while a handle goes, so that one of them knows itself the last, and no new lock overtakes that.
-    warned: handles whose fsync has failed since the last write.
     incapable_at: the `change` of its inode for which capabilities were last looked for.
-    on_changed: told of each inode that this mount's changes result in."""
+    on_changed: told of each inode that this mount's changes result in. on_dropped: called with the cause before the
+    staged writes are dropped."""
 
     def __init__(
         self,
@@ -56,6 +59,7 @@ class OpenFile:
         partitions: Partitions,
         objects: RecordObjects,
         on_changed: Callable[[Inode], None],
+        on_dropped: Callable[[OpenFile, Exception], None],
         cache: Cache | None = None,
     ) -> None:
         self.node = node
@@ -63,9 +67,7 @@ class OpenFile:
         self.stages: list[Stage] = []
         self.users = 0
         self.since = 0.0
-        self.refused = False
         self.incapable_at = -1
-        self.warned: set[int] = set()
         self.kernel_has: dict[int, int] = {}
         self.flushing = asyncio.Lock()
         self.releasing = asyncio.Lock()
@@ -73,13 +75,12 @@ class OpenFile:
         self._partitions = partitions
         self._objects = objects
         self._on_changed = on_changed
+        self._on_dropped = on_dropped
         self._cache = cache
         self._growing: Stage | None = None
         self._uploads: dict[Stage, asyncio.Task[list[Record]]] = {}
         """Of the first batch of full stages. There are none after a refusal."""
         self._moved = asyncio.Event()
-        self._cut_by = 0
-        """The request whose cut `_finish_cut` has last brought to its end."""
 
     def view(self, inode: Inode) -> Inode:
         """With what is staged."""
@@ -90,6 +91,14 @@ class OpenFile:
         size = max(inode.size, *(stage.extents.end for stage in self.stages))
         stored = inode.stored + sum(stage.size for stage in self.stages)
         return replace(inode, size=size, stored=stored, mtime=time, ctime=max(inode.ctime, time))
+
+    def growth(self, offset: int = 0, length: int = 0) -> int:
+        """Return the most bytes of quota that the staged writes, and this further one, can take when committed."""
+        inode = self.content.learn(None)
+        size, stored = max(inode.size, offset + length), inode.stored + length
+        for stage in self.stages:
+            size, stored = max(size, stage.extents.end), stored + stage.written
+        return min(size, stored) - inode.used
 
     @property
     def fullness(self) -> float:
@@ -104,7 +113,6 @@ class OpenFile:
             self._growing.basis = self._basis(self._growing.number, time)
             self.stages.append(self._growing)
         self._growing.write(offset, data, time)
-        self.warned.clear()
 
     def _basis(self, number: int, time: int) -> Basis:
         basis = Basis(self._partitions.session, self.node, number, time)
@@ -123,7 +131,7 @@ class OpenFile:
     def seal(self) -> Stage | None:
         """When the newest stage is full: its upload begins, and it is returned for `flush`."""
         stage = self._growing
-        if stage is None or self.refused or self.fullness < 1:
+        if stage is None or self.fullness < 1:
             return None
         self._growing = None
         self._uploads[stage] = asyncio.ensure_future(self._upload(stage, next(batches_of(stage)), check=True))
@@ -168,20 +176,18 @@ class OpenFile:
         return data[offset - start : offset - start + size]
 
     async def flush(self, up_to: Stage | None = None) -> None:
-        """All that was written before is durable, and seen by who opens the file. Raises OSError, CurveError: it stays
-        staged then. up_to: no more than this one that was sealed, and nothing if that has been tried."""
-        if not (self.stages or self.refused or self.flushing.locked()):
+        """All that was written before is durable, and seen by who opens the file. Raises OSError, CurveError: it was
+        dropped then. up_to: no more than this one that was sealed, and nothing if that has been tried."""
+        if not (self.stages or self.flushing.locked()):
             return
         async with self.flushing:
             if up_to is None:
                 await self._flush()
             elif up_to in self._uploads:
-                await self._finish_cut()
                 await self._store_all(self.stages[: self.stages.index(up_to) + 1])
 
     async def _flush(self) -> None:
-        await self._finish_cut()
-        self._growing, self.refused = None, False
+        self._growing = None
         await self._store_all(list(self.stages))
 
     async def _store_all(self, stages: list[Stage]) -> None:
@@ -191,12 +197,20 @@ class OpenFile:
             return
         except Exception as error:
             failure = error
-        self.refused = True
         while self._uploads:
             with suppress(OSError, CurveError):
                 await self._undo(await self._uploaded(next(iter(self._uploads))))
-        self._growing = self.stages[-1]  # else each further attempt would begin another one
+        if self._partitions.calls.dead is None:  # otherwise the stages belong to the next data process
+            self._on_dropped(self, failure)  # first, so that a crash cannot lose both the data and the error
+            self._discard()
+            await self.set_write_error(errno_of(failure))
         raise failure
+
+    async def set_write_error(self, number: int) -> None:
+        """Record at the metaserver that writes were dropped with this errno, or with 0 that fsync has reported it."""
+        with suppress(OSError):  # the file was deleted, or its lock was lost
+            reply = await self._partitions.change(self.node, SetWriteError(self.node, number))
+            self._changed(reply.inode, by_the_kernel=False)
 
     async def _store(self, stage: Stage) -> None:
         if not stage.extents:
@@ -206,12 +220,8 @@ class OpenFile:
         for batch, ranges in enumerate([] if carried else batches):
             begun = stage in self._uploads
             records = await (self._uploaded(stage) if begun else self._upload(stage, ranges, check=not batch))
-            try:
-                await self._commit(Write(self.node, records, stage.time), stage.name(ranges), stage.read)
-            except OSError:
-                stage.refuse()
-                raise
-            if batch + 1 < len(batches):  # should the rest be refused, this is not stored with every attempt
+            await self._commit(Write(self.node, records, stage.time, reserved=True), stage.name(ranges), stage.read)
+            if batch + 1 < len(batches):  # a successor does not store this part again
                 stage.note_stored(ranges[-1][1])
         self._pass_basis(stage, len(batches))
         stage.remove()
@@ -297,47 +307,15 @@ class OpenFile:
 
     async def alter(self, unique: int, command: SetAttributes | Allocate) -> Inode:
         async with self.flushing:
-            try:
+            with suppress(OSError, CurveError):  # fsync reports it, and a truncation must work on a full store
                 await self._flush()
-            except (OSError, NoSpace) as error:
-                size = command.size if isinstance(command, SetAttributes) else None
-                if not no_room(error) or size is None or any(s.extents.within(0, size) for s in self.stages):
-                    raise
-            else:
-                if unique and unique == self._cut_by:
-                    return self.view(await self.content.known())
-                content = isinstance(command, Allocate) or command.size is not None
-                return self._changed(await self._in_steps(unique, command), by_the_kernel=content)
-            last, self._growing = self.stages[-1], None  # all that has no room is cut off anyway
-            last.note_cut(unique, command)
-            # Without the note a successor would store it, and so has to cut again.
-            return await self._cut_off(last, unique if last.cut else 0, command)
+            content = isinstance(command, Allocate) or command.size is not None
+            return self._changed(await self._in_steps(unique, command), by_the_kernel=content)
 
     async def _in_steps(self, unique: int, command: Command) -> Inode | None:
         while (reply := await self._partitions.change(self.node, command, unique, expected=(errno.EINPROGRESS,))).errno:
             pass
         return reply.inode
-
-    async def _cut_off(self, last: Stage, unique: int, command: Command) -> Inode:
-        """The stages up to this one go if it succeeds."""
-        try:
-            inode = await self._in_steps(unique, command)
-        except OSError:
-            last.cut_failed()
-            raise
-        self.refused = False
-        self.kernel_has.clear()
-        while last in self.stages:
-            self.stages.pop(0).remove()  # the one with the note goes last
-        return self._changed(inode, by_the_kernel=True)
-
-    async def _finish_cut(self) -> None:
-        """That of a process before this one; the metaservers know whether it has taken effect."""
-        for stage in list(self.stages):
-            if (cut := stage.cut) is not None:
-                with suppress(OSError):  # the request is repeated, and meets that itself
-                    await self._cut_off(stage, *cut)
-                    self._cut_by = cut[0]
 
     def _changed(self, inode: Inode | None, *, by_the_kernel: bool) -> Inode:
         """by_the_kernel: the kernel's pages have this change, which has made a new version."""
@@ -348,8 +326,7 @@ class OpenFile:
         self._on_changed(inode)
         return self.view(inode)
 
-    def discard(self) -> None:
-        """What is staged is lost."""
+    def _discard(self) -> None:
         self._growing = None
         self.kernel_has.clear()
         while self.stages:
@@ -357,9 +334,10 @@ class OpenFile:
         forget_for_good(self._folder)
 
 
-def no_room(error: Exception) -> bool:
-    """In a quota, or in the store."""
-    return isinstance(error, NoSpace) or (isinstance(error, OSError) and error.errno == errno.ENOSPC)
+def errno_of(error: Exception) -> int:
+    """Return the errno with which programs are told that their writes were dropped: ENOSPC or EIO."""
+    full = isinstance(error, NoSpace) or (isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT))
+    return errno.ENOSPC if full else errno.EIO
 
 
 def _part(data: bytes | memoryview, start: int, offset: int, size: int) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 from collections.abc import Callable, Container
@@ -24,6 +25,7 @@ from curve_storage.files.requests import (
     Leased,
     Query,
     Recall,
+    RecallReservations,
     Renew,
     Reply,
     SetQuota,
@@ -34,6 +36,7 @@ from curve_storage.files.requests import (
 from curve_storage.wire.messages import group_id
 
 ANY_ERRNO: Final = range(4096)
+_RESERVATION_POLL_SECONDS: Final = 0.05
 _WORDS: Final = {META_OP: "change", META_READ: "question"}
 
 
@@ -79,7 +82,11 @@ class Partitions:
         """unique: the kernel's name for the request that this errand serves, and has answered when it is over."""
         await errand.in_a_task()
         while (reply := await self._attempt(self._head(node), command, unique)).leased is not None:
-            await self._wait_for(node, reply.leased)
+            if reply.leased.lease:
+                await self._wait_for(node, reply.leased)
+            else:
+                await self._attempt(self._head(node), RecallReservations(reply.leased.node), 0)
+                await asyncio.sleep(_RESERVATION_POLL_SECONDS)
         return checked(reply, expected)
 
     async def _attempt(self, head: Head, command: Command, unique: int) -> Reply:

@@ -107,8 +107,8 @@ class _File:
                 basis = stage.basis
                 if basis is None or basis[:3] != (self._partitions.session, self._node, stage.number):
                     raise _Refused("it is not known what they were written on")
-                if stage.cut is not None or stage.stored_in_part:
-                    raise _Refused("they were being cut off, or stored in parts")
+                if stage.stored_in_part:
+                    raise _Refused("they were being stored in parts")
                 after[basis.tag(stage.written)] = await self._store(stage, after.get(basis.follows, basis))
                 _log.info("staged writes of a lost mount are stored", node=self._node, bytes=stage.written)
             except (_Refused, NoSpace) as error:

@@ -4,9 +4,8 @@
 (little-endian), the data. The second checksum begins with the place and the first record's, so that no write counts
 anywhere else. Nothing is synced: close and fsync go through to the store. For a machine that has stopped see `salvage`.
 
-Three offsets stand for notes to a successor. `_STORED`: the writes so far are in the store below the offset (u64) in
-its data. `_CUT`: they are being cut off by the request in its data, the kernel's name (u64) and the command. `_BASIS`:
-a `Basis`; that is the first record, and the last such counts.
+Two offsets stand for notes to a successor. `_STORED`: the writes so far are in the store below the offset (u64) in
+its data. `_BASIS`: a `Basis`; that is the first record, and the last such counts.
 """
 
 from __future__ import annotations
@@ -24,19 +23,17 @@ from crc32c import crc32c
 
 from curve_storage.client.files.basis import Basis
 from curve_storage.client.files.extents import Extents
-from curve_storage.files.requests import Command, decode_command, encode
 
 _FIELDS: Final = Struct("<QIqI")
 _HEAD: Final = _FIELDS.size + 4
 _STORED: Final = (1 << 64) - 1
-_CUT: Final = _STORED - 1
-_BASIS: Final = _STORED - 2
+_BASIS: Final = _STORED - 1
 
 
 class Stage:
     """extents: of the file, each with what has to be added to an offset in it to find its data here. size: bytes of
-    this, written: of its data; time: of the last write; answered: the metaservers have refused it, or it is gone.
-    cut: see `note_cut`. stored_in_part: see `note_stored`. basis: set before the first write.
+    this, written: of its data; time: of the last write; answered: it was committed or dropped.
+    stored_in_part: see `note_stored`. basis: set before the first write.
     All methods raise OSError."""
 
     def __init__(self, folder: Path, node: int, number: int) -> None:
@@ -45,10 +42,9 @@ class Stage:
         self.extents: Extents[int] = Extents()
         self.size = self.written = self.time = 0
         self.answered = False
-        self.cut: tuple[int, Command] | None = None
         self.basis: Basis | None = None
         self.stored_in_part = False
-        self._before_cut = self._seed = 0
+        self._seed = 0
         self._path = folder / f"{node}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         there = os.fstat(self._file).st_size
@@ -134,18 +130,6 @@ class Stage:
         """When the stage before it is stored."""
         self._leave_note(_BASIS, basis.pack())
 
-    def note_cut(self, unique: int, command: Command) -> None:
-        """This and all stages before it go if that command succeeds, and must not be stored before that is known.
-        `cut` stays None if the disk is full."""
-        self._leave_note(_CUT, unique.to_bytes(8, "little") + encode(command))
-
-    def cut_failed(self) -> None:
-        if self.cut is not None:
-            time = os.fstat(self._file).st_mtime_ns
-            os.ftruncate(self._file, self._before_cut)
-            os.utime(self._file, ns=(time, time))
-            self.size, self.cut = self._before_cut, None
-
     def _leave_note(self, kind: int, data: bytes) -> None:
         time = os.fstat(self._file).st_mtime_ns
         with suppress(OSError):
@@ -160,8 +144,6 @@ class Stage:
             self.stored_in_part = True
         elif kind == _BASIS:
             self.basis = Basis.unpack(data)
-        elif kind == _CUT:
-            self.cut, self._before_cut = (number, decode_command(data[8:])), self.size
         self.size += _HEAD + len(data)
 
     def _note(self, offset: int, length: int, time: int) -> None:
@@ -194,12 +176,6 @@ class Stage:
         """For the command that commits this part of it: the same in a successor, and far above the kernel's names."""
         facts = f"{self._path.name} {self.time} {self.written} {os.fstat(self._file).st_mtime_ns} {ranges}"
         return 1 << 62 | int.from_bytes(hashlib.blake2b(facts.encode(), digest_size=8).digest()) >> 2
-
-    def refuse(self) -> None:
-        """It has new names from here on: under the old ones the refusal would only be given again."""
-        self.answered = True
-        later = os.fstat(self._file).st_mtime + 1  # this takes no space, and a successor sees it
-        os.utime(self._file, (later, later))
 
     def remove(self) -> None:
         self.answered = True
