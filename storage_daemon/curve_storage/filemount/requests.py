@@ -401,8 +401,12 @@ HANDLERS: Final[dict[int, Callable[[Any, Request, int, memoryview], Awaitable[by
 
 
 def _opened(handle: int, flags: int, *, keep: bool) -> bytes:
-    """Appends go past the page cache: only the metaserver knows where they land."""
-    how = (_KEEP_CACHE if keep else 0) | (_DIRECT_IO if flags & os.O_APPEND else 0)
+    """Build the reply to an open, which tells the kernel whether the handle bypasses the page cache.
+
+    Appends bypass it because only the metaserver knows where they land. O_DIRECT handles are marked too: otherwise,
+    after a failed extending write, the kernel truncates the file to the size it has cached, which may be out of date.
+    """
+    how = (_KEEP_CACHE if keep else 0) | (_DIRECT_IO if flags & (os.O_APPEND | os.O_DIRECT) else 0)
     return abi.OPEN_OUT.pack(handle, how, 0)
 
 
