@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 from curve_storage.errors import FailedPrecondition, PermissionDenied
 from e2e.box.command import CommandFailed, run
@@ -25,6 +27,8 @@ PACKAGES = {
     "xfsprogs": "mkfs.xfs, xfs_growfs",
     "fuse3": "fusermount3",
     "fio": "load and verification",
+    "postgresql": "crash tests of a database on the shared file system",
+    "procps": "pgrep finds the processes of that database",
     "libnbd-bin": "nbdinfo and nbdcopy check the NBD server",
     "qemu-utils": "qemu-img checks the NBD server",
     "gcc": "compiles the hot modules of the data path",
@@ -36,6 +40,7 @@ PACKAGES = {
 }
 ATTEMPTS = 5
 LOCK_WAIT = "120"
+POSTGRESQL_SETTINGS = Path("/etc/postgresql-common/createcluster.d/curve-tests.conf")
 _TRANSIENT = re.compile(
     r"Could not get lock|Unable to acquire|Temporary failure|Connection failed|Failed to fetch|timed out"
 )
@@ -68,7 +73,7 @@ def ensure(progress: Progress, packages: Iterable[str] = PACKAGES) -> list[str]:
         return []
     if os.geteuid() != 0:
         raise PermissionDenied("only root installs packages", where=" ".join(wanted), todo="Run it as root.")
-    with progress.step(f"Debian packages: {' '.join(wanted)}") as step:
+    with progress.step(f"Debian packages: {' '.join(wanted)}") as step, _without_postgresql_cluster(wanted):
         for attempt in range(1, ATTEMPTS + 1):
             try:
                 _install(wanted)
@@ -79,6 +84,20 @@ def ensure(progress: Progress, packages: Iterable[str] = PACKAGES) -> list[str]:
                 step.detail = f"attempt {attempt} failed: {error.output.strip().splitlines()[-1]}"
                 time.sleep(2.0**attempt)
     return wanted
+
+
+@contextmanager
+def _without_postgresql_cluster(packages: list[str]) -> Iterator[None]:
+    """Keeps Debian's PostgreSQL package from creating and starting a database cluster while it is installed."""
+    if "postgresql" not in packages:
+        yield
+        return
+    POSTGRESQL_SETTINGS.parent.mkdir(parents=True, exist_ok=True)
+    POSTGRESQL_SETTINGS.write_text("create_main_cluster = false\n")
+    try:
+        yield
+    finally:
+        POSTGRESQL_SETTINGS.unlink(missing_ok=True)
 
 
 def _install(packages: list[str]) -> None:
