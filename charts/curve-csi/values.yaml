@@ -95,7 +95,8 @@ volumehost:
   # The new pod takes over beside the old one. With maxUnavailable above 0 it comes after it, and I/O pauses in between.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
   # Each mount's cache of file contents, below dataDir: size (10Gi), free (0.1, the share of that disk which stays free),
-  # passthrough (never, unwritable or always)
+  # passthrough (never, unwritable or always). entry_timeout and attribute_timeout are the seconds for which the kernel
+  # caches names and attributes, from 0 to 1 (the default).
   fileCache: {}
   # Mounts of file systems take no leases: each change and each close waits for the metaservers
   filesInStep: false

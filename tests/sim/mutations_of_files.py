@@ -58,8 +58,8 @@ def staged_writes_end_with_their_process(patch: pytest.MonkeyPatch) -> None:
 def pages_are_always_kept(patch: pytest.MonkeyPatch) -> None:
     original = Filesystem.open
 
-    async def open_(self: Any, *given: Any) -> Any:
-        handle, _, *more = await original(self, *given)
+    async def open_(self: Any, *given: Any, **named: Any) -> Any:
+        handle, _, *more = await original(self, *given, **named)
         return handle, True, *more
 
     patch.setattr(Filesystem, "open", open_)

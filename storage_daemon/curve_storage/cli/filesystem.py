@@ -20,6 +20,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.client.files import administration, eviction, trees
 from curve_storage.client.files.administration import KEEP, LEAST_KEEP
+from curve_storage.client.files.lock_holders import list_locks
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.files.model import LARGEST, Usage
 from curve_storage.files.requests import SetQuota
@@ -262,6 +263,33 @@ def mounts(
         return
     rows = [_plain_mount(each) for each in _on_host(host_socket, "ListMounts", volumehost_pb2.ListRequest()).mounts]
     show_rows(rows, LOCAL_COLUMNS, output, empty="No file system is mounted on this node.")
+
+
+@app.command()
+def locks(
+    name: NameArgument,
+    path: Annotated[str, typer.Argument(metavar="PATH", help="The file, from the root of the file system.")],
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """List the processes that hold locks on a file, on all nodes."""
+    rows = [
+        {
+            "node": node,
+            "mount": f"{lock.session:016x}",
+            "pid": lock.pid,
+            "type": "flock" if lock.whole else "fcntl",
+            "mode": "write" if lock.exclusive else "read",
+            "range": f"{lock.start}-{'end' if lock.last == LARGEST else lock.last}",
+        }
+        for node, lock in on_cluster(config, lambda cluster: list_locks(cluster, name, path))
+    ]
+
+    def column(key: str) -> Column:
+        return Column(key.upper(), lambda row: Text(str(row[key])))
+
+    columns = [column(key) for key in ("node", "mount", "pid", "type", "mode", "range")]
+    show_rows(rows, columns, output, empty="The file has no locks.")
 
 
 @app.command()

@@ -84,6 +84,14 @@ def up(
         typer.Option("--volumehost/--no-volumehost", help="To attach volumes; default: where root runs it."),
     ] = None,
     files: Annotated[bool, typer.Option("--files", help="With three metaservers, for shared file systems.")] = False,
+    cache_timeout: Annotated[
+        float | None,
+        typer.Option(
+            min=0,
+            max=1,
+            help="Seconds for which mounts cache names and attributes. Applies when the volume host next starts.",
+        ),
+    ] = None,
     timeout: Annotated[float, typer.Option(help="Seconds to wait until it is healthy.")] = 90.0,
 ) -> None:
     """Start etcd, three MDS, chunkservers, keeper and volume host, and wait until the cluster is healthy.
@@ -95,6 +103,9 @@ def up(
         pool_size=parse_size(pool_size) if pool_size is not None else None,
         volumehost=volumehost,
         files=files,
+        file_cache=None
+        if cache_timeout is None
+        else {"entry_timeout": cache_timeout, "attribute_timeout": cache_timeout},
     )
     playground, steps = _playground(directory)
     try:

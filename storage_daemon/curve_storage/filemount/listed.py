@@ -16,7 +16,8 @@ from curve_storage.files.model import Inode
 
 
 class Listed:
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, timeout: float = float(VALID)) -> None:
+        self._timeout = timeout
         self._now = clock.monotonic
         self._pages: deque[tuple[float, list[int]]] = deque()
         self._bare: dict[int, float] = {}
@@ -46,10 +47,13 @@ class Listed:
             self._changed = self._now()
 
     def has_none(self, node: int) -> bool:
-        return node in self._bare and self._now() - self._bare[node] < VALID
+        return node in self._bare and self._now() - self._bare[node] < self._timeout
 
     def forget(self, node: int) -> None:
         self._bare.pop(node, None)
+
+    def clear(self) -> None:
+        self._bare.clear()
 
     @contextmanager
     def changing(self, node: int) -> Iterator[None]:

@@ -23,6 +23,7 @@ from curve_storage.client.files.grant import FileGrant
 from curve_storage.client.files.objects import RecordObjects
 from curve_storage.client.stall import StallMonitor
 from curve_storage.errors import CurveError, Fenced
+from curve_storage.filemount.kernel_cache import KernelCache, Timeouts
 from curve_storage.filemount.passthrough import Passthrough, Policy
 from curve_storage.filemount.requests import HANDLERS, FileRequests
 from curve_storage.files.requests import Leave, Renew
@@ -72,7 +73,7 @@ class Mount:
 
     async def take_over(
         self, folder: Path, caches: Path, device: int, limits: Limits, policy: Policy,
-        *, in_step: bool = False,
+        *, in_step: bool = False, timeouts: Timeouts | None = None,
     ) -> FileRequests:  # fmt: skip
         """caches: the node's `shelf`. device: the descriptor of the connection. in_step: no write-behind. Raises
         CurveError, OSError."""
@@ -89,7 +90,8 @@ class Mount:
         passthrough = Passthrough(filesystem, cache, folder / "passed", device, policy)
         filesystem.start(cache.keep())
         filesystem.start(passthrough.keep())
-        return FileRequests(filesystem, passthrough)
+        kernel_cache = KernelCache(filesystem, timeouts or Timeouts(), inherited=self._grant.generation > 1)
+        return FileRequests(filesystem, passthrough, kernel_cache)
 
     def served_by(self, session: Session, on_fenced: Callable[[CurveError], None]) -> None:
         self._partitions.calls.on_fenced = on_fenced

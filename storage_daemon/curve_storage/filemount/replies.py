@@ -11,7 +11,7 @@ from curve_storage.fuse import abi
 from curve_storage.units import BLOCK_SIZE, KiB
 
 VALID: Final = 1
-"""Seconds for which the kernel keeps names and attributes. That a name is missing it does not keep."""
+"""The default and maximum seconds for which the kernel caches names and attributes. Missing names are not cached."""
 _BEST_IO: Final = 128 * KiB
 _UNLIMITED_BYTES: Final = 1 << 50
 _UNLIMITED_FILES: Final = 1 << 32
@@ -28,13 +28,17 @@ def _attributes(inode: Inode, links: int = 0) -> bytes:
     )  # fmt: skip
 
 
-def attributes(inode: Inode, valid: int = VALID) -> bytes:
-    return abi.ATTR_OUT_HEAD.pack(valid, 0, 0) + _attributes(inode)
+def attributes(inode: Inode, timeout: float) -> bytes:
+    """Encode attributes that the kernel may cache for `timeout` seconds."""
+    return abi.ATTR_OUT_HEAD.pack(int(timeout), int(timeout % 1 * _SECOND), 0) + _attributes(inode)
 
 
-def entry(inode: Inode, links: int = 0, valid: int = VALID) -> bytes:
-    """links: so many more than it has. valid: seconds, of its attributes."""
-    return abi.ENTRY_OUT_HEAD.pack(inode.node, 0, VALID, valid, 0, 0) + _attributes(inode, links)
+def entry(inode: Inode, name_timeout: float, timeout: float, links: int = 0) -> bytes:
+    """Encode a name and its attributes, each with its timeout in seconds. `links` is added to the link count."""
+    head = abi.ENTRY_OUT_HEAD.pack(
+        inode.node, 0, int(name_timeout), int(timeout), int(name_timeout % 1 * _SECOND), int(timeout % 1 * _SECOND)
+    )
+    return head + _attributes(inode, links)
 
 
 def listing(
@@ -42,17 +46,17 @@ def listing(
     limit: int,
     *,
     plus: bool,
-    valid: Callable[[Inode], int] = lambda _: VALID,
+    encode: Callable[[bytes, Inode], bytes],
 ) -> bytes:
     """As many as fit into `limit` bytes. entries: name, position, node, and its inode but for "." and ".."."""
     out = bytearray()
     for name, position, node, inode in entries:
         kind = (stat.S_IFDIR if inode is None else inode.mode) >> 12
         record = abi.DIRENT.pack(node, position, len(name), kind) + name + bytes(-len(name) % 8)
-        if plus:
-            record = (bytes(ENTRY_SIZE) if inode is None else entry(inode, valid=valid(inode))) + record
-        if len(out) + len(record) > limit:
+        if len(out) + len(record) + plus * ENTRY_SIZE > limit:
             break
+        if plus:
+            out += bytes(ENTRY_SIZE) if inode is None else encode(name, inode)
         out += record
     return bytes(out)
 

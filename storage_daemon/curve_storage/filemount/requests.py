@@ -14,9 +14,10 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from curve_storage.client.files.filesystem import Filesystem, may_write
+from curve_storage.client.files.filesystem import Filesystem, bypasses_cache, may_write
 from curve_storage.client.files.locking import Locking, to_its_end
 from curve_storage.filemount import privileges, replies
+from curve_storage.filemount.kernel_cache import KernelCache, Timeouts
 from curve_storage.filemount.listed import Listed
 from curve_storage.filemount.passthrough import Passthrough
 from curve_storage.filemount.sizes import Sizes
@@ -47,6 +48,8 @@ _ATIME: Final = int(SetAttr.ATIME)
 _MTIME: Final = int(SetAttr.MTIME)
 _ATIME_NOW: Final = int(SetAttr.ATIME_NOW)
 _MTIME_NOW: Final = int(SetAttr.MTIME_NOW)
+_BY_HANDLE: Final = int(SetAttr.FH)
+_EXPIRE_ONLY: Final = int(Init.HAS_EXPIRE_ONLY)
 _KILLPRIV: Final = int(Init.HANDLE_KILLPRIV_V2)
 _KEEP_CACHE: Final = int(abi.Open.KEEP_CACHE)
 _DIRECT_IO: Final = int(abi.Open.DIRECT_IO)
@@ -70,13 +73,16 @@ class FileRequests(Operations):
     wanted = (handshake.WANTED & ~Init.EXPLICIT_INVAL_DATA) | (
         Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
         | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP | Init.PASSTHROUGH
-        | Init.HANDLE_KILLPRIV_V2
+        | Init.HANDLE_KILLPRIV_V2 | Init.NO_EXPORT_SUPPORT | Init.HAS_EXPIRE_ONLY
     )  # fmt: skip
     errands = True
     ordinary = frozenset(errno.errorcode) - {errno.EIO}
     patience = r.LEASE_TTL + 5  # longer than any wait while the cluster works
 
-    def __init__(self, filesystem: Filesystem, passthrough: Passthrough | None = None) -> None:
+    def __init__(
+        self, filesystem: Filesystem, passthrough: Passthrough | None = None, cache: KernelCache | None = None
+    ) -> None:
+        self._cache = cache or KernelCache(filesystem, Timeouts(), inherited=False)
         self.handlers = HANDLERS
         self.granted = 0
         self._passthrough = passthrough
@@ -86,26 +92,61 @@ class FileRequests(Operations):
         self._sizes = Sizes(filesystem.clock)
         self._sent_back: deque[tuple[int, int]] = deque(maxlen=_MOST_SENT_BACK)
         """Threads, each with the removed directory in which it has looked."""
-        self._listed = Listed(filesystem.clock)
+        self._listed = Listed(filesystem.clock, self._cache.timeouts.attributes)
 
     def _told(self, inode: Inode) -> Inode:
         """The kernel is about to get its attributes."""
         self._listed.seen(inode)
         return self._sizes.told(inode)
 
+    def _attribute_timeout(self, inode: Inode, since: int) -> float:
+        return self._cache.cache_attributes(inode.node, since) if self._sizes.valid(inode) else 0.0
+
+    def _entry(self, parent: int, name: bytes, inode: Inode, since: int) -> bytes:
+        """Encode an entry. `since` is the cache's epoch at the start of the request."""
+        name_timeout = self._cache.cache_name(parent, name, inode, since)
+        return replies.entry(inode, name_timeout, self._attribute_timeout(inode, since))
+
+    async def _is_stale(self, node: int, names: list[tuple[int, bytes]]) -> bool:
+        """Return whether one of these cached names no longer leads to the node."""
+        for parent, name in names:
+            reply = await self._partitions.ask(parent, r.Lookup(parent, name), expected=_MISSING)
+            if reply.inode is None or reply.inode.node != node:
+                return True
+        return False
+
+    async def _check_opened(self, inode: Inode) -> None:
+        """Raise ESTALE if the kernel may have reached the inode by a stale name. It then resolves the path again.
+
+        Removing or moving a name changes the inode, so names of an unchanged inode need no lookup. An open through
+        /proc/PID/fd succeeds on the retry, which is not checked.
+        """
+        if not inode.links or await self._is_stale(inode.node, self._cache.names_of(inode.node, inode)):
+            raise _error(errno.ESTALE)
+
+    async def _check_path(self, request: Request, node: int) -> None:
+        """Like `_check_opened`, for a change by path. The retry of a thread without a pid could not be recognized."""
+        if not request.pid or self._sizes.tries_again(request.pid, node) or request.repeated:
+            return
+        if await self._is_stale(node, self._cache.names_of(node)):
+            self._sizes.refused(request.pid, node)
+            raise _error(errno.ESTALE)
+
     # ---- names
 
     async def _lookup(self, request: Request, node: int, body: memoryview) -> bytes | int:
         """In a directory that another mount has removed, ESTALE lets the kernel walk the path anew. A thread that
         comes again has the directory itself, not its name."""
-        reply = await self._partitions.ask(node, r.Lookup(node, _names(body)[0]), expected=_MISSING)
+        name, since = _names(body)[0], self._cache.epoch
+        reply = await self._partitions.ask(node, r.Lookup(node, name), expected=_MISSING)
         if reply.errno == errno.ESTALE and (request.pid, node) not in self._sent_back:
             self._sent_back.append((request.pid, node))
             return errno.ESTALE
         if reply.errno:
+            self._cache.forget((node, name))
+            self._sizes.tries_again(request.pid, node)  # a retry ends here, so the thread's next call is a new one
             return errno.ENOENT
-        inode = self._told(self._files.view(reply.inode))
-        return replies.entry(inode, valid=self._sizes.valid(inode))
+        return self._entry(node, name, self._told(self._files.view(reply.inode)), since)
 
     async def _make(
         self, request: Request, parent: int, name: bytes | None, mode: int, umask: int,
@@ -117,22 +158,26 @@ class FileRequests(Operations):
 
     async def _mknod(self, request: Request, node: int, body: memoryview) -> bytes:
         mode, device, umask, _ = abi.MKNOD_IN.unpack_from(body)
-        name = _names(body, abi.MKNOD_IN.size)[0]
-        return replies.entry(await self._make(request, node, name, mode, umask, device=device))
+        name, since = _names(body, abi.MKNOD_IN.size)[0], self._cache.epoch
+        return self._entry(node, name, await self._make(request, node, name, mode, umask, device=device), since)
 
     async def _mkdir(self, request: Request, node: int, body: memoryview) -> bytes:
         mode, umask = abi.MKDIR_IN.unpack_from(body)
-        name = _names(body, abi.MKDIR_IN.size)[0]
-        return replies.entry(await self._make(request, node, name, stat.S_IFDIR | stat.S_IMODE(mode), umask))
+        name, since = _names(body, abi.MKDIR_IN.size)[0], self._cache.epoch
+        inode = await self._make(request, node, name, stat.S_IFDIR | stat.S_IMODE(mode), umask)
+        return self._entry(node, name, inode, since)
 
     async def _symlink(self, request: Request, node: int, body: memoryview) -> bytes:
         name, target = _names(body)[:2]
-        return replies.entry(await self._make(request, node, name, stat.S_IFLNK | 0o777, 0, target=target))
+        since = self._cache.epoch
+        inode = await self._make(request, node, name, stat.S_IFLNK | 0o777, 0, target=target)
+        return self._entry(node, name, inode, since)
 
     async def _create(self, request: Request, node: int, body: memoryview) -> bytes:
         """Another mount may have made it since the kernel has looked. ESTALE lets the kernel look again."""
         flags, mode, umask, how = abi.CREATE_IN.unpack_from(body)
         name, or_open = _names(body, abi.CREATE_IN.size)[0], not flags & os.O_EXCL
+        since = self._cache.epoch
         try:
             inode = await self._make(request, node, name, mode, umask, or_open=or_open)
         except FileExistsError:
@@ -145,24 +190,29 @@ class FileRequests(Operations):
             cut = r.SetAttributes(inode.node, self._files.now(), size=0)
             inode = await self._files.alter(request.unique | _SECOND_COMMAND, cut)
             await self._follow(inode.node)
-        return await self._made_and_opened(request, inode, flags)
+        opened = await self._open_new(request, inode, flags)
+        return self._entry(node, name, inode, since) + opened
 
     async def _tmpfile(self, request: Request, node: int, body: memoryview) -> bytes:
         flags, mode, umask, _ = abi.CREATE_IN.unpack_from(body)
         inode = await self._make(request, node, None, mode, umask)
-        return await self._made_and_opened(request, inode, flags, links=1)  # the kernel takes that one away
+        opened = await self._open_new(request, inode, flags)
+        return replies.entry(inode, 0.0, 0.0, links=1) + opened  # the kernel takes that link away
 
-    async def _made_and_opened(self, request: Request, inode: Inode, flags: int, links: int = 0) -> bytes:
+    async def _open_new(self, request: Request, inode: Inode, flags: int) -> bytes:
         handle = self._files.opened(request.unique, inode, flags)
-        return replies.entry(inode, links) + await self._answer_open(inode.node, handle, flags, keep=False)
+        return await self._answer_open(inode.node, handle, flags, keep=False)
 
     async def _link(self, request: Request, node: int, body: memoryview) -> bytes:
-        command = r.Link(abi.LINK_IN.unpack_from(body)[0], node, _names(body, abi.LINK_IN.size)[0], self._files.now())
-        return replies.entry(self._told(await self._files.change(node, command, request.unique)))
+        linked, name, since = abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size)[0], self._cache.epoch
+        await self._check_path(request, linked)
+        inode = await self._files.change(node, r.Link(linked, node, name, self._files.now()), request.unique)
+        return self._entry(node, name, self._told(inode), since)
 
     async def _unlink(self, request: Request, node: int, body: memoryview, directory: bool = False) -> bytes:
         command = r.Remove(node, _names(body)[0], directory, self._files.now())
         await self._partitions.change(node, command, request.unique)
+        self._cache.forget((node, command.name))
         return b""
 
     async def _rmdir(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -180,7 +230,9 @@ class FileRequests(Operations):
             raise _error(errno.EINVAL)
         how = bool(flags & abi.RENAME_NOREPLACE), bool(flags & abi.RENAME_EXCHANGE)
         command = r.Rename(source, names[0], target, names[1], self._files.now(), *how)
+        self._cache.renaming((source, names[0]), (target, names[1]))
         await self._partitions.change(source, command, request.unique)
+        self._cache.renamed((source, names[0]), (target, names[1]), exchange=how[1])
         return b""
 
     async def _readlink(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -189,15 +241,18 @@ class FileRequests(Operations):
     async def _readdir(self, request: Request, node: int, body: memoryview, plus: bool = False) -> bytes:
         _, after, size = abi.IO_IN_START.unpack_from(body)
         limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), r.PAGE))
-        asked = self._files.clock.monotonic()
+        asked, since = self._files.clock.monotonic(), self._cache.epoch
         reply = await self._partitions.ask(node, r.List(node, min(after, LARGEST - 1), limit))
         assert reply.inode is not None
         dots = [(b".", _DOT, node, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
         found = [(each.name, each.position, each.inode.node, self._files.view(each.inode)) for each in reply.entries]
         for *_, inode in found if plus else ():
             self._sizes.told(inode)
-        self._listed.learn((inode for *_, inode in found), asked)
-        return replies.listing([*dots, *found], size, plus=plus, valid=self._sizes.valid)
+        if since == self._cache.epoch:
+            self._listed.learn((inode for *_, inode in found), asked)
+        return replies.listing(
+            [*dots, *found], size, plus=plus, encode=lambda name, inode: self._entry(node, name, inode, since)
+        )
 
     async def _readdirplus(self, request: Request, node: int, body: memoryview) -> bytes:
         return await self._readdir(request, node, body, plus=True)
@@ -205,11 +260,18 @@ class FileRequests(Operations):
     # ---- attributes
 
     async def _getattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        since = self._cache.epoch
         inode = self._told(await self._files.ask(node, r.GetInode(node)))
-        return replies.attributes(inode, self._sizes.valid(inode))
+        return replies.attributes(inode, self._attribute_timeout(inode, since))
 
     async def _setattr(self, request: Request, node: int, body: memoryview) -> bytes:
         valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
+        since = self._cache.epoch
+        # The kernel does not retry fchmod(2) and the like after ESTALE, and they look like changes by path. So only
+        # truncate(2) and changes of regular files that are not open here can be checked.
+        is_closed_file = node not in self._files.handles.of and self._sizes.believed(node) is not None
+        if not valid & _BY_HANDLE and (valid & _SIZE or is_closed_file):
+            await self._check_path(request, node)
         if self.granted & _KILLPRIV:
             await privileges.before_setattr(self._files, node, valid, request.uid)
         now = self._files.now()
@@ -227,7 +289,7 @@ class FileRequests(Operations):
         self._files.refuse_replaced(inode)
         if command.size is not None:
             await self._follow(node)
-        return replies.attributes(self._told(inode))
+        return replies.attributes(self._told(inode), self._attribute_timeout(inode, since))
 
     async def _getxattr(self, request: Request, node: int, body: memoryview) -> bytes | int:
         name = _xattr_name(body, abi.XATTR_SIZE.size)
@@ -265,8 +327,9 @@ class FileRequests(Operations):
         self._listed.forget(node)  # close-to-open
         again = self._sizes.tries_again(request.pid, node) or request.repeated
         believed = None if again else self._sizes.believed(node)
+        check = None if again else self._check_opened
         try:
-            handle, keep = await self._files.open(request.unique, node, flags, believed)
+            handle, keep = await self._files.open(request.unique, node, flags, believed, check=check)
         except OSError as error:
             if error.errno == errno.ESTALE and not again:
                 self._sizes.refused(request.pid, node)
@@ -295,6 +358,8 @@ class FileRequests(Operations):
             await self._files.write(request.unique, inode, offset, data, flags, handle)
         if passed:
             await self._follow(inode)
+        if not request.write_flags & abi.WRITE_CACHE:
+            await self._files.invalidate_after_write(inode, handle)
         self._sizes.written(inode, offset + len(data))
         return len(data)
 
@@ -360,9 +425,16 @@ class FileRequests(Operations):
         if kind == fcntl.F_UNLCK:
             await to_its_end(self._locking.give_up(node, lock))
         else:
-            await (self._locking.wait_for if wait else self._locking.take)(node, handle, lock)
-            await to_its_end(self._follow(node))  # EINTR would say that it has no lock
+            await (self._locking.wait_for if wait else self._locking.take_soon)(node, handle, lock)
+            await to_its_end(self._refresh_after_lock(node))  # EINTR would say that it has no lock
         return b""
+
+    async def _refresh_after_lock(self, node: int) -> None:
+        """Expire all cached names and attributes, because a lock on one file may protect any other."""
+        self._listed.clear()
+        self._files.kernel.invalidate_attributes(node)
+        await self._cache.expire(can_expire_names=bool(self.granted & _EXPIRE_ONLY))
+        await self._follow(node)
 
     async def _setlkw(self, request: Request, node: int, body: memoryview) -> bytes:
         return await self._setlk(request, node, body, wait=True)
@@ -406,7 +478,7 @@ def _opened(handle: int, flags: int, *, keep: bool) -> bytes:
     Appends bypass it because only the metaserver knows where they land. O_DIRECT handles are marked too: otherwise,
     after a failed extending write, the kernel truncates the file to the size it has cached, which may be out of date.
     """
-    how = (_KEEP_CACHE if keep else 0) | (_DIRECT_IO if flags & (os.O_APPEND | os.O_DIRECT) else 0)
+    how = (_KEEP_CACHE if keep else 0) | (_DIRECT_IO if bypasses_cache(flags) else 0)
     return abi.OPEN_OUT.pack(handle, how, 0)
 
 

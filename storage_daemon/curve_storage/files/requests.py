@@ -383,6 +383,12 @@ class GetLock(Request, tag=70):
     lock: Lock
 
 
+class ListLocks(Request, tag=80):
+    """Return all locks that are held on a file."""
+
+    node: Number
+
+
 class GetUsage(Request, tag=71):
     """Of the file system, or what there is room for at `node`."""
 
@@ -487,6 +493,7 @@ class Reply(msgspec.Struct, omit_defaults=True):
     nodes: list[int] = []
     garbage: list[Garbage] = []
     lock: Lock | None = None
+    locks: list[Lock] = []
     usage: Usage | None = None
     trees: list[Tree] = []
     xattrs: dict[bytes, bytes] = {}
@@ -503,7 +510,7 @@ Command = (
 )  # fmt: skip
 Query = (
     Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores | GetTree | ListTrees
-    | Export | GetEntry | GetEntries | Recall | Watch
+    | Export | GetEntry | GetEntries | Recall | Watch | ListLocks
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -91,8 +91,10 @@ class Init(IntFlag):
     HANDLE_KILLPRIV_V2 = 1 << 28
     SETXATTR_EXT = 1 << 29
     INIT_EXT = 1 << 30
+    HAS_EXPIRE_ONLY = 1 << 35
     DIRECT_IO_ALLOW_MMAP = 1 << 36
     PASSTHROUGH = 1 << 37
+    NO_EXPORT_SUPPORT = 1 << 38
     HAS_RESEND = 1 << 39
 
 
@@ -182,6 +184,8 @@ LK_OUT: Final = Struct("<QQII")  # start, end, type, pid
 LSEEK_IN: Final = Struct("<QqII")  # fh, offset, whence, padding
 LSEEK_OUT: Final = Struct("<Q")
 DIRENT: Final = Struct("<QQII")  # ino, offset of the next entry, name length, type; the name, padded to 8 bytes
+EXPIRE_ONLY: Final = 1
+EXPIRE_ENTRY: Final = Struct("<QII")  # parent, length of the name, flags
 NOTIFY_INVAL_INODE: Final = Struct("<Qqq")  # ino, offset (negative: attributes only), length
 BACKING_MAP: Final = Struct("<iIQ")  # descriptor, flags, padding
 BACKING_ID: Final = Struct("<I")

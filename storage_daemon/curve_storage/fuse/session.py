@@ -152,6 +152,19 @@ class Session:
         """The data go, too. Only from another thread: it waits for reads and writes that this one has to answer."""
         self._invalidate(inode, 0)
 
+    def expire_names(self, names: list[tuple[int, bytes]]) -> None:
+        """Make the kernel look these names up again. Each is a directory and a name in it. Needs HAS_EXPIRE_ONLY.
+
+        Call it only from another thread: it waits for directory locks, whose holders wait for replies.
+        """
+        for parent, name in names:
+            body = abi.EXPIRE_ENTRY.pack(parent, len(name), abi.EXPIRE_ONLY) + name + b"\0"
+            head = _out_header(abi.OUT_HEADER.size + len(body), abi.Notify.INVAL_ENTRY, 0)
+            try:
+                os.writev(self._fd, (head, body))
+            except FileNotFoundError:  # the kernel has already dropped the name
+                continue
+
     @property
     def settled(self) -> bool:
         """Nothing that a process before this one has read is unanswered: the kernel repeats those first."""

@@ -52,6 +52,11 @@ def _meet(one: Lock, other: Lock) -> bool:
     return overlap and (one.exclusive or other.exclusive) and not _same_owner(one, other)
 
 
+def held(partition: Partition, node: int) -> list[Lock]:
+    """Return the locks of a file, except those of expired sessions, which block nobody."""
+    return [lock for lock in _load(partition, node).held if sessions.alive(partition, lock.session)]
+
+
 def in_the_way(partition: Partition, node: int, wanted: Lock) -> Lock | None:
     meeting = (lock for lock in _load(partition, node).held if _meet(lock, wanted))
     return next((lock for lock in meeting if sessions.alive(partition, lock.session)), None)

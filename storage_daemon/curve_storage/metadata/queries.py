@@ -64,6 +64,8 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
             return Reply(more=query.lease in partition.state.leases)
         case r.GetLock():
             return Reply(lock=locks.in_the_way(partition, query.node, query.lock))
+        case r.ListLocks():
+            return Reply(locks=locks.held(partition, query.node))
         case r.GetUsage():
             return Reply(usage=trees.room(partition, query.node) if query.node else partition.state.usage)
         case r.GetTree():

@@ -24,6 +24,12 @@ class FileCacheConfig(ConfigModel):
         default="unwritable",
         description="Which cached files the kernel reads by itself; unwritable: by their mode, or in a read-only mount",
     )
+    entry_timeout: float = Field(
+        default=1.0, ge=0, le=1, description="Seconds for which the kernel caches a file name, from 0 to 1"
+    )
+    attribute_timeout: float = Field(
+        default=1.0, ge=0, le=1, description="Seconds for which the kernel caches a file's attributes, from 0 to 1"
+    )
 
 
 class VolumeHostConfig(ConfigModel):

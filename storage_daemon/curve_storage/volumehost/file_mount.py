@@ -131,6 +131,7 @@ class FileMount(Served):
             f"--filesystem={state.filesystem}", f"--mount={state.id}", f"--path={state.path}",
             f"--folder={self._folder}", f"--generation={state.generation}", f"--caches={self._config.caches}",
             f"--cache-size={cache.size}", f"--cache-free={cache.free}", f"--passthrough={cache.passthrough}",
+            f"--entry-timeout={cache.entry_timeout}", f"--attribute-timeout={cache.attribute_timeout}",
         ]  # fmt: skip
         return state.generation, arguments + ["--read-only"] * state.read_only + [
             "--in-step"

@@ -15,6 +15,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.client.files.cache import Limits
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.filemount.kernel_cache import Timeouts
 from curve_storage.filemount.mount import LostMount, Mount
 from curve_storage.filemount.passthrough import Policy
 from curve_storage.filemount.requests import FileRequests
@@ -72,6 +73,7 @@ class FilesystemProcess(Serving):
                     limits,
                     given.passthrough,
                     in_step=given.in_step,
+                    timeouts=Timeouts(given.entry_timeout, given.attribute_timeout),
                 )
             except (FailedPrecondition, InvalidArgument) as error:
                 if not self._arguments.takeover:
@@ -148,6 +150,8 @@ def main() -> None:
     parser.add_argument("--generation", type=int, required=True, help="higher than that of every process before")
     parser.add_argument("--cache-size", type=int, default=0, help="bytes of contents that are kept in the folder")
     parser.add_argument("--cache-free", type=float, default=0.0, help="share of its disk that they leave free")
+    parser.add_argument("--entry-timeout", type=float, default=1.0, help="seconds for which names are cached")
+    parser.add_argument("--attribute-timeout", type=float, default=1.0, help="seconds for which attributes are cached")
     parser.add_argument("--passthrough", choices=get_args(Policy), default="never", help="for which cached files")
     arguments = parser.parse_args(serving.command_line(lambda: None))
     serving.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))

@@ -36,7 +36,7 @@ def process(folder: Path, *, descriptor: int = -1, standby: bool = False) -> Any
     arguments: Any = SimpleNamespace(
         filesystem="shared", path="/mnt", facts="", control=folder / "control", folder=folder, descriptor=descriptor,
         standby=standby, takeover=standby, in_step=False, cache_size=0, cache_free=0, passthrough="never",
-        caches=folder / "caches",
+        caches=folder / "caches", entry_timeout=1.0, attribute_timeout=1.0,
     )  # fmt: skip
     return FilesystemProcess(arguments)
 

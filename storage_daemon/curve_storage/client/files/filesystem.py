@@ -17,7 +17,7 @@ import asyncio
 import errno
 import os
 from collections import OrderedDict
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -41,6 +41,8 @@ T = TypeVar("T")
 _REMEMBERED: Final = 16384
 """Files of which something is known after they were closed."""
 _IN_STEP: Final = os.O_DSYNC | os.O_DIRECT
+_UNCACHED: Final = 1 << 62
+"""Set in a handle that bypasses the page cache. It keeps doing so if fcntl(2) changes the flags of the open file."""
 _CAPABILITY: Final = b"security.capability"
 _NO_XATTR: Final = (errno.ENODATA,)
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
@@ -55,9 +57,16 @@ class Kernel(Protocol):
 
     def invalidate_pages(self, inode: int) -> None: ...
 
+    def expire_names(self, names: list[tuple[int, bytes]]) -> None: ...
+
 
 def may_write(handle: int) -> bool:
     return bool(handle & 1)
+
+
+def bypasses_cache(flags: int) -> bool:
+    """Return whether a file that is opened with these flags gets FOPEN_DIRECT_IO."""
+    return bool(flags & (os.O_APPEND | os.O_DIRECT))
 
 
 class Use:
@@ -161,9 +170,17 @@ class Filesystem:
 
     # ---- open files
 
-    async def open(self, unique: int, node: int, flags: int, believed: int | None = None) -> tuple[int, bool]:
-        """The handle, and whether the kernel may keep its pages. believed: the size that the kernel knows."""
+    async def open(
+        self, unique: int, node: int, flags: int, believed: int | None = None,
+        *, check: Callable[[Inode], Awaitable[None]] | None = None,
+    ) -> tuple[int, bool]:  # fmt: skip
+        """The handle, and whether the kernel may keep its pages. believed: the size that the kernel knows.
+
+        `check` is called with the current inode, and can refuse the open by raising OSError.
+        """
         inode = await self.ask(node, r.GetInode(node))
+        if check is not None:
+            await check(inode)
         self.refuse_replaced(inode)
         if believed is not None and believed < inode.size:
             self.kernel.invalidate_attributes(node)
@@ -176,7 +193,7 @@ class Filesystem:
 
     def opened(self, unique: int, inode: Inode, flags: int) -> int:
         """The handle: the same when the request is repeated."""
-        handle = unique << 1 | (flags & os.O_ACCMODE != os.O_RDONLY)
+        handle = unique << 1 | (flags & os.O_ACCMODE != os.O_RDONLY) | (_UNCACHED if bypasses_cache(flags) else 0)
         self.handles.opened(inode.node, handle)
         file = self._file(inode.node)
         if not file.stages:  # else it is a view
@@ -359,6 +376,21 @@ class Filesystem:
                 await self.partitions.change(node, r.CloseUnlinked(node))
             except (OSError, CurveError) as error:
                 _log.warning("cannot free the quota of a closed, unlinked file", node=node, reason=str(error))
+
+    async def invalidate_after_write(self, node: int, handle: int) -> None:
+        """Drop the cached pages that a write through this handle has bypassed. Call it before replying to the write.
+
+        The kernel pads the last page of a file with zeros. The reply raises the file size, so readers would get that
+        padding as content. Writes through other handles keep a page locked, so invalidating there would deadlock.
+        """
+        if handle & _UNCACHED:
+            self._cached.pop(node, None)
+            if any(not other & _UNCACHED for other in self.handles.of.get(node, ())):
+                await asyncio.get_running_loop().run_in_executor(self._dropping, self.kernel.invalidate_pages, node)
+
+    async def expire_names(self, names: list[tuple[int, bytes]]) -> None:
+        """Make the kernel look these names up again before it uses them."""
+        await asyncio.get_running_loop().run_in_executor(self._dropping, self.kernel.expire_names, names)
 
     async def take_news(self, inode: Inode | None) -> None:
         """After a lock was taken: what others wrote under it is read here."""

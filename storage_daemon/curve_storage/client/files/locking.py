@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.retry import Backoff
@@ -15,6 +15,8 @@ from curve_storage.files.model import Lock
 from curve_storage.files.requests import CloseLocks, GetLock, SetLock
 
 T = TypeVar("T")
+_RELEASE_DELAYS: Final = [0.005, 0.02, 0.075]
+"""Seconds between the attempts of a non-blocking flock(2)."""
 
 
 async def to_its_end(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
@@ -39,6 +41,9 @@ class Locking:
         self.session = filesystem.partitions.session
 
     async def in_the_way(self, node: int, wanted: Lock) -> Lock | None:
+        with self._filesystem.using(node) as file:
+            async with file.releasing:  # close(2) returns before the kernel's RELEASE request has been handled
+                pass
         return (await self._partitions.ask(node, GetLock(node, wanted))).lock
 
     async def take(self, node: int, handle: int, lock: Lock) -> None:
@@ -49,6 +54,17 @@ class Locking:
         reply = await self._partitions.change(node, SetLock(node, lock))
         await self._note(node, handle, lock)  # a close by another thread may have taken the first note away
         await self._filesystem.take_news(reply.inode)
+
+    async def take_soon(self, node: int, handle: int, lock: Lock) -> None:
+        """Take a lock without blocking. Raises EAGAIN if another owner holds it.
+
+        A flock(2) lock is retried briefly, because the holder's mount releases it only after close(2) has returned.
+        """
+        for delay in _RELEASE_DELAYS if lock.whole else []:
+            with suppress(BlockingIOError):
+                return await self.take(node, handle, lock)
+            await asyncio.sleep(delay)
+        await self.take(node, handle, lock)
 
     async def _note(self, node: int, handle: int, lock: Lock) -> None:
         with self._filesystem.using(node) as file:
