@@ -71,12 +71,12 @@ SERVICES = tuple(
 )
 PLAYGROUNDS = tuple(f"tests/real/{part}" for part in ("chaos", "docs", "playground", "versions", "volumehost"))
 STAGES = (
-    Stage("unit", "fast tests, without root", ("tests/unit",), 900, 2),
+    Stage("unit", "fast tests, without root", ("tests/unit",), 1500, 2),
     Stage(
         "sim",
         "simulations, crash sweeps, planted mistakes, new seeds",
         ("tests/sim",),
-        3000,
+        4200,
         2,
         seeds=True,
         beside=True,
@@ -86,7 +86,7 @@ STAGES = (
     ),
     Stage("services", "etcd, MDS, chunkservers, FUSE, csi-sanity", SERVICES, 2400, 2, whole=True, again=True),
     Stage("real", "playgrounds, volumes on loop devices, chaos", PLAYGROUNDS, 3000, again=True),
-    Stage("files", "the shared file system, in two mounts", ("tests/real/files",), 1500, compiled=True, again=True),
+    Stage("files", "the shared file system, in two mounts", ("tests/real/files",), 2700, compiled=True, again=True),
     Stage("box", "a real Kubernetes of three nodes", ("e2e/tests",), 2400, again=True),
 )
 

@@ -55,9 +55,9 @@ class Turn:
         """Whether the change is one of the test file, of what it shares with its neighbours, of the product's part
         that its folder is named after (`curve_storage/fuse` for `tests/real/fuse`), or of what its mark has named.
 
-        For a large change, only the first of these counts."""
+        A large change runs nothing out of turn."""
         if len(self.changed) > LARGE_CHANGE:
-            return test in self.changed
+            return False
         folder = PurePosixPath(test).parent
         for name in self.changed:
             file = PurePosixPath(name)

@@ -9,7 +9,7 @@ one of a newer writer did, nor after the volume was attached anew.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from struct import Struct
 from typing import Any
@@ -74,9 +74,9 @@ class History:
     def _time(self) -> float:
         return float(self.world.scheduler.time)
 
-    def longest_wait(self, since: float) -> tuple[float, str]:
+    def longest_wait(self, since: float, counts: Callable[[Operation], bool] = lambda _: True) -> tuple[float, str]:
         """Seconds, and what waited, from that time on; of the present holder's operations those without an answer, too.
-        Others may have been refused."""
+        Others may have been refused. Only operations for which `counts` is true are considered."""
         now = self._time()
         waits = [(min(seconds, end - since), operation) for end, seconds, operation in self._waits if end > since]
         waits += [
@@ -84,7 +84,7 @@ class History:
             for operation in self._open.values()
             if operation.writer[0] >= self.fences.get(operation.units[0][0], 0)
         ]
-        longest = max(waits, key=lambda wait: wait[0], default=None)
+        longest = max((wait for wait in waits if counts(wait[1])), key=lambda wait: wait[0], default=None)
         return (0.0, "nothing") if longest is None else (longest[0], f"#{longest[1].number} {longest[1].what}")
 
     def begin(

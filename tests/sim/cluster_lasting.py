@@ -5,10 +5,12 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from cluster_checker import History
+from cluster_checker import History, Operation
 from cluster_draw import LASTING, drawn
-from cluster_workload import Director
+from cluster_workload import PER_CHUNK, Director
 from cluster_world import SMALL_FILES, StorageMachine, World
+
+from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
 LONGEST = 10.0
 """Seconds that a read or write may wait."""
@@ -40,6 +42,11 @@ class LastingFault:
         self.name = ""
         self.began = float("inf")
         self.over = False
+        self._disks_full = False
+        self._lost: set[int] = set()
+        """The IDs of the chunkservers that `lost_majority` has stopped."""
+        self._excused: set[int] = set()
+        """The IDs of the copysets whose I/O may wait during `lost_majority`."""
 
     def begin(self, focus: str) -> None:
         self.name = focus or self.rng.choice([kind for kind in self.kinds if drawn(kind)])
@@ -55,15 +62,44 @@ class LastingFault:
     def judge(self) -> None:
         """And ends it, but for a wrong clock."""
         self.over = True
-        if self.name == "lost majority":  # test_lost_majority.py bounds the waits of the healthy copysets
-            return
-        waited, operation = self.history.longest_wait(self.began)
+        lost_majority = self.name == "lost majority"
+        waited, operation = self.history.longest_wait(self.began, self._is_healthy if lost_majority else lambda _: True)
         if waited > LONGEST:
             self.world.fail(f"{self.name}: {operation} waited {waited:.1f} s")
+        if lost_majority:  # an attachment fences every copyset of its volume, so it may wait
+            return
         director, now = self.director, self.world.scheduler.time
         attached = max(director.longest_attachment, now - (now if director.attaching is None else director.attaching))
         if attached > LONGEST_ATTACHMENT:
             self.world.fail(f"{self.name}: a volume was attached after {attached:.1f} s")
+
+    def _is_healthy(self, operation: Operation) -> bool:
+        """Return whether the operation is from the volume's current writer and needs only copysets that can commit."""
+        tables = self.world.term().core.tables
+        name = operation.units[0][0]
+        entry = next((entry for entry in tables.entries.values() if tables.path(entry) == name), None)
+        if entry is None or entry.epoch != operation.writer[0]:
+            return False
+        for _, block, _ in operation.units:
+            index, chunk = divmod(block // PER_CHUNK, SEGMENT_SIZE // CHUNK_SIZE)
+            segment = tables.segments.get(entry.id, {}).get(index)
+            if segment is None or segment.copyset_ids()[chunk] in self._excused:
+                return False
+        return True
+
+    def _excuse_copysets(self) -> None:
+        """Record the copysets in which no majority can store entries.
+
+        On a full file system, a full log counts as unable to store: at feature level 1 that is a documented limit of
+        the product. `_watch_logs` limits how long a log may be full in all other cases.
+        """
+        hosts = [each.host for each in self.world.chunkservers if each.serving]
+        unable = self._lost | {host.node_id for host in hosts if host.engine.log.stalled and self._disks_full}
+        for host in hosts:
+            for status in host.statuses():
+                for voters in (status.membership.voters, status.membership.outgoing):
+                    if voters and 2 * len(set(voters) - unable) <= len(voters):
+                        self._excused.add(status.group & 0xFFFFFFFF)
 
     # --- kinds -------------------------------------------------------------------------------------------------------
 
@@ -129,8 +165,10 @@ class LastingFault:
             return
         for machine in awaited or self.rng.sample(self.world.chunkservers, 2):
             self._note(f"{machine.process.name} is away")
+            self._lost.add(machine.host.node_id)
             self.world.kill(machine.process, power=True)
         if self.rng.random() < 0.5:
+            self._disks_full = True
             self._note("no file system has room for another file of the log")
             for machine in self.world.chunkservers:
                 machine.disk.room = SMALL_FILES
@@ -151,6 +189,7 @@ class LastingFault:
     def _watch_logs(self, full_since: dict[str, float]) -> None:
         if self.over:
             return
+        self._excuse_copysets()
         now = self.world.scheduler.time
         full = [each.process.name for each in self.world.chunkservers if each.log_is_stuck()]
         full_since = {name: full_since.get(name, now) for name in full}

@@ -1,7 +1,7 @@
 """Known mistakes, each planted alone, and the check that must find it. docs/durability.md has the same list.
 
 A mutation patches the product for one test; `checked by` names the check whose failure is expected. Without a mutation
-the same checks pass with the same budget (test_mutations.py).
+the same checks pass (test_mutations.py).
 """
 
 from __future__ import annotations

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import cluster_simulation
 import pytest
-from cluster_lasting import LONGEST
-from cluster_world import World
+from cluster_lasting import LONGEST, LastingFault
+from cluster_world import Violation, World
 from steady_load import CHUNKS, write_waits
 
 SECONDS = 25.0
@@ -28,3 +29,11 @@ def test_healthy_copysets_serve_writes_while_others_have_no_majority() -> None:
     waits = write_waits(lose_two_members_of_the_first_chunk, seconds=SECONDS, servers=5)[:CHUNKS]
     assert any(has_majority)
     assert [wait <= LONGEST for wait in waits] == has_majority, waits
+
+
+@pytest.mark.timeout(600)
+def test_simulation_reports_a_long_wait_of_a_copyset_that_counts_as_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LastingFault, "_excuse_copysets", lambda self: None)
+    with pytest.raises(Violation, match=r"lost majority: #.* waited"):
+        for seed in range(1, 9):
+            cluster_simulation.run(seed, 300, "lost majority")

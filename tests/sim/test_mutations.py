@@ -18,6 +18,9 @@ LIVES = 600
 CLUSTER_LIVES = 16
 CLUSTER_EVENTS = 300
 FILE_LIVES = 16
+MUTATION_LIVES = 48
+"""Seeds of clusters and file systems that a mutation gets. The first detection ends the test, so the later seeds cost
+time only when a change of the code has altered the course of the earlier ones."""
 LOG_SEEDS = (2, 5, 6)
 COPYSET_SEEDS = (1, 2, 3, 4)
 STEPS = 40
@@ -26,8 +29,8 @@ UNFIT = ("TypeError", "AttributeError", "NameError")
 """What a plant raises by itself when the product has changed: such a failure is nothing that a check has found."""
 
 
-def check(kind: str, focus: str = "") -> None:
-    """Raises when something is wrong."""
+def check(kind: str, focus: str = "", lives: int = 0) -> None:
+    """Raises when something is wrong. `lives` overrides the number of seeds of clusters and file systems."""
     if kind == GROUPS:
         for seed in range(1, 1 + LIVES):
             consensus_cluster.run(seed)
@@ -35,10 +38,10 @@ def check(kind: str, focus: str = "") -> None:
         for seed in LOG_SEEDS:
             test_log_crash_sweep.sweep(seed, 25)
     elif kind == CLUSTERS:
-        for seed in range(1, 1 + CLUSTER_LIVES):
+        for seed in range(1, 1 + (lives or CLUSTER_LIVES)):
             cluster_simulation.run(seed, CLUSTER_EVENTS, focus)
     elif kind == FILES:
-        for seed in range(1, 1 + FILE_LIVES):
+        for seed in range(1, 1 + (lives or FILE_LIVES)):
             files_simulation.run(seed, focus=focus)
     elif kind == LASTING:
         test_lasting_faults.test_io_goes_on_soon(focus)  # runs without a mistake, too, as a test of its own
@@ -65,7 +68,7 @@ def in_turn(planted: Mutation) -> Any:
 def test_a_planted_mistake_is_found(planted: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
     planted.plant(monkeypatch)
     try:
-        check(planted.check, planted.focus)
+        check(planted.check, planted.focus, MUTATION_LIVES)
     except Exception as found:
         said = f"{type(found).__name__}: {found}"
         print(f"{planted.name}: {said[:300]}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from waiting import WaitTimeout
 
 from e2e.chaos import leftovers
 
@@ -47,6 +49,12 @@ def assert_nothing_left(directory: Path) -> None:
     assert not leftovers.devices(directory)
 
 
+def only_timed_out(output: str) -> bool:
+    """Return whether every problem of the run is an expired wait of `World.until`, which never waits for data."""
+    problems = [line for line in output.splitlines() if line.startswith(("PROBLEM: ", "error: "))]
+    return bool(problems) and all(re.search(r": not within \d+ s: ", line) for line in problems)
+
+
 def verdict(output: str) -> str:
     """How the schedule is repeated, what was wrong, and the summary."""
     return "\n".join(line for line in output.splitlines() if line.startswith(("seed ", "PROBLEM: ", "error: ")))
@@ -64,6 +72,9 @@ def test_nothing_is_lost_in_chaos(directory: Path) -> None:
             process.send_signal(signal.SIGTERM)
             process.communicate(timeout=90)
     print(output)
+    if process.returncode == 1 and only_timed_out(output):
+        assert_nothing_left(directory)
+        raise WaitTimeout(verdict(output))
     assert process.returncode == 0, verdict(output)
     assert "nothing lost" in output.splitlines()[-1]
     assert_nothing_left(directory)

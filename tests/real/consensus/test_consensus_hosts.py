@@ -14,7 +14,9 @@ from consensus_hosts import GROUP, SMALL, Cluster, until
 
 from curve_storage.consensus.api import CheckpointPace, Membership, Role
 from curve_storage.consensus.config import ConsensusConfig, LogConfig, RaftConfig
-from curve_storage.errors import DiskFailed, NotLeader, Overloaded, Unavailable
+from curve_storage.consensus.entry import pack_membership
+from curve_storage.consensus.snapshot_send import Begin
+from curve_storage.errors import Aborted, DiskFailed, NotLeader, Overloaded, Unavailable
 
 
 @pytest.fixture
@@ -413,3 +415,28 @@ async def test_damaged_replica_is_named_and_rebuilt_from_its_peers(cluster: Clus
     await until(lambda: leader.status().membership == Membership(voters=(1, 2, 3), epoch=3), "its return")
     await cluster.propose(b"end")
     await all_equal(cluster, (1, 2, 3), "end")
+
+
+async def test_full_log_admits_one_command_so_that_a_hung_disk_is_noticed(cluster: Cluster) -> None:
+    await cluster.start(1, 2, 3)
+    await cluster.propose(b"one")
+    host = (await cluster.wait_leader()).live
+    host.engine.log.hold()
+    assert host.engine.log.stalled
+    first, second = host.propose(GROUP, b"first", b""), host.propose(GROUP, b"second", b"")
+    host.engine.log.let_go()
+    assert not first.done()
+    assert isinstance(second.exception(), Overloaded)
+    await asyncio.gather(first, return_exceptions=True)
+
+
+async def test_leader_refuses_a_snapshot_of_a_later_term_until_it_has_stepped_down(cluster: Cluster) -> None:
+    await cluster.start(1, 2, 3)
+    await cluster.propose(b"one")
+    leader = await cluster.wait_leader()
+    status, host = leader.status(), leader.live
+    index, term = status.last_index + 100, status.term + 1
+    begin = Begin(GROUP, leader.number % 3 + 1, leader.number, 1, index, term, pack_membership(status.membership))
+    with pytest.raises(Aborted, match="leads an earlier term"):
+        await host._receiver._begin(begin)
+    assert not host.engine.begin_install(host.engine.group(GROUP), index, term, status.membership, lambda: None)

@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from waiting import WaitTimeout
+
 from curve_storage.cli.connect import volume_host
 from curve_storage.cli.playground import Playground, PlaygroundOptions
 from curve_storage.cli.playground.processes import identity, kill
@@ -29,12 +31,19 @@ KEYS = {"AWS_ACCESS_KEY_ID": "tester", "AWS_SECRET_ACCESS_KEY": "not-so-secret"}
 METASERVERS = ("metaserver1", "metaserver2", "metaserver3")
 
 
-def until(condition: Callable[[], Any], seconds: float = PATIENCE) -> Any:
+def until(condition: Callable[[], Any], seconds: float = PATIENCE, error: type[Exception] = WaitTimeout) -> Any:
+    """Wait for a process or mount to reach a state, and return the condition's value."""
     deadline = time.monotonic() + seconds
     while not (found := condition()):
-        assert time.monotonic() < deadline, f"not within {seconds:g} s"
+        if time.monotonic() >= deadline:
+            raise error(f"not within {seconds:g} s")
         time.sleep(0.05)
     return found
+
+
+def until_data(condition: Callable[[], Any], seconds: float = PATIENCE) -> Any:
+    """Wait for the contents or attributes of files. Unlike with `until`, a test that fails here is not retried."""
+    return until(condition, seconds, AssertionError)
 
 
 @dataclass(frozen=True)

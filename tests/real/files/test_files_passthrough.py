@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from files_cluster import Files, Mounted, until
+from files_cluster import Files, Mounted, until, until_data
 
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import MiB
@@ -183,7 +183,7 @@ def test_a_reader_gets_changes_of_others_with_a_lock_and_soon_without(cached: Ca
             fcntl.flock(reader, fcntl.LOCK_UN)
         os.pwrite(writer, b"tail", len(DATA))
         os.fsync(writer)
-        assert until(lambda: os.pread(reader, 100, len(DATA))) == b"tail"
+        assert until_data(lambda: os.pread(reader, 100, len(DATA))) == b"tail"
 
 
 def test_who_could_map_it_for_writing_waits_for_the_readers_or_is_refused(cached: Cached) -> None:

@@ -20,7 +20,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
-from files_cluster import until
+from files_cluster import until, until_data
 
 from curve_storage.files.model import CHUNK
 from curve_storage.units import GiB, MiB
@@ -146,7 +146,7 @@ def test_a_change_by_name_reaches_the_file_that_has_replaced_another(here: Path,
         (here / "new").rename(here / "file")
         before = (here / "file").stat().st_ctime_ns
         change(there / "file")
-        until(lambda before=before: (here / "file").stat().st_ctime_ns > before, 10)  # type: ignore[misc]
+        until_data(lambda before=before: (here / "file").stat().st_ctime_ns > before, 10)  # type: ignore[misc]
     with opened(here / "file") as file:
         (here / "file").unlink()
         os.fchmod(file, 0o400)

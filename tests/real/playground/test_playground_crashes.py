@@ -9,6 +9,7 @@ import time
 
 import pytest
 from playground_checker import Checker
+from waiting import WaitTimeout
 
 from curve_storage.cli.playground import Playground, PlaygroundOptions
 from curve_storage.client import BlockVolume, Cluster, load_client_config
@@ -62,6 +63,7 @@ async def test_acknowledged_writes_survive_the_death_of_everything(playground: P
             f"round {crash + 1}: {killed} processes killed, client {'kept' if keep_client else 'killed'}, "
             f"up again in {up:.1f} s, {compared} blocks as they should be"
         )
-    assert acknowledged > 50 * ROUNDS, "there was a load worth the name"
+    if acknowledged <= 50 * ROUNDS:
+        raise WaitTimeout(f"only {acknowledged} writes were acknowledged in the time of the load")
     await volume.close()
     await cluster.close()

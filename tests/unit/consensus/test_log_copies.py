@@ -230,3 +230,25 @@ def test_others_wait_while_copies_need_the_room(tmp_path: Path) -> None:
     assert log.groups[BUSY].last_index > before
     log.groups[BUSY].released = before
     assert len(log.collect()[0]) >= 3, "there is room again"
+
+
+@pytest.mark.parametrize(("copied", "replaced"), [(60, 59), (60, 60), (60, 61), (99, 100)])
+def test_entries_before_a_truncation_survive_when_the_same_batch_ends_their_copying(
+    copied: int, replaced: int, tmp_path: Path
+) -> None:
+    log = begun(tmp_path)
+    still = log.groups[STILL]
+    copying = log.begin_copying(still)
+    assert copying is not None
+    while step(log, copying, copied):
+        pass
+    assert log.end_copying(copying)
+    log.save(still, HardState(4, 1), [Entry(replaced, 4, COMMAND, b"new")], None)
+    commit(log)
+    expected = [entry.header for entry in still.read(9, replaced, 1 << 30)]
+    put(log, BUSY, 100)
+    released(log)
+    log.close()
+    log = opened(tmp_path, LARGE)
+    assert not log.damage and not log.groups[STILL].corrupt
+    assert [entry.header for entry in log.groups[STILL].read(9, replaced, 1 << 30)] == expected

@@ -235,10 +235,10 @@ def test_every_seed_is_drawn_with_all(monkeypatch: pytest.MonkeyPatch) -> None:
     assert outcome.left == 5 * (suite.new_seeds.COUNT - suite.new_seeds.IN_TURN) > 0
 
 
-def test_large_change_runs_only_changed_test_files_out_of_turn() -> None:
+def test_large_change_runs_nothing_out_of_turn() -> None:
     product = tuple(f"storage_daemon/curve_storage/fuse/{number}.py" for number in range(turns.LARGE_CHANGE))
     changed, unchanged = "tests/real/fuse/test_a.py", "tests/real/fuse/test_b.py"
     assert turns.Turn(0, product).touches(unchanged)
     large = turns.Turn(0, (*product, changed))
-    assert large.touches(changed)
+    assert not large.touches(changed)
     assert not large.touches(unchanged, ["storage_daemon"])
