@@ -19,6 +19,8 @@ from cluster_disk import MOUNTS, PAGE, Directory, File, SimPath, close
 from cluster_loop import RUNNING, OneThread
 from cluster_os import SimOs
 from cluster_patches import simulated
+from files_store import RecordedRemoteStore
+from object_servers import patch_servers
 
 from curve_storage.client.files import behind, cache, cached_file, grant, lease, lease_policy
 from curve_storage.consensus.api import CheckpointPace
@@ -138,6 +140,8 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(machine.Machine, "_install", counted)
         patch.setattr(cache, "ThreadPoolExecutor", OneThread)
         patch.setattr(grant, "open_store", lambda *_: world.store)
+        patch.setattr(grant, "RemoteStore", lambda *given: RecordedRemoteStore(world.store, *given))
+        patch_servers(patch)
         for module in (behind, lease, lease_policy):
             for name in world.lease_settings.keys() & vars(module).keys():
                 patch.setattr(module, name, world.lease_settings[name])

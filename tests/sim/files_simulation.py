@@ -21,6 +21,7 @@ from files_ledger import everything, inconsistency
 from files_patches import simulated_files
 from files_workload import KEEP, Workload
 from files_world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
+from object_servers import SERVICE, ObjectServers
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files import administration
@@ -30,6 +31,8 @@ from curve_storage.proto import mds_pb2 as pb
 
 EVENTS = 300
 """Pieces of work of programs in a life."""
+OBJECT_SERVERS = "object servers"
+"""The focus in which real object servers keep the data, and are killed and paused."""
 _WITHIN = 120.0
 _LOAD_WITHIN = 90.0
 _MOST_OF_ALL = 12
@@ -51,6 +54,7 @@ class Administrator(Director):
     def __init__(self, world: FilesWorld, history: History, volumes: bool) -> None:
         super().__init__(world, history, floods=0.0)
         self.made = False
+        self._object_servers = world.object_servers
         if not volumes:
             self.nodes.clear()
 
@@ -58,7 +62,11 @@ class Administrator(Director):
         pool = pb.CreatePoolRequest(name="files", replicas=3, copysets=1, zones=3, kind=pb.POOL_KIND_META)
         await asyncio.sleep(1.0)
         await self.persist(lambda: cluster.mds.topology.CreatePool(pool, timeout=10))
-        await self.persist(lambda: administration.create(cluster, FILESYSTEM, store="/store", options={}, keep=KEEP))
+        store = "/store"
+        if self._object_servers is not None:
+            await self._object_servers.create(cluster)
+            store = f"curve://{SERVICE}"
+        await self.persist(lambda: administration.create(cluster, FILESYSTEM, store=store, options={}, keep=KEEP))
         self.made = True
         if self.nodes:
             await super().work(cluster)
@@ -75,6 +83,7 @@ class FileFaults(Faults):
         self.actions |= {
             "takeover": self.takeover, "hand-over": self.hand_over, "node lost": self.lose_node,
             "node cut off": self.cut_off, "store away": self.store_away, "MDS away": self.mds_away,
+            OBJECT_SERVERS: self.fail_object_server,
         }  # fmt: skip
         weights: dict[str, float] = {**_OF_CLUSTERS, "takeover": 8, "hand-over": 2, "store away": 2, "MDS away": 1}
         weights |= {"node lost": self.rng.choice((0, 1)), "node cut off": self.rng.choice((0, 1))}
@@ -82,7 +91,7 @@ class FileFaults(Faults):
             weights = {name: weight / 6 if name in _OF_CLUSTERS else weight for name, weight in weights.items()}
             weights |= {"heal": 3, "store away": 0.3, "MDS away": 0.2}
         if focus:
-            weights[focus] = _MOST_OF_ALL
+            weights[focus] = 4 if focus == OBJECT_SERVERS else _MOST_OF_ALL
         self.names, self.weights = list(weights), list(weights.values())
         self._cut_off: set[tuple[str, str]] = set()
         self._flaky = self.rng.choice((0.0, 0.0, 0.2))
@@ -209,6 +218,17 @@ class FileFaults(Faults):
         store.away = True
         self.world.scheduler.later(seconds, lambda: setattr(store, "away", False))
 
+    def fail_object_server(self) -> None:
+        assert self.world.object_servers is not None
+        process, seconds = self.world.object_servers.holder(), self.rng.choice((0.5, 3.0, 16.0))
+        if self.rng.random() < 0.3:
+            self.world.note("fault", f"{process.name} is paused for {seconds} s")
+            process.paused_until = max(process.paused_until, self.world.scheduler.time + seconds)
+        elif process.alive:
+            self.world.note("fault", f"{process.name} is killed")
+            self.world.kill(process, power=True)
+            self.world.scheduler.later(min(seconds, 3.0), process.start)
+
     def mds_away(self) -> None:
         self.world.note("fault", "all MDS end")
         for machine in self.world.mds:
@@ -244,6 +264,9 @@ class FilesLife(Life):
         world.log_segments, world.checkpoint_seconds = rng.choice(((4,), (4,), (12,))), rng.choice((60.0, 3.0))
         world.chunkservers += [MetaMachine(world, number) for number in range(1, rng.choice((4, 4, 5)))]
         world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if volumes]
+        if focus == OBJECT_SERVERS:
+            world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if not volumes]
+            world.object_servers, volumes = ObjectServers(world), False
         self.load = Workload(world, nodes, patient=patient, busy=busy)
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
         self.history = History(world)
@@ -253,7 +276,9 @@ class FilesLife(Life):
         self.faults = FileFaults(world, self.director, "" if focus == "locks" else focus, busy)
 
     def clients(self) -> list[Process]:
-        return [*super().clients(), *(each for node in self.world.nodes for each in (node.process, node.programs))]
+        servers = self.world.object_servers.machines.values() if self.world.object_servers else ()
+        nodes = (each for node in self.world.nodes for each in (node.process, node.programs))
+        return [*super().clients(), *nodes, *servers]
 
     def live(self) -> None:
         world, director = self.world, self.director

@@ -10,6 +10,7 @@ from typing import Any
 from cluster_loop import RUNNING
 
 from curve_storage.errors import CurveError, NotFound, Unavailable
+from curve_storage.objectstore.remote import RemoteStore
 
 NAME = "store"
 _TIMEOUT = 4.0
@@ -84,3 +85,23 @@ class Store:
         if isinstance(result, CurveError):
             raise result
         return result
+
+
+class RecordedRemoteStore(RemoteStore):
+    """The client of real object servers. It records their objects in `record`, where the ledger looks for them."""
+
+    def __init__(self, record: Store, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._record = record
+
+    async def put(self, name: str, data: bytes | memoryview) -> None:
+        data = bytes(data)
+        await super().put(name, data)
+        self._record.objects[name] = data
+        self._record.world.counts["objects on object servers"] += 1
+
+    async def delete(self, names: list[str]) -> None:
+        for name in names:
+            self._record.on_delete(name)
+            self._record.objects.pop(name, None)
+        await super().delete(names)

@@ -16,6 +16,7 @@ from files_history import NEVER, FileHistory, Silence
 from files_kernel import Device, Kernel
 from files_ledger import Ledger
 from files_store import Store
+from object_servers import ObjectServers
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
@@ -39,6 +40,8 @@ class FilesWorld(World):
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         self.store = Store(self)
+        self.object_servers: ObjectServers | None = None
+        """If there are any, they keep the data, and `store` only records what they have acknowledged."""
         self.history = FileHistory(self)
         self.ledger = Ledger(self, self.history)
         self.devices: dict[int, Device] = {}

@@ -26,6 +26,7 @@ CLUSTERS = "simulated clusters"
 LASTING = "steady writes beside a lasting fault"
 FULL = "loss of power on a full file system"
 FILES = "simulated file systems"
+OBJECTS = "simulated object servers"
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -89,7 +90,9 @@ def all_mutations() -> list[Mutation]:
     import mutations_of_clusters
     import mutations_of_consensus
     import mutations_of_files
+    import mutations_of_object_servers
     import mutations_of_storage
 
     assert mutations_of_clusters and mutations_of_consensus and mutations_of_files and mutations_of_storage
+    assert mutations_of_object_servers
     return MUTATIONS

@@ -12,7 +12,8 @@ import pytest
 import test_full_file_system
 import test_lasting_faults
 import test_log_crash_sweep
-from mutations import CLUSTERS, COPYSET, FILES, FULL, GROUPS, LASTING, LOG, Mutation, all_mutations
+import test_object_servers
+from mutations import CLUSTERS, COPYSET, FILES, FULL, GROUPS, LASTING, LOG, OBJECTS, Mutation, all_mutations
 
 LIVES = 600
 CLUSTER_LIVES = 16
@@ -45,6 +46,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
             files_simulation.run(seed, focus=focus)
     elif kind == LASTING:
         test_lasting_faults.test_io_goes_on_soon(focus)  # runs without a mistake, too, as a test of its own
+    elif kind == OBJECTS:
+        test_object_servers.check(focus)  # each scenario is also a test of its own
     elif kind == FULL:
         test_full_file_system.test_the_log_keeps_what_no_checkpoint_could_take()
     else:

@@ -1,175 +1,207 @@
-"""Two real object servers on a volume of the simulated cluster, each scenario with one lasting fault."""
+"""The real object server in the simulated cluster: lasting faults, random faults, and a rebuild of the index."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from typing import Any
+import random
+from functools import partial
 
+import files_simulation
 import pytest
-from cluster_loop import Process
-from cluster_patches import simulated
-from cluster_world import KEYRING, MDS, ClientMachine, StorageMachine, World
-from steady_load import patiently
+from object_servers import CHUNKSERVERS, MDS_MEMBERS, SERVERS, Scenario, retry, run
 
-from curve_storage.client.cluster import Cluster
-from curve_storage.errors import Unavailable
-from curve_storage.files.requests import SCOPE
-from curve_storage.objectserver import daemon, holder
-from curve_storage.objectserver.config import ObjectServerConfig, VolumeConfig
-from curve_storage.objectserver.daemon import ObjectServer
-from curve_storage.objectstore.api import MARK, VOLUME_LABEL
-from curve_storage.objectstore.protocol import address_of
+from curve_storage.errors import NotFound
+from curve_storage.objectserver import maintenance
+from curve_storage.objectserver.volume import repair
+from curve_storage.objectserver.volume.layout import Layout
 from curve_storage.objectstore.remote import RemoteStore
-from curve_storage.proto import mds_pb2 as pb
-from curve_storage.telemetry import metrics
-from curve_storage.units import GiB
-from curve_storage.wire.token import Keyring
+from curve_storage.units import BLOCK_SIZE
 
-SERVICE = "objects:6900"
-SERVERS, CHUNKSERVERS, MDS_MEMBERS = ("os1", "os2"), ("cs1", "cs2", "cs3"), ("mds1", "mds2")
 MAX_WAIT = 15.0
+CUTS = {
+    "storage": CHUNKSERVERS + MDS_MEMBERS,
+    "chunkservers": CHUNKSERVERS,
+    "one chunkserver": CHUNKSERVERS[:1],
+    "mds": MDS_MEMBERS,
+    "client": ("program",),
+    "standby": SERVERS,
+}
+OTHER_FAULTS = ("clock ahead", "clock behind", "standby's clock", "killed", "replies lost", "hanging disk")
+SOURCES = ("storage_daemon/curve_storage/objectserver", "storage_daemon/curve_storage/objectstore")
 
 
-class Scenario(ClientMachine):
-    """A client that runs `script` once the store is ready, and the object servers that it uses."""
-
-    def __init__(self, world: World, script: Callable[[Scenario], Awaitable[None]]) -> None:
-        super().__init__(world, "program")
-        self.script = script
-        self.outcome: list[Exception | None] = []
-        self.machines = {name: Process(world, name, self._boot_server) for name in SERVERS}
-        self.servers: dict[str, ObjectServer] = {}
-        self.objects: dict[str, bytes] = {}
-
-    def _boot_server(self, process: Process) -> Coroutine[Any, Any, None]:
-        address, volume = f"{process.name}:6900", VolumeConfig(path="/store", mds=list(MDS), service=SERVICE)
-        config = ObjectServerConfig(
-            volume=volume, listen=address, advertise=address, http=f"{process.name}:6901", keyring=KEYRING
-        )
-        self.servers[process.name] = ObjectServer(config, lambda client: Cluster(client, clock=process, deadline=5.0))
-        return self.servers[process.name].start()
-
-    async def work(self, cluster: Cluster) -> None:
-        pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=2)
-        await patiently(lambda: cluster.mds.topology.CreatePool(pool, timeout=10))
-        volume = pb.CreateVolumeRequest(path="/store", size=GiB, labels={VOLUME_LABEL: "x"})
-        await patiently(lambda: cluster.mds.namespace.CreateVolume(volume, timeout=5))
-        for process in self.machines.values():
-            self.world.scheduler.later(0, process.start)
-        token = Keyring.load(KEYRING).sign(f"{SCOPE}:1", epoch=0, rights="rw", expires=cluster.clock.wall() + 3600)
-        self.store = RemoteStore(SERVICE, 1, cluster.channels(lambda: token), lambda: asyncio.sleep(0))
-        await retry(self.store.prepare)
-        await retry(lambda: self.store.put(MARK, b"mark"))
-        await self.longest_wait(1)
-        try:
-            await self.script(self)
-            for name, data in self.objects.items():
-                assert await retry(lambda name=name: self.store.get(name, 0, len(data) + 1)) == data  # noqa: B023
-        except Exception as error:
-            self.outcome.append(error)
-        self.outcome.append(None)
-
-    async def longest_wait(self, puts: int) -> float:
-        """Puts objects at intervals of five seconds, and returns how long the slowest put took."""
-        longest = 0.0
-        for _ in range(puts):
-            name, began = f"{1:016x}/o{len(self.objects)}", self.world.scheduler.time
-            self.objects[name] = self.world.rng.randbytes(9000)
-            await retry(lambda name=name: self.store.put(name, self.objects[name]))
-            longest = max(longest, self.world.scheduler.time - began)
-            await asyncio.sleep(5)
-        return longest
-
-    def attachment(self) -> tuple[str, int]:
-        """Returns the holder's machine and the volume's epoch."""
-        entry = self.world.term().namespace.find("/store", 0)
-        return address_of(entry.attached_node).partition(":")[0], entry.epoch
-
-    def cut(self, near: Iterable[str], far: Iterable[str]) -> None:
-        self.world.network.set_cut({link for one in near for other in far for link in ((one, other), (other, one))})
+async def lasting_fault(fault: str, scenario: Scenario) -> None:
+    (first, epoch), world, machines = scenario.attachment(), scenario.world, scenario.pair.machines
+    if fault in CUTS:
+        scenario.cut([first], set(CUTS[fault]) - {first})
+    elif fault.startswith("clock"):
+        machines[first].wall_offset += 7200 if fault == "clock ahead" else -3e7
+    elif fault == "replies lost":
+        world.network.set_cut({(first, "program")})
+    elif fault == "hanging disk":
+        world.chunkservers[0].process.hang(True)
+    else:
+        if fault == "standby's clock":
+            machines[next(name for name in SERVERS if name != first)].wall_offset += 7200
+        world.scheduler.later(0, lambda: world.kill(machines[first], power=True, silent=60))
+    await asyncio.sleep(0.1)
+    waited = await scenario.longest_wait(3)
+    assert waited <= MAX_WAIT, f"a put waited {waited:.1f} s"
+    if fault == "storage":
+        former = scenario.pair.servers[first].holder
+        assert former is not None and former.readiness_problem() and not former.liveness_problem()
+    if fault in ("storage", "chunkservers", "killed", "standby's clock"):
+        assert scenario.attachment()[0] != first, "the volume has not moved"
+    elif fault not in ("one chunkserver", "hanging disk"):
+        assert scenario.attachment() == (first, epoch), "the volume has moved"
 
 
-async def retry(call: Callable[..., Awaitable[Any]]) -> Any:
-    while True:
-        try:
-            return await call()
-        except Unavailable:
-            await asyncio.sleep(0.5)
+@pytest.mark.turns(2, *SOURCES)
+@pytest.mark.parametrize("fault", [*CUTS, *OTHER_FAULTS])
+def test_puts_continue_during_a_lasting_fault(fault: str) -> None:
+    run(partial(lasting_fault, fault))
 
 
-def run(script: Callable[[Scenario], Awaitable[None]]) -> None:
-    world = World(5)
-    world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
-    connect = world.network.connect
-
-    def balance(loop: Any, factory: Any, address: str) -> Any:
-        return connect(loop, factory, f"{world.rng.choice(SERVERS)}:6900" if address == SERVICE else address)
-
-    world.network.connect = balance  # type: ignore[method-assign]
-    scenario = Scenario(world, script)
-    with simulated(world), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(daemon, "metrics", metrics)  # the simulator's substitute has no gauges
-        try:
-            for process in [*world.processes(), scenario.process]:
-                process.start()
-            while not scenario.outcome and world.scheduler.time < 200:
-                world.step()
-        finally:
-            world.dispose([scenario.process, *scenario.machines.values()])
-    assert scenario.outcome, "the client still waits"
-    if scenario.outcome[0] is not None:
-        raise scenario.outcome[0]
-
-
-def lasting(fault: str) -> Callable[[Scenario], Awaitable[None]]:
-    async def script(scenario: Scenario) -> None:
-        first, epoch = scenario.attachment()
-        cuts = {
-            "storage": CHUNKSERVERS + MDS_MEMBERS,
-            "chunkservers": CHUNKSERVERS,
-            "one chunkserver": CHUNKSERVERS[:1],
-            "mds": MDS_MEMBERS,
-            "client": ("program",),
-        }
-        if fault in cuts:
-            scenario.cut([first], cuts[fault])
-        else:
-            scenario.machines[first].wall_offset += 7200 if fault == "clock ahead" else -3e7
-        assert await scenario.longest_wait(4) <= MAX_WAIT
-        if fault in ("storage", "chunkservers"):
-            assert scenario.attachment()[0] != first
-        elif fault != "one chunkserver":
-            assert scenario.attachment() == (first, epoch)
-
-    return script
-
-
-@pytest.mark.parametrize(
-    "fault", ["clock ahead", "clock behind", "storage", "chunkservers", "one chunkserver", "mds", "client"]
-)
-def test_puts_continue_while_the_holder_has_a_lasting_fault(fault: str) -> None:
-    run(lasting(fault))
-
-
-async def both_are_cut_off(scenario: Scenario) -> None:
+async def both_cut_off(scenario: Scenario) -> None:
     before = scenario.attachment()
     scenario.cut(SERVERS, CHUNKSERVERS)
     put = asyncio.get_running_loop().create_task(scenario.longest_wait(1))
     await asyncio.sleep(30)
     assert scenario.attachment() == before, "the volume has moved"
-    for name, server in scenario.servers.items():
+    for name, server in scenario.pair.servers.items():
         assert server.holder is not None and server.holder.liveness_problem() is None
-        assert (server.holder.readiness_problem() is not None) == (name == before[0])
+        assert server.holder.readiness_problem() is not None, name
     scenario.cut([], [])
     await put
 
 
 def test_the_volume_stays_when_both_servers_are_cut_off() -> None:
-    run(both_are_cut_off)
+    run(both_cut_off)
 
 
-def test_a_takeover_without_a_test_of_the_standby_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(holder.Holder, "_can_do_better", lambda *_: asyncio.sleep(0, True))
-    with pytest.raises(AssertionError, match="the volume has moved"):
-        run(both_are_cut_off)
+async def mds_outage(scenario: Scenario) -> None:
+    """The machines' clocks pass the end of the client's token, as they do an hour into an outage."""
+    scenario.cut(SERVERS, MDS_MEMBERS)
+    for process in scenario.pair.machines.values():
+        process.wall_offset += 7200
+    assert await scenario.longest_wait(5) <= MAX_WAIT
+    for name, server in scenario.pair.servers.items():
+        assert server.holder is not None and server.holder.liveness_problem() is None
+        assert server.holder.readiness_problem() is None, name
+    for _ in range(4):  # new clients find the holder through either server
+        scenario.store = scenario.connect()
+        assert await scenario.longest_wait(1) < 1
+
+
+def test_puts_continue_during_a_long_outage_of_the_mds() -> None:
+    run(mds_outage)
+
+
+async def damaged_index(scenario: Scenario) -> None:
+    deleted = f"{1:016x}/deleted"
+    await retry(partial(scenario.store.put, deleted, b"deleted"))
+    await retry(partial(scenario.store.delete, [deleted]))
+    async with maintenance.exclusive(scenario.cluster, "/store") as volume:
+        superblock = bytes(await volume.read(0, BLOCK_SIZE))
+        await volume.write(0, superblock[:-1] + bytes([superblock[-1] ^ 1]))
+        await volume.write(Layout().home(0) * BLOCK_SIZE, bytes(BLOCK_SIZE))
+    epoch = scenario.attachment()[1]
+    put = asyncio.get_running_loop().create_task(scenario.longest_wait(1))
+    await asyncio.sleep(20)
+    assert scenario.attachment()[1] <= epoch + 2, "the volume moves back and forth"
+    problems = [server.holder.readiness_problem() for server in scenario.pair.servers.values() if server.holder]
+    assert sum("rebuild-store" in (problem or "") for problem in problems) == 1
+    async with maintenance.exclusive(scenario.cluster, "/store") as volume:
+        volume.size = (Layout().data(0) + 256) * BLOCK_SIZE  # scanning a whole gibibyte takes too long here
+        await repair.rebuild(volume, "/store", epoch=volume.epoch, marks={})
+    await put
+    assert deleted not in dict(await retry(partial(scenario.store.listing, ""))), "a deleted object is back"
+
+
+def test_servers_wait_for_a_damaged_index_to_be_rebuilt() -> None:
+    run(damaged_index)
+
+
+async def random_faults(scenario: Scenario) -> None:
+    """Six clients put, get and delete while servers, chunkservers and the MDS are killed, paused and cut off."""
+    world, live = scenario.world, scenario.objects
+    rng, end = random.Random(world.rng.getrandbits(64)), world.scheduler.time + 30
+
+    async def client(store: RemoteStore) -> None:
+        while world.scheduler.time < end:
+            kind = rng.random()
+            if kind < 0.5 or not live:
+                name, data = f"{1:016x}/{rng.getrandbits(64):x}", rng.randbytes(rng.choice([10, 4096, 9000, 30000]))
+                await retry(partial(store.put, name, data))
+                live[name] = data
+            elif kind < 0.8:
+                name = rng.choice(list(live))
+                try:
+                    found = await retry(partial(store.get, name, 0, 1 << 20))
+                except NotFound:
+                    found = None
+                assert found == live.get(name, found), f"{name} is missing or has other content"
+            else:
+                del live[name := rng.choice(list(live))]
+                await retry(partial(store.delete, [name]))
+            await asyncio.sleep(rng.choice([0, 0, 1.0]))
+
+    def fault() -> None:
+        if world.scheduler.time >= end:
+            return
+        process = rng.choice([scenario.pair.holder()] * 5 + world.daemons())
+        kind, seconds = rng.choice(["kill", "kill", "pause", "cut"]), rng.choice([0.5, 3, 16])
+        world.note("fault", f"{kind} {process.name} for {seconds} s")
+        if kind == "kill":
+            world.kill(process, power=True, silent=rng.choice([0, 0, 5]))
+            world.scheduler.later(min(seconds, 3), lambda: None if process.alive else process.start())
+        elif kind == "pause":
+            process.paused_until = max(process.paused_until, world.scheduler.time + seconds)
+        else:
+            others = (*CHUNKSERVERS, *MDS_MEMBERS, *SERVERS, "program")
+            scenario.cut([process.name], [name for name in others if name != process.name and rng.random() < 0.8])
+            world.scheduler.later(seconds, lambda: scenario.cut([], []))
+        world.scheduler.later(rng.uniform(1, 7), fault)
+
+    world.scheduler.later(1, fault)
+    await asyncio.gather(*(client(store) for store in [scenario.store, scenario.connect()] * 3))
+    await asyncio.sleep(17)  # until the last fault has ended
+    async with maintenance.exclusive(scenario.cluster, "/store") as volume:
+        report = await repair.check(volume, "/store")
+    assert not report.index_problems and not report.damaged, report
+
+
+@pytest.mark.turns(3, *SOURCES)
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_acknowledged_objects_survive_random_faults(seed: int) -> None:
+    run(random_faults, seed)
+
+
+@pytest.mark.turns(2, *SOURCES)
+@pytest.mark.parametrize("seed", [1, 2])
+def test_mounts_keep_their_data_on_real_object_servers(seed: int) -> None:
+    life = files_simulation.run(seed, focus=files_simulation.OBJECT_SERVERS)
+    assert life.world.counts["objects on object servers"]
+
+
+async def crashes_after_puts(scenario: Scenario) -> None:
+    """The holder loses power at the moment at which a put is acknowledged."""
+    world = scenario.world
+    for number in range(3):
+        name, process = f"{1:016x}/crash{number}", scenario.pair.holder()
+        await retry(partial(scenario.store.put, name, b"data"))
+        scenario.objects[name] = b"data"
+        world.scheduler.later(0, partial(world.kill, process, power=True))
+        world.scheduler.later(1, process.start)
+        await asyncio.sleep(2)
+        await scenario.longest_wait(1)
+
+
+def test_acknowledged_puts_survive_an_immediate_crash() -> None:
+    run(crashes_after_puts)
+
+
+def check(focus: str) -> None:
+    """Runs the scenario that has to detect a mutation."""
+    scenarios = {"both cut off": both_cut_off, "damaged index": damaged_index, "crashes": crashes_after_puts}
+    run(scenarios.get(focus) or partial(lasting_fault, focus))

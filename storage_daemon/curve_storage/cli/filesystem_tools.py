@@ -15,6 +15,7 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
+from curve_storage.cli import object_store
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.filesystem import (
     EndpointOption,
@@ -41,6 +42,8 @@ DumpArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The dump.", 
 def register(app: typer.Typer) -> None:
     for name, command in (("dump", dump), ("import", import_), ("waldump", waldump), ("fsck", fsck)):
         app.command(name)(command)
+    app.command("check-store")(object_store.check_store)
+    app.command("rebuild-store")(object_store.rebuild_store)
 
 
 @contextmanager

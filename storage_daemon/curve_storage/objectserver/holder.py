@@ -20,7 +20,7 @@ from typing import Any, Final
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.volume import BlockVolume
 from curve_storage.clock import ClusterClock
-from curve_storage.errors import CurveError, InUse, NotFound, NotLeader, Overloaded, Unavailable
+from curve_storage.errors import Corruption, CurveError, InUse, NotFound, NotLeader, Overloaded, Unavailable
 from curve_storage.objectserver.reachability import WatchedVolume, can_reach
 from curve_storage.objectserver.relay import RelayStore
 from curve_storage.objectserver.volume.objects import VolumeObjects
@@ -41,8 +41,10 @@ _MDS_TIMEOUT: Final = 5.0
 _MDS_RETRY_TIMEOUT: Final = 0.5
 """Seconds that a client's request waits for an MDS that did not answer the last poll. Another server may reach it."""
 _MDS_POLL_TIMEOUT: Final = 3.0
+_REOPEN_INTERVAL: Final = 30.0
+"""Seconds between attempts to open a store whose index is damaged."""
 _UNREADY_AFTER: Final = 15.0
-"""Seconds without an answer from the MDS. An election of the MDS takes less."""
+"""Seconds for which a standby's problem must last. An election or a takeover takes less."""
 _FENCE_TIMEOUT: Final = 30.0
 """More than the MDS allows itself: each attempt begins with a new epoch."""
 _LAST_WORDS: Final = 2.0
@@ -96,12 +98,19 @@ class Holder:
         self._closings: set[asyncio.Task[object]] = set()
         self._monitors: list[asyncio.Task[None]] = []
         self._mds_failing_since: float | None = None
+        self._holder_stalled_since: float | None = None
         self._attachment = pb.Volume()
         """The volume as the last poll of the MDS returned it."""
         self._working_holder = ""
         """Another server that answered the last probe."""
         self._unreachable: list[int] = []
         """Offsets at which this holder's I/O is stalled and which it cannot read."""
+        self._damage: Corruption | None = None
+        """Why the store did not open. This server then keeps the volume, because another would fail in the same way."""
+        self._reopen_at = 0.0
+        metrics.gauge("curve_objectserver_index_damaged", "1 while the store does not open").set_function(
+            lambda: self._damage is not None
+        )
         self._takeovers = metrics.counter("curve_objectserver_takeovers_total", "Times this server took the volume")
         self._relayed = metrics.counter("curve_objectserver_relayed_total", "Requests forwarded to the holder")
 
@@ -118,10 +127,18 @@ class Holder:
         """Returns why this server can neither serve requests nor direct them to the holder, or None."""
         if self._present() is not None:
             return f"volume {self._volume.path} is unreachable from this server" if self._unreachable else None
-        since = self._mds_failing_since
-        if since is not None and self._clock.monotonic() - since >= _UNREADY_AFTER:
-            return "this standby does not reach the MDS"
+        if self._damage is not None:
+            return str(self._damage)
+        # An outage that affects both servers leaves both ready or both unready. If only one were unready, the
+        # disruption budget would keep the other's node from being drained.
+        if self._has_lasted(self._holder_stalled_since):
+            return f"volume {self._volume.path} is unreachable from the holder, and this standby cannot take over"
+        if self._has_lasted(self._mds_failing_since) and not self._working_holder:
+            return "this standby reaches neither the MDS nor a holder"
         return self.liveness_problem()
+
+    def _has_lasted(self, since: float | None) -> bool:
+        return since is not None and self._cluster.clock.monotonic() - since >= _UNREADY_AFTER
 
     @property
     def holds(self) -> bool:
@@ -172,7 +189,7 @@ class Holder:
         """Answers another server: see protocol.PROBE, RELIEVE and SUPERSEDED. Raises NotLeader for no."""
         if kind == protocol.RELIEVE and name != self.name:
             await self._find(relieve=name)
-        elif kind == protocol.RELIEVE or name != self.name or not self.holds:
+        elif kind == protocol.RELIEVE or name != self.name or not (self.holds or self._damage):
             raise NotLeader("not this object server", where=self.name)
         elif kind == protocol.SUPERSEDED:
             self._end()
@@ -185,20 +202,22 @@ class Holder:
             self._attachment, self._mds_failing_since = pb.Volume(), None
         except CurveError:
             if self._mds_failing_since is None:
-                self._mds_failing_since = self._clock.monotonic()
+                self._mds_failing_since = self._cluster.clock.monotonic()
 
     async def _get_volume(self, timeout: float) -> pb.Volume:
         reply = await self._cluster.mds.namespace.GetVolume(pb.GetVolumeRequest(volume=self._volume), timeout=timeout)
         self._mds_failing_since = None
         if reply.now_ms:
             self._clock.hear(reply.now_ms / 1000)
+        if reply.volume.attached_node != self.name:
+            self._damage = None
         return reply.volume
 
     async def _check_holder(self) -> None:
         """Tests this server's stalled I/O if it is the holder. A standby replaces a holder that is cut off."""
         other = self._attachment.attached_node
         if (tenure := self._present()) is not None:
-            self._working_holder = ""
+            self._working_holder, self._holder_stalled_since = "", None
             stalled = tenure.watched.stalled_offsets()
             if stalled and await can_reach(self._cluster, tenure.volume.volume_id, stalled):
                 stalled = []
@@ -206,12 +225,21 @@ class Holder:
                 self._unreachable = sorted(set(stalled).intersection(tenure.watched.stalled_offsets()))
                 if self._unreachable and self._attachment.epoch > tenure.volume.epoch:
                     self._end()  # the chunkservers cannot tell it that it has been fenced
+        elif self._damage is not None and self._cluster.clock.monotonic() >= self._reopen_at:
+            with suppress(NotLeader):
+                await self._find()
         elif other != self.name and protocol.address_of(other) and not self._leaving:
             unreachable = await self._probe(other)
             self._working_holder = "" if unreachable is None else other
+            if not unreachable:
+                self._holder_stalled_since = None
+            elif self._holder_stalled_since is None:
+                self._holder_stalled_since = self._cluster.clock.monotonic()
             if unreachable and await self._can_do_better(other, self._attachment.id, unreachable):
                 with suppress(NotLeader):
                     await self._find(relieve=other)
+        else:
+            self._working_holder, self._holder_stalled_since = "", None
 
     async def _can_do_better(self, holder: str, volume_id: int, unreachable: list[int]) -> bool:
         if not await can_reach(self._cluster, volume_id, [0, *unreachable]):
@@ -288,6 +316,8 @@ class Holder:
 
     async def _look(self, doubt: bool, relieve: str) -> _Tenure:
         try:
+            if self._mds_failing_since is not None and self._working_holder and not relieve:
+                raise _Elsewhere(self._working_holder)
             timeout = _MDS_TIMEOUT if self._mds_failing_since is None else _MDS_RETRY_TIMEOUT
             other = (await self._get_volume(timeout)).attached_node
             if other not in ("", self.name, relieve):
@@ -298,6 +328,8 @@ class Holder:
                     raise _Elsewhere(other)
             if self._leaving:
                 raise InUse("this object server is stopping")
+            if self._damage is not None and self._cluster.clock.monotonic() < self._reopen_at:
+                raise self._damage.with_traceback(None)
             tenure = await self._take(other)
             if other not in ("", self.name):  # if it is cut off, its clients would wait for their timeout
                 self._in_background(self._says_yes(protocol.address_of(other), protocol.SUPERSEDED, other, _LAST_WORDS))
@@ -321,9 +353,12 @@ class Holder:
             given = await self._cluster.mds.namespace.AttachVolume(request, timeout=_FENCE_TIMEOUT)
             volume = await BlockVolume.open(self._cluster, volume_id=given.volume.id, epoch=given.epoch)
             watched = WatchedVolume(volume, self._clock)
-            objects = await self._open(watched, volume.volume_id)
+            objects = await self._open(watched, volume.volume_id, given.epoch)
             self._tenure = tenure = _Tenure(volume, objects, watched)
-        except BaseException:
+            self._damage = None
+        except BaseException as error:
+            if isinstance(error, Corruption):
+                self._damage, self._reopen_at = error, self._cluster.clock.monotonic() + _REOPEN_INTERVAL
             if volume is not None:
                 await _close(volume, None)
             raise
@@ -334,7 +369,7 @@ class Holder:
         log.info("volume_taken", volume=self._volume.path, epoch=given.epoch, taken_from=other, seconds=seconds)
         return tenure
 
-    async def _open(self, watched: WatchedVolume, volume_id: int) -> VolumeObjects:
+    async def _open(self, watched: WatchedVolume, volume_id: int, epoch: int) -> VolumeObjects:
         """Opens the store. Meanwhile, probes report the offsets that this server cannot reach."""
 
         async def test() -> None:
@@ -344,7 +379,7 @@ class Holder:
                 opening.cancel()
 
         loop = asyncio.get_running_loop()
-        opening = loop.create_task(VolumeObjects.open(watched, self._volume.path))
+        opening = loop.create_task(VolumeObjects.open(watched, self._volume.path, epoch=epoch))
         testing = loop.create_task(_repeat(test))
         try:
             await asyncio.wait([opening])

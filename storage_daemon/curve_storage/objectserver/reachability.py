@@ -16,6 +16,7 @@ from curve_storage.client.volume import BlockVolume
 from curve_storage.clock import Clock
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.objectserver.volume.device import together
+from curve_storage.telemetry import metrics
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
 T = TypeVar("T")
@@ -32,6 +33,7 @@ class WatchedVolume:
         self._volume = volume
         self._clock = clock
         self._pending: dict[object, tuple[float, int, int]] = {}
+        self._corrupt = metrics.counter("curve_objectserver_corrupt_reads_total", "Reads without a good replica")
 
     @property
     def size(self) -> int:
@@ -61,6 +63,9 @@ class WatchedVolume:
         self._pending[key := object()] = self._clock.monotonic(), offset, length
         try:
             return await operation
+        except Corruption:
+            self._corrupt.inc()
+            raise
         finally:
             del self._pending[key]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import signal
 import socket
@@ -22,6 +23,7 @@ from test_files_crashes import load
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import NotFound, NotLeader, Unavailable
+from curve_storage.objectserver import maintenance
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import MARK, VOLUME_LABEL
 from curve_storage.objectstore.remote import RemoteStore
@@ -166,6 +168,28 @@ def test_object_servers_come_and_go_and_nobody_notices(files: Files, servers: Se
     nodes = files.on_cluster(lambda cluster: cluster.mds.admin.ListNodes(pb.Empty())).nodes
     assert servers.holder() not in str(nodes), "the CSI controller would take it for a node that was deleted"
     files.curve("fs", "delete", "on-volume", "--yes")
+
+
+def test_a_damaged_index_is_found_and_rebuilt_while_the_file_system_is_mounted(files: Files, servers: Servers) -> None:
+    path, data = servers.volume.path, random.Random(0).randbytes(5_000_000)
+
+    async def damage(cluster: Cluster) -> None:
+        async with maintenance.exclusive(cluster, path) as volume:
+            await volume.write(0, b"x" * 4096)
+
+    with files.made("rebuilt", f"curve://{servers.service.address}") as mounted:
+        with open(mounted.one / "file", "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        assert "index is consistent" in files.curve("fs", "rebuild-store", path, status=5).stderr
+        files.on_cluster(damage)
+        assert "curve fs rebuild-store" in files.curve("fs", "check-store", path, status=8).stderr
+        assert files.data("fs", "rebuild-store", path)["objects"] >= 3
+        assert not files.data("fs", "check-store", path, "--data")["damaged"]
+        assert (mounted.other / "file").read_bytes() == data
+        files.curve("fs", "fsck", "rebuilt", "--data")
+    files.curve("fs", "delete", "rebuilt", "--yes")
 
 
 def test_the_volume_changes_hands_only_for_a_reason_and_who_had_it_tells_nothing_old(

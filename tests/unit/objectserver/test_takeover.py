@@ -90,7 +90,8 @@ class Rig:
         stall = SimpleNamespace(over=asyncio.Event(), waiting=0)
 
         async def before(what: str, offset: int, length: int) -> None:
-            if what == kind and offset >= Layout().data(0) * BLOCK_SIZE:
+            in_use = offset // BLOCK_SIZE in self.blocks.content  # overwriting needs no space in the pool
+            if what == kind and offset >= Layout().data(0) * BLOCK_SIZE and not (kind == "write" and in_use):
                 stall.waiting += 1
                 await stall.over.wait()
 

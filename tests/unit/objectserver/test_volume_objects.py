@@ -24,7 +24,7 @@ from curve_storage.errors import (
 )
 from curve_storage.objectserver.volume import objects, pages
 from curve_storage.objectserver.volume.layout import Layout
-from curve_storage.objectstore.api import MARK, ObjectStore
+from curve_storage.objectstore.api import MARK, ObjectStore, release_marker
 from curve_storage.units import GiB, MiB
 
 # ---- as any store
@@ -67,6 +67,8 @@ async def test_asking_for_the_mark_costs_nothing() -> None:
     await folder.put(MARK, b"mark")
     blocks.log.clear()
     assert await folder.get(MARK, 0, 0) == b""
+    with pytest.raises(NotFound):
+        await folder.get(release_marker(5), 0, 0)
     assert not blocks.log
 
 
@@ -166,7 +168,7 @@ async def test_a_full_store_deletes_takes_repetitions_and_uses_every_gap() -> No
     with pytest.raises(NoSpace):
         await folder.put(names[0], b"y")
     await folder.delete(names[1::2])
-    data = random.Random(0).randbytes(store.space()[1])
+    data = random.Random(0).randbytes(store.space()[1] - B)  # the footer lists all the gaps
     await folder.put("large", data)
     store, folder = await opened(blocks.successor())
     assert await content(folder) == dict.fromkeys(names[::2], b"x") | {"large": data}
@@ -198,7 +200,7 @@ async def test_a_volume_that_grows_is_used(more: int) -> None:
 async def test_the_volume_stays_thin_and_gets_free_chunks_back() -> None:
     blocks, _, folder = await made(100 * STRIPE)
     await folder.put("kept", b"k")
-    await folder.put("large", b"l" * 30 * B)
+    await folder.put("large", b"l" * 29 * B)
     await folder.put("last", b"l")
     assert max(blocks.content) < SMALL.stripe
     await folder.delete(["large"])
@@ -259,7 +261,7 @@ async def test_opening_takes_a_few_reads_however_many_objects_there_are() -> Non
         await asyncio.gather(*(folder.put(f"{n:0140}", b"") for n in range(count)))
         await store.close()
         store, folder = await opened(blocks := blocks.successor())
-        assert [kind for kind, _, _ in blocks.log] == ["read"] * 3
+        assert [kind for kind, _, _ in blocks.log] == ["read"] * 4
         assert sum(length for _, _, length in blocks.log) < 3 * MiB
     assert len(await folder.listing(f"{499:0140}")) == 1000
 
@@ -407,7 +409,7 @@ async def test_only_blocks_that_are_needed_must_be_readable() -> None:
         damaged.before = fail
         return (await objects.VolumeObjects.open(damaged, "store")).folder(1)
 
-    for unused in (used, used + 1, used + 2, layout.lap, layout.home(15)):  # the first is the last record's trailer
+    for unused in (0, layout.backup, used, used + 1, used + 2, layout.lap, layout.home(15)):
         assert await content(await open_without(unused)) == stored
     for needed in (1, 2, used - 1):  # acknowledged changes must not vanish silently
         with pytest.raises(Corruption):

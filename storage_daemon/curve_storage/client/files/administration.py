@@ -16,6 +16,7 @@ from curve_storage.errors import CurveError, DeadlineExceeded, FailedPreconditio
 from curve_storage.files.model import ROOT, Usage
 from curve_storage.files.requests import Drop, Format, GetChores, GetUsage, SetQuota, Sweep
 from curve_storage.objectstore.api import MARK, ObjectStore
+from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto.metadata_pb2 import AdoptRequest
 
@@ -28,6 +29,12 @@ _PATIENCE: Final = 30.0
 
 def _mark(filesystem: pb.Filesystem) -> bytes:
     return f"The objects of the Curve file system {filesystem.name} ({filesystem.id})\n".encode()
+
+
+async def marks_on_object_servers(cluster: Cluster) -> dict[int, bytes]:
+    """Returns the content of the mark of each file system whose store is an object server, by the file system's ID."""
+    known = (await cluster.mds.filesystems.List(pb.ListRequest())).filesystems
+    return {each.id: _mark(each) for each in known if server_of(each.store)}
 
 
 async def check_store(store: ObjectStore, filesystem: pb.Filesystem) -> None:

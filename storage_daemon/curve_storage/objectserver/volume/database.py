@@ -10,9 +10,9 @@ from typing import Any, Final, TypeVar
 
 import apsw
 
-from curve_storage.errors import Corruption
+from curve_storage.errors import Corruption, Unavailable
 from curve_storage.objectserver.volume.device import Device
-from curve_storage.objectserver.volume.layout import BEYOND_REPAIR
+from curve_storage.objectserver.volume.layout import REBUILD_HINT
 from curve_storage.objectserver.volume.pages import Pages
 from curve_storage.units import BLOCK_SIZE
 
@@ -96,7 +96,7 @@ class Database:
             self.sql.execute(_SETTINGS).fetchall()
         except apsw.Error as error:
             self.close()
-            raise Corruption(f"the index is damaged: {error}", where=device.where, todo=BEYOND_REPAIR) from error
+            raise Corruption(f"the index is damaged: {error}", where=device.where, todo=REBUILD_HINT) from error
 
     async def run(self, work: Callable[[], T]) -> T:
         """One transaction, durable after the next `Pages.settle`. `work` may be called several times, and must have no
@@ -113,7 +113,8 @@ class Database:
                 self._pages.pinned[needed[-1]] += 1  # else one may push out the other for ever
                 await self._pages.load(needed[-1])
         except (apsw.Error, Corruption) as error:  # not Corruption, which would say that one object is lost
-            raise self._device.unusable(error) from error
+            what = f"the store cannot be used: its index is damaged: {error}"
+            raise Unavailable(what, where=self._device.where, todo=REBUILD_HINT) from error
         finally:
             if needed:
                 self._pages.pinned -= Counter(needed)

@@ -10,6 +10,7 @@ Extent = tuple[int, int]
 """The first block, and how many."""
 
 _EXTENT: Final = struct.Struct("<QI")
+ENCODED_SIZE: Final = _EXTENT.size
 
 
 def encode(extents: list[Extent]) -> bytes:

@@ -72,6 +72,14 @@ class Index:
         statement = "SELECT name, size FROM objects WHERE folder = ? AND name > ? ORDER BY name LIMIT ?"
         return self._rows(statement, folder, after, limit)
 
+    def entries(self) -> list[tuple[int, str, Entry]]:
+        """Returns the folder, name and entry of every object."""
+        rows = self._rows("SELECT folder, name, size, checksum, extents FROM objects")
+        return [(folder, name, Entry(size, crc, extents.decode(runs))) for folder, name, size, crc, runs in rows]
+
+    def structural_problems(self) -> list[str]:
+        return [text for (text,) in self._rows("PRAGMA integrity_check") if text != "ok"]
+
     def add(self, folder: int, name: str, entry: Entry) -> None:
         """Its extents have to be free, and the name too."""
         for extent in entry.extents:
@@ -90,6 +98,9 @@ class Index:
         return entry.extents
 
     # ---- free space
+
+    def all_free(self) -> list[Extent]:
+        return self._rows("SELECT start, count FROM free")
 
     def lowest_free(self, count: int, held: list[Extent]) -> list[Extent]:
         """The first `count` free blocks outside of `held` (sorted); fewer if there are no more."""

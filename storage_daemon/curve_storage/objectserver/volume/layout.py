@@ -1,10 +1,11 @@
 """Where things lie on the volume, and the superblock that says so. Addresses and lengths are in blocks of 4 KiB.
 
-    stripe 0:     | superblock | journal | pages of the index | data |
+    stripe 0:     | superblock | journal | pages of the index | backup of the superblock | data |
     later ones:   | copy of the superblock | pages of the index | data |
 
-Stripes are taken into use one after the other, so the volume stays thin and can grow. The copies are never read as
-superblocks: they show that a volume which has lost its beginning is not blank.
+Stripes are taken into use one after the other, so the volume stays thin and can grow. The backup is kept up to date,
+and is used when the superblock is unreadable. The copies are not: they show that a volume which has lost its beginning
+is not blank, and they keep the key for a rebuild of the index.
 """
 
 from __future__ import annotations
@@ -20,10 +21,9 @@ from curve_storage.objectserver.volume.extents import Extent
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, MiB
 
 VERSION: Final = 1
-BEYOND_REPAIR: Final = "See `curve status`. If it stays, fill a new file system from copies of your own"
-"""What to do about a damaged store: Curve has neither snapshots nor backups of volumes."""
+REBUILD_HINT: Final = "See `curve status`. If the cluster is healthy, run `curve fs rebuild-store VOLUME`"
 _MAGIC: Final = b"CURVEOBJ"
-_SUPERBLOCK: Final = struct.Struct("<8sI5I16sQ")
+_SUPERBLOCK: Final = struct.Struct("<8sI5I16sQ16s?")
 
 
 @dataclass(frozen=True)
@@ -32,20 +32,30 @@ class Layout:
     index: int = 32 * MiB // BLOCK_SIZE
     """Pages in each stripe."""
     head: int = 16 * MiB // BLOCK_SIZE
-    """Superblock and journal: room for the largest transaction."""
+    """Superblock, its backup and the journal: room for the largest transaction."""
     lap: int = 2 * MiB // BLOCK_SIZE
     """The part of the journal that is used otherwise, and read at opening."""
     chunk: int = CHUNK_SIZE // BLOCK_SIZE
     """What a discard gives back."""
 
+    @property
+    def journal(self) -> int:
+        """The length of the journal, which begins at address 1."""
+        return self.head - 2
+
+    @property
+    def backup(self) -> int:
+        """The address of the superblock's backup. It is in a different chunk than the superblock."""
+        return self.data(0) - 1
+
     def home(self, page: int) -> int:
         """The address of a page of the index; they count from 0."""
         stripe, within = divmod(page, self.index)
-        return stripe * self.stripe + (1 if stripe else self.head) + within
+        return stripe * self.stripe + (1 if stripe else 1 + self.journal) + within
 
     def data(self, stripe: int) -> int:
         """The address at which the data of a stripe begin."""
-        return self.home(stripe * self.index) + self.index
+        return self.home(stripe * self.index) + self.index + (0 if stripe else 1)
 
     def next_data(self, end: int, size: int) -> Extent | None:
         """The first room for data from `end` on, in a volume of `size`; None: there is no more."""
@@ -66,21 +76,25 @@ class Layout:
 
 @dataclass(frozen=True)
 class Superblock:
-    """lap: 16 random bytes that the valid records of the journal bear; pages: the index's length without those."""
+    """lap: 16 random bytes that the valid records of the journal bear; pages: the index's length without those.
+
+    key: authenticates the footers of objects. rebuilding: the index is incomplete, and must not be used."""
 
     layout: Layout
     lap: bytes
     pages: int
+    key: bytes
+    rebuilding: bool = False
 
     def encode(self) -> bytes:
-        body = _SUPERBLOCK.pack(_MAGIC, VERSION, *astuple(self.layout), self.lap, self.pages)
+        body = _SUPERBLOCK.pack(_MAGIC, VERSION, *astuple(self.layout), self.lap, self.pages, self.key, self.rebuilding)
         body = body.ljust(BLOCK_SIZE - 4, b"\0")
         return body + crc32c(body).to_bytes(4, "little")
 
     @classmethod
     def decode(cls, block: bytes, where: str) -> Superblock:
         """Raises FailedPrecondition for what is not one, NewerVersion, Corruption."""
-        magic, version, *layout, lap, pages = _SUPERBLOCK.unpack_from(block)
+        magic, version, *layout, lap, pages, key, rebuilding = _SUPERBLOCK.unpack_from(block)
         if magic != _MAGIC:
             raise FailedPrecondition(
                 "the volume is not blank, and does not begin like a store of objects; it is left as it is",
@@ -94,5 +108,5 @@ class Superblock:
                 todo="Upgrade the object server",
             )
         if crc32c(block[:-4]) != int.from_bytes(block[-4:], "little"):
-            raise Corruption("the superblock is damaged", where=where, todo=BEYOND_REPAIR)
-        return cls(Layout(*layout), lap, pages)
+            raise Corruption("the superblock is damaged", where=where, todo=REBUILD_HINT)
+        return cls(Layout(*layout), lap, pages, key, rebuilding)

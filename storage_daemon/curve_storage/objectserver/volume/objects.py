@@ -4,11 +4,14 @@ Data go to free blocks first, then the index names them: nothing acknowledged is
 calls free are *held* in memory, and given to no put, while they are being written, read or discarded, and until the
 delete that freed them is durable. What is answered from the index alone waits for `Pages.settle`: a writer that was
 fenced without noticing has an old one.
+
+Each object ends with a footer. It is erased when the object is removed, so that a rebuild does not bring it back.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -18,13 +21,14 @@ from typing import Final, TypeVar
 from crc32c import crc32c
 
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, NotFound, Unavailable
+from curve_storage.objectserver.volume import footer
 from curve_storage.objectserver.volume.database import Database
 from curve_storage.objectserver.volume.device import Blocks, Device, together
 from curve_storage.objectserver.volume.extents import Extent, whole_chunks, window, without
 from curve_storage.objectserver.volume.index import Entry, Index
-from curve_storage.objectserver.volume.layout import Layout
+from curve_storage.objectserver.volume.layout import Layout, Superblock
 from curve_storage.objectserver.volume.pages import Pages
-from curve_storage.objectstore.api import MARK, ObjectStore
+from curve_storage.objectstore.api import MARK, RELEASED, ObjectStore
 from curve_storage.units import BLOCK_SIZE
 
 T = TypeVar("T")
@@ -40,7 +44,9 @@ _STANDARD: Final = Layout()
 class VolumeObjects:
     """Made by `open`. A call that is cancelled goes on to its end by itself."""
 
-    def __init__(self, device: Device, pages: Pages) -> None:
+    def __init__(self, device: Device, pages: Pages, epoch: int) -> None:
+        self._epoch = epoch
+        self._serials = itertools.count()
         self._device = device
         self._pages = pages
         self._layout = pages.layout
@@ -51,8 +57,9 @@ class VolumeObjects:
         self._extending = asyncio.Lock()
 
     @classmethod
-    async def open(cls, blocks: Blocks, where: str, layout: Layout = _STANDARD) -> VolumeObjects:
-        """Formats a blank volume, with `layout`; writes to no other. Every earlier writer must have been fenced.
+    async def open(cls, blocks: Blocks, where: str, layout: Layout = _STANDARD, *, epoch: int = 0) -> VolumeObjects:
+        """Formats a blank volume, with `layout`; writes to no other. Every earlier writer must have been fenced,
+        and must have had a lower `epoch`.
 
         Raises FailedPrecondition for a volume with other content, NewerVersion, Corruption, Fenced, Unavailable."""
         device, store = Device(blocks, where), None
@@ -60,13 +67,60 @@ class VolumeObjects:
             pages = await Pages.open(device, layout)
             if pages.count:
                 await pages.load(0)
-            store = cls(device, pages)
+            store = cls(device, pages, epoch)
             await device.start(store._begin())
         except BaseException:
             if store is not None:
                 await store.close()
             raise
         return store
+
+    @classmethod
+    async def rebuild(cls, device: Device, old: Superblock, found: list[footer.Footer], epoch: int) -> VolumeObjects:
+        """Replaces the index by one of these objects, whose names and blocks must be distinct."""
+        store = cls(device, await Pages.begin_rebuild(device, old), epoch)
+        try:
+            await store._begin()
+            for each in sorted(found):
+                await store._adopt(each)
+            await store._pages.finish_rebuild()
+        except BaseException:
+            await store.close()
+            raise
+        return store
+
+    async def _adopt(self, found: footer.Footer) -> None:
+        def add() -> None:
+            self._index.add_folder(found.folder)
+            self._index.add(found.folder, found.name, found.entry)
+
+        end = max(sum(extent) for extent in found.entry.extents)
+        while self._end < end or self._pages.count >= self._layout.pages(self._end) * 3 // 4:
+            if not await self._extend():
+                break
+        if self._pages.count >= self._layout.pages(self._end) * 15 // 16:
+            raise self._full("the rebuilt index does not fit into the volume")
+        await self._change(add)
+
+    async def read_index(self) -> tuple[list[tuple[int, str, Entry]], list[str]]:
+        """Returns all entries, and what is inconsistent in the index. Raises Unavailable if it cannot be read.
+
+        The whole index stays in memory afterwards, so this is not for a store that serves clients."""
+        for number in range(self._pages.count):
+            self._pages.pinned[number] += 1
+            if self._pages.get(number) is None:
+                with suppress(Corruption):  # it may be unused
+                    await self._pages.load(number)
+        index = self._index
+        problems, entries, free = await self._database.run(
+            lambda: (index.structural_problems(), index.entries(), index.all_free())
+        )
+        owned = sorted(chain(free, *(entry.extents for _, _, entry in entries)))
+        if any(sum(one) > other[0] for one, other in itertools.pairwise(owned)):
+            problems.append("some blocks belong to two objects, or to an object and to the free space")
+        if sum(n for _, n in owned) != self._layout.capacity(self._end) or sum(n for _, n in free) != self._free:
+            problems.append("objects and free space do not add up to the size of the store")
+        return entries, problems
 
     async def _begin(self) -> None:
         if not self._pages.count:
@@ -89,7 +143,7 @@ class VolumeObjects:
         return _Folder(self, self._device, filesystem)
 
     def space(self) -> tuple[int, int]:
-        """Total and free bytes for objects, each of which takes whole blocks of 4 KiB."""
+        """Total and free bytes for objects, each of which takes whole blocks of 4 KiB with its footer."""
         total = self._layout.capacity(self._device.size)
         return total * BLOCK_SIZE, (total - self._layout.capacity(self._end) + self._free) * BLOCK_SIZE
 
@@ -105,13 +159,19 @@ class VolumeObjects:
         await self._pages.settle()
 
     async def _put(self, folder: int, name: str, data: bytes) -> None:
-        count = -(-len(data) // BLOCK_SIZE)
         try:
-            extents = await self._with_room(partial(self._database.run, partial(self._choose, count)))
+            extents = await self._with_room(partial(self._database.run, partial(self._choose, name, len(data))))
             with self._holding(extents):
-                await self._write(extents, memoryview(data.ljust(count * BLOCK_SIZE, b"\0")))
-                replace = partial(self._replace, folder, name, Entry(len(data), crc32c(data), extents))
-                replaced = await self._with_room(partial(self._change, replace))
+                entry, order = Entry(len(data), crc32c(data), extents), (self._epoch, next(self._serials))
+                content = footer.append(self._pages.key, data, footer.Footer(folder, name, order, entry))
+                await self._write(extents, memoryview(content))
+                try:
+                    replaced = await self._with_room(partial(self._change, partial(self._replace, folder, name, entry)))
+                except NoSpace:
+                    await self._erase_footers([extents])
+                    raise
+                if replaced is None:
+                    await self._erase_footers([extents])
         except NoSpace:
             with suppress(NotFound, Corruption):
                 if await self._get(folder, name, 0, len(data) + 1) == data:  # a repetition needs no room
@@ -119,13 +179,17 @@ class VolumeObjects:
             raise
         with self._holding(replaced or []):
             await self._pages.settle()
+            await self._erase_footers([replaced or []])
         if replaced is None:
             raise self._no_folder(folder)
 
     async def _get(self, folder: int, name: str, offset: int, length: int) -> bytes:
         entry, there = await self._database.run(partial(self._find, folder, name))
         if entry is None:
-            await self._pages.settle()
+            # The service looks for a release marker before each request, which then finds out whether this writer
+            # has been fenced. Waiting here too would add a round trip to every request.
+            if length or not there or not name.endswith(RELEASED):
+                await self._pages.settle()
             if not there:
                 raise self._no_folder(folder)
             raise NotFound("there is no such object", where=self._where(folder, name))
@@ -161,12 +225,15 @@ class VolumeObjects:
             raise self._no_folder(folder)
         for at in range(0, len(names) or 1, _BATCH):
             freed: list[Extent] = []
+            removed: list[list[Extent]] = []
             with self._holding(freed):
                 try:
                     for name in names[at : at + _BATCH]:
-                        freed += await self._change(partial(self._index.remove, folder, name))
+                        removed.append(await self._change(partial(self._index.remove, folder, name)))
+                        freed += removed[-1]
                 finally:
                     await self._pages.settle()
+                    await self._erase_footers(removed)
             with suppress(CurveError):  # they are deleted all the same
                 await self._discard(freed)
 
@@ -205,10 +272,14 @@ class VolumeObjects:
         entry = self._index.find(folder, name)
         return entry, entry is not None or self._index.has_folder(folder)
 
-    def _choose(self, count: int) -> list[Extent]:
-        extents = self._index.lowest_free(count, self._all_held())
-        if sum(length for _, length in extents) < count:
-            raise self._full("the store is full")
+    def _choose(self, name: str, size: int) -> list[Extent]:
+        """The footer lists the extents, so more extents may need one more block."""
+        extents: list[Extent] = []
+        count = 0
+        while (needed := footer.blocks_needed(size, name, len(extents) or 1)) > count:
+            count, extents = needed, self._index.lowest_free(needed, self._all_held())
+            if sum(length for _, length in extents) < count:
+                raise self._full("the store is full")
         return extents
 
     def _replace(self, folder: int, name: str, entry: Entry) -> list[Extent] | None:
@@ -233,14 +304,19 @@ class VolumeObjects:
                 return await attempt()
             except NoSpace:
                 async with self._extending:
-                    if self._end != end:
-                        continue
-                    extent = self._layout.next_data(end, self._device.size)
-                    if extent is None:
+                    if self._end == end and not await self._extend():
                         raise
-                    if end and end % self._layout.stripe == 0:
-                        await self._pages.begin_stripe(end // self._layout.stripe)
-                    await self._change(partial(self._index.extend, extent))
+
+    async def _extend(self) -> bool:
+        """Takes the next part of the volume into use. Returns False if there is none."""
+        end = self._end
+        extent = self._layout.next_data(end, self._device.size)
+        if extent is None:
+            return False
+        if end and end % self._layout.stripe == 0:
+            await self._pages.begin_stripe(end // self._layout.stripe)
+        await self._change(partial(self._index.extend, extent))
+        return True
 
     @contextmanager
     def _holding(self, extents: list[Extent]) -> Iterator[None]:
@@ -265,6 +341,20 @@ class VolumeObjects:
         parts = [(start, data[at : at + n * BLOCK_SIZE]) for (start, n), at in zip(extents, offsets, strict=False)]
         for at in range(0, len(parts), _AT_ONCE):
             await self._overwrite(extents, [self._device.write(*part) for part in parts[at : at + _AT_ONCE]])
+
+    async def _erase_footers(self, objects: list[list[Extent]]) -> None:
+        """Erases the footers of objects that the durable index does not have. The caller holds their extents.
+
+        A failure is ignored: at worst, a rebuild of the index brings back an object that no file refers to."""
+
+        async def erase(address: int) -> None:
+            with suppress(CurveError):
+                block = footer.without_seal(bytes(await self._device.read(address, 1)))
+                await self._overwrite([(address, 1)], [self._device.write(address, block)])
+
+        addresses = [sum(extents[-1]) - 1 for extents in objects if extents]
+        for at in range(0, len(addresses), _AT_ONCE):
+            await together([erase(address) for address in addresses[at : at + _AT_ONCE]])
 
     async def _discard(self, freed: list[Extent]) -> None:
         """Gives back the chunks that have become free with these extents."""

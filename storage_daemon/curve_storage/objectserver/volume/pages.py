@@ -13,6 +13,7 @@ import os
 import struct
 from collections import Counter, OrderedDict
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from typing import Final
 
@@ -20,7 +21,7 @@ from crc32c import crc32c
 
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, Internal, NoSpace
 from curve_storage.objectserver.volume.device import Device, together
-from curve_storage.objectserver.volume.layout import BEYOND_REPAIR, Layout, Superblock
+from curve_storage.objectserver.volume.layout import REBUILD_HINT, Layout, Superblock
 from curve_storage.units import BLOCK_SIZE
 
 CACHED: Final = 8192
@@ -37,6 +38,7 @@ class Pages:
         self._device = device
         self._superblock = superblock
         self.layout = superblock.layout
+        self.key = superblock.key
         self.count = superblock.pages
         self._dirty: dict[int, bytes] = {}
         self._writing: dict[int, bytes] = {}
@@ -53,13 +55,33 @@ class Pages:
     @classmethod
     async def open(cls, device: Device, layout: Layout) -> Pages:
         """Writes only to a blank volume, which gets `layout`. Raises as Superblock.decode and the device do."""
-        block = bytes(await device.read(0, 1)) if device.size else bytes(BLOCK_SIZE)
-        if block == bytes(BLOCK_SIZE) and await _blank(device, layout):
-            block = Superblock(layout, os.urandom(16), 0).encode()
-            await device.write(0, block)
-        pages = cls(device, Superblock.decode(block, device.where))
+        first, unreadable = await device.read_around_damage(0, 1) if device.size else (bytes(BLOCK_SIZE), set())
+        block = bytes(first)
+        if unreadable:
+            block = bytes(await device.read(layout.backup, 1))
+        elif block == bytes(BLOCK_SIZE) and await _blank(device, layout):
+            block = Superblock(layout, os.urandom(16), 0, os.urandom(16)).encode()
+            await _write_superblock(device, layout, block)
+        superblock = Superblock.decode(block, device.where)
+        if superblock.rebuilding:
+            raise Corruption("a rebuild of the index was interrupted", where=device.where, todo=REBUILD_HINT)
+        pages = cls(device, superblock)
         await pages._replay()
+        if unreadable or bytes((await device.read_around_damage(superblock.layout.backup, 1))[0]) != block:
+            pages._used = max(pages._used, pages.layout.lap)  # the next change begins a lap, which writes both
         return pages
+
+    @classmethod
+    async def begin_rebuild(cls, device: Device, old: Superblock) -> Pages:
+        """Discards the index. The store does not open until `finish_rebuild` has returned."""
+        superblock = replace(old, lap=os.urandom(16), pages=0, rebuilding=True)
+        await _write_superblock(device, old.layout, superblock.encode())
+        return cls(device, superblock)
+
+    async def finish_rebuild(self) -> None:
+        await self.settle()
+        self._superblock = replace(self._superblock, rebuilding=False)
+        await self._begin_lap()
 
     async def _replay(self) -> None:
         """Applies the journal's records. Raises Corruption only if an unreadable block belongs to one of them."""
@@ -69,7 +91,7 @@ class Pages:
                 if self._superblock.lap in bytes(journal[at:]) or self._used + 1 in unreadable:
                     raise self._damaged_journal()
                 if not self._used:  # the first record may be longer than a lap
-                    journal, _ = await self._device.read_around_damage(1, self.layout.head - 1)
+                    journal, _ = await self._device.read_around_damage(1, self.layout.journal)
                     if self._superblock.lap in bytes(journal):
                         raise self._damaged_journal()
                 return
@@ -79,7 +101,7 @@ class Pages:
             first, blocks = at + _header_blocks(changed) * BLOCK_SIZE, _record_blocks(changed)
             end = at + (blocks - 1) * BLOCK_SIZE
             if end > len(journal):
-                length = min(self._used + blocks, self.layout.head - 1)
+                length = min(self._used + blocks, self.layout.journal)
                 journal, unreadable = await self._device.read_around_damage(1, length)
             if crc32c(journal[at + 4 : end]) != checksum:
                 if unreadable.intersection(range(self._used, self._used + blocks - 1)):
@@ -93,7 +115,7 @@ class Pages:
             self._used += blocks
 
     def _damaged_journal(self) -> Corruption:
-        return Corruption("a record of the index's journal is unreadable", where=self._device.where, todo=BEYOND_REPAIR)
+        return Corruption("a record of the index's journal is unreadable", where=self._device.where, todo=REBUILD_HINT)
 
     def get(self, number: int) -> bytes | None:
         """None: it has to be loaded."""
@@ -148,7 +170,7 @@ class Pages:
                 if self._dirty:
                     await self._commit()
                 else:
-                    await self._device.read(0, 1)  # refused to a writer that has been fenced
+                    await self._check_not_fenced()
             except CurveError as error:
                 failure = error
             for waiter in waiting:
@@ -156,11 +178,18 @@ class Pages:
                     waiter.set_exception(failure) if failure else waiter.set_result(None)
         self._settling = False
 
+    async def _check_not_fenced(self) -> None:
+        """Any read is refused to a writer that has been fenced."""
+        try:
+            await self._device.read(0, 1)
+        except Corruption:
+            await self._device.read(self.layout.backup, 1)
+
     async def _commit(self) -> None:
         self._writing, self._dirty, count = self._dirty, {}, self.count
         blocks = _record_blocks(len(self._writing))
         try:
-            if blocks >= self.layout.head:
+            if blocks > self.layout.journal:
                 raise Internal(f"a change of {blocks} blocks does not fit into the journal")
             if self._used and self._used + blocks > self.layout.lap:
                 await self._begin_lap()
@@ -174,14 +203,20 @@ class Pages:
 
     async def _begin_lap(self) -> None:
         await together([self._device.write(self.layout.home(n), page) for n, page in self._journaled.items()])
-        superblock = Superblock(self.layout, os.urandom(16), self._journaled_count)
-        await self._device.write(0, superblock.encode())
+        superblock = replace(self._superblock, lap=os.urandom(16), pages=self._journaled_count)
+        await _write_superblock(self._device, self.layout, superblock.encode())
         self._keep(self._journaled)
         self._superblock, self._journaled, self._used = superblock, {}, 0
 
     async def begin_stripe(self, stripe: int) -> None:
         """Before anything else is written to it."""
         await self._device.write(stripe * self.layout.stripe, self._superblock.encode())
+
+
+async def _write_superblock(device: Device, layout: Layout, block: bytes) -> None:
+    """No record of the new lap is written before both are, so either of them leads to the same index."""
+    await device.write(0, block)
+    await device.write(layout.backup, block)
 
 
 def _header_blocks(changed: int) -> int:
@@ -207,5 +242,5 @@ async def _blank(device: Device, layout: Layout) -> bool:
             todo="Extend it",
         )
     stripes = range(layout.stripe, device.size, layout.stripe)[:_STRIPES_PROBED]
-    places = [(0, layout.lap), (layout.home(0), 1), (layout.data(0), 1), *((start, 1) for start in stripes)]
+    places = [(0, layout.lap), (layout.home(0), 1), (layout.backup, 2), *((start, 1) for start in stripes)]
     return all(bytes(data) == bytes(len(data)) for data in await together([device.read(*place) for place in places]))
