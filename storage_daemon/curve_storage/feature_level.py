@@ -28,6 +28,7 @@ class Feature(Enum):
     FORGET_DELETED = (2, "copysets that remember only the last deleted volumes")
     LOG_COPIES = (2, "logs in which entries are copied in steps")
     POOL_KINDS = (2, "pools of other services than volumes")
+    CHUNK_ALLOCATIONS = (2, "copysets that know to which volume each chunk is allocated")
     FILE_SYSTEMS = (2, "file systems")
 
     def __init__(self, level: int, text: str) -> None:

@@ -25,6 +25,7 @@ COPYSET = "crash sweep of a chunkserver"
 CLUSTERS = "simulated clusters"
 LASTING = "steady writes beside a lasting fault"
 FULL = "loss of power on a full file system"
+HOSTILE = "hostile client"
 FILES = "simulated file systems"
 OBJECTS = "simulated object servers"
 ROOT = Path(__file__).resolve().parents[2]

@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from mutations import CLUSTERS, FULL, LASTING, apply_in_spite_of, mutation
+from mutations import CLUSTERS, FULL, HOSTILE, LASTING, apply_in_spite_of, mutation
 
+from curve_storage.chunkserver.allocations import AllocationTable
 from curve_storage.chunkserver.copyset import Copyset
+from curve_storage.chunkserver.pending_owners import PendingOwners
 from curve_storage.chunkserver.writers import Verdict, WriterTable
 from curve_storage.client.reach import BrokenLinks
 from curve_storage.clock import ClusterClock
@@ -18,7 +20,7 @@ from curve_storage.consensus.raft import Raft
 from curve_storage.consensus.raft_pace import OwnDisk
 from curve_storage.errors import CurveError, StoreReadOnly
 from curve_storage.mds import lineage
-from curve_storage.mds.restore import survey
+from curve_storage.mds.restore import recovery, survey, volumes
 
 
 @mutation("A volume's old writer goes on after a takeover: no chunkserver checks epochs", CLUSTERS)
@@ -26,6 +28,31 @@ def old_writers_go_on_after_a_takeover(patch: pytest.MonkeyPatch) -> None:
     apply_in_spite_of(patch, Verdict.FENCED)
     patch.setattr(WriterTable, "fenced", lambda self, *request: False)
     patch.setattr(WriterTable, "epoch", lambda self, volume: 0)
+
+
+@mutation("At feature level 1, a leader ignores another volume's pending command for a chunk", HOSTILE, "race")
+def pending_commands_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PendingOwners, "is_foreign", lambda self, group, chunk, volume: False)
+
+
+@mutation("A volume can write chunks that are allocated to no volume", HOSTILE, "allocation")
+def unallocated_chunks_can_be_written(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(AllocationTable, "permits", lambda self, chunk, volume: not self.is_foreign(chunk, volume))
+
+
+@mutation("Checkpoints and Raft snapshots omit the chunk allocations", HOSTILE, "allocation")
+def checkpoints_omit_allocations(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(AllocationTable, "dump", lambda self: {})
+
+
+@mutation("A claim after a restore is not compared with the copysets' allocations", HOSTILE, "claim")
+def claimed_segments_are_trusted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(volumes, "were_allocated", lambda survey, volume, segments: True)
+
+
+@mutation("A restore raises the segment counter above an invented chunk id", HOSTILE, "counter")
+def invented_ids_raise_the_counter(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(recovery, "_MAX_SERIAL_LEAD", 1 << 64)
 
 
 @mutation("A deposed leader serves reads", CLUSTERS)

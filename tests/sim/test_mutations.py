@@ -10,10 +10,11 @@ import copyset_crash_sweep
 import files_simulation
 import pytest
 import test_full_file_system
+import test_hostile_client
 import test_lasting_faults
 import test_log_crash_sweep
 import test_object_servers
-from mutations import CLUSTERS, COPYSET, FILES, FULL, GROUPS, LASTING, LOG, OBJECTS, Mutation, all_mutations
+from mutations import CLUSTERS, COPYSET, FILES, FULL, GROUPS, HOSTILE, LASTING, LOG, OBJECTS, Mutation, all_mutations
 
 LIVES = 600
 CLUSTER_LIVES = 16
@@ -48,6 +49,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
         test_lasting_faults.test_io_goes_on_soon(focus)  # runs without a mistake, too, as a test of its own
     elif kind == OBJECTS:
         test_object_servers.check(focus)  # each scenario is also a test of its own
+    elif kind == HOSTILE:
+        test_hostile_client.CHECKS[focus]()
     elif kind == FULL:
         test_full_file_system.test_the_log_keeps_what_no_checkpoint_could_take()
     else:

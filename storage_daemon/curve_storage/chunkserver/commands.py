@@ -2,7 +2,8 @@
 
 Header: op u8, version u8, then the request's ChunkMeta as it came (WRITE, DISCARD, DELETE), a vector's meta as it came
 (WRITEV), volume and epoch (FENCE), or volume and, from feature level 2 on, deleted ones to forget (DELETE_VOLUME, whose
-payload is the chunk ids); ids are u64 each. Little-endian.
+payload is the chunk ids); ids are u64 each. ALLOCATE (feature level 2) has one byte, the flag `complete`, and its
+payload is pairs of chunk id and volume. Little-endian.
 """
 
 from __future__ import annotations
@@ -24,10 +25,12 @@ DELETE: Final = 3
 FENCE: Final = 4
 DELETE_VOLUME: Final = 5
 WRITEV: Final = 6
+ALLOCATE: Final = 7
 
 PREFIX: Final = Struct("<BB")
 _FENCE: Final = Struct("<QQ")
 _VOLUME: Final = Struct("<Q")
+_ALLOCATION: Final = Struct("<QQ")
 
 WRITE_PREFIX: Final = PREFIX.pack(WRITE, VERSION)
 WRITEV_PREFIX: Final = PREFIX.pack(WRITEV, VERSION)
@@ -70,6 +73,17 @@ def parse_delete_volume(header: bytes, payload: Buffer) -> tuple[int, Sequence[i
     chunks.frombytes(bytes(payload))
     forgotten.frombytes(header[PREFIX.size + _VOLUME.size :])
     return volume, chunks, forgotten
+
+
+def allocate(allocations: Iterable[tuple[int, int]], complete: bool) -> tuple[bytes, bytes]:
+    """Return the header and payload for (chunk, volume) pairs. Requires `Feature.CHUNK_ALLOCATIONS`."""
+    payload = b"".join([_ALLOCATION.pack(chunk, volume) for chunk, volume in allocations])
+    return PREFIX.pack(ALLOCATE, VERSION) + bytes([complete]), payload
+
+
+def parse_allocate(header: bytes, payload: Buffer) -> tuple[list[tuple[int, int]], bool]:
+    """Return the (chunk, volume) pairs and the flag `complete`."""
+    return [(chunk, volume) for chunk, volume in _ALLOCATION.iter_unpack(payload)], header[PREFIX.size] != 0
 
 
 def operation(header: bytes) -> int:

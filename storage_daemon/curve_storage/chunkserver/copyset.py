@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from curve_storage.chunkserver import change_index, commands, copyset_meta
+from curve_storage.chunkserver.allocations import AllocationTable
 from curve_storage.chunkserver.chunk_directory import ChunkDirectory, OpenFiles
 from curve_storage.chunkserver.chunk_file import ChunkFile, Handle
 from curve_storage.chunkserver.copyset_meta import CopysetMeta
@@ -23,9 +24,17 @@ from curve_storage.chunkserver.deferred import Change, Deferred
 from curve_storage.chunkserver.pool import ChunkPool
 from curve_storage.chunkserver.snapshot import CopysetSink, CopysetSource
 from curve_storage.chunkserver.write_back import write_back
-from curve_storage.chunkserver.writers import Verdict, WriterTable
+from curve_storage.chunkserver.writers import DELETED, Verdict, WriterTable
 from curve_storage.consensus.api import Buffer, CheckpointPace, Membership, SnapshotSink, SnapshotSource
-from curve_storage.errors import Corruption, CurveError, DiskFailed, FailedPrecondition, Fenced, StoreReadOnly
+from curve_storage.errors import (
+    Corruption,
+    CurveError,
+    DiskFailed,
+    FailedPrecondition,
+    Fenced,
+    PermissionDenied,
+    StoreReadOnly,
+)
 from curve_storage.replica.atomic_file import fsync_directory, write_atomic
 from curve_storage.replica.disk_error import NO_SPACE, data_lost, disk_failed
 from curve_storage.telemetry import logs
@@ -84,6 +93,7 @@ class Copyset:
         self.around = around
         self.chunks = ChunkDirectory(path, group, around.pool, around.files)
         self.writers = WriterTable()
+        self.allocations = AllocationTable()
         self.membership = Membership(voters=())
         self.leader = False
         self.term = 0
@@ -112,6 +122,7 @@ class Copyset:
         self.deferred.restore(meta.deferred)
         self._count_deferred()
         self.writers.restore(meta.writers)
+        self.allocations.restore(meta.allocations)
         self.changes = change_index.load(self.path, self.group, meta.index, meta.term)
         self.applied = self._durable = meta.index
         self.applied_term = meta.term
@@ -258,15 +269,28 @@ class Copyset:
             return fenced(volume, known) if epoch < known else None
         if op == commands.DELETE_VOLUME:
             volume, doomed, forgotten = commands.parse_delete_volume(header, payload)
-            self._forget(doomed)
+            self._forget([chunk for chunk in doomed if not self.allocations.is_foreign(chunk, volume)])
             self.writers.delete(volume, forgotten)
+            self.allocations.remove_volume(volume)
+            return None
+        if op == commands.ALLOCATE:
+            pairs, complete = commands.parse_allocate(header, payload)
+            # A request that was delayed past the deletion of its volume must not leave entries behind.
+            self.allocations.add([pair for pair in pairs if self.writers.epoch(pair[1]) != DELETED], complete)
             return None
         error = commands.not_known(header)
         log.error("the replica applies nothing more", group=self.group, what=error.what, todo=error.todo)
         raise error
 
+    def _not_allocated(self, chunk: int, volume: int, epoch: int, generation: int) -> CurveError:
+        if self.writers.fenced(volume, epoch, generation):  # This includes the writer of a deleted volume.
+            return fenced(volume, self.writers.epoch(volume))
+        return not_allocated(chunk, volume)
+
     def _write(self, header: bytes, payload: memoryview) -> CurveError | None:
         meta = commands.chunk_meta(header)
+        if not self.allocations.permits(meta.chunk, meta.volume):
+            return self._not_allocated(meta.chunk, meta.volume, meta.epoch, meta.generation)
         verdict = self.writers.admit(meta.volume, meta.epoch, meta.generation, meta.seq, meta.low)
         if verdict is not Verdict.APPLY:
             return self._refusal(verdict, meta.volume)
@@ -283,8 +307,9 @@ class Copyset:
         start = 0
         for number, seq, offset, length in extents:
             end = start + length
-            verdict = admit(volume, epoch, generation, seq, low)
-            if verdict is Verdict.APPLY:
+            if not self.allocations.permits(number, volume):
+                refusal = refusal or self._not_allocated(number, volume, epoch, generation)
+            elif (verdict := admit(volume, epoch, generation, seq, low)) is Verdict.APPLY:
                 later.append((number, volume, sn, offset, payload[start:end]))
             elif refusal is None:
                 refusal = self._refusal(verdict, volume)
@@ -293,6 +318,8 @@ class Copyset:
 
     def _discard(self, header: bytes, op: int) -> CurveError | None:
         meta = commands.chunk_meta(header)
+        if not self.allocations.permits(meta.chunk, meta.volume):
+            return self._not_allocated(meta.chunk, meta.volume, meta.epoch, meta.generation)
         verdict = self.writers.admit(meta.volume, meta.epoch, meta.generation, meta.seq, meta.low)
         if verdict is not Verdict.APPLY:
             return self._refusal(verdict, meta.volume)
@@ -376,6 +403,7 @@ class Copyset:
             unfilled=[each for each in self.chunks.unfilled() if each[0] not in empty],
             deferred=self.deferred.dump(),
             writers=self.writers.dump(),
+            allocations=self.allocations.dump(),
         )
 
     def pace(self) -> CheckpointPace | None:
@@ -490,6 +518,13 @@ def _sync(path: Path, handles: list[Handle], changes: bytes, meta: bytes) -> Non
     write_atomic(path / copyset_meta.FILE, meta)
     if known:
         change_index.settle(path)
+
+
+def not_allocated(chunk: int, volume: int) -> PermissionDenied:
+    return PermissionDenied(
+        f"chunk {chunk} is not allocated to volume {volume} in this copyset",
+        todo="Use only the chunks that the MDS has returned for the volume",
+    )
 
 
 def fenced(volume: int, epoch: int) -> Fenced:

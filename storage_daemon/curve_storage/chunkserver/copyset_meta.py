@@ -30,7 +30,7 @@ class CopysetMeta:
     fetched from another replica; since, owners: for each of them, the index after which it has not changed, and the
     volume that wrote it first (0: not known).
     unfilled: chunks with a file that lacks content, each with its since and a `block_set` of what is to be fetched.
-    deferred: Deferred.dump(). writers: WriterTable.dump()."""
+    deferred: Deferred.dump(). writers: WriterTable.dump(). allocations: AllocationTable.dump()."""
 
     group: int
     index: int = 0
@@ -42,6 +42,7 @@ class CopysetMeta:
     unfilled: list[tuple[int, int, bytes]] = field(default_factory=list)
     deferred: list[tuple[int, Change]] = field(default_factory=list)
     writers: dict[str, Any] = field(default_factory=lambda: {"fences": {}, "writers": {}})
+    allocations: dict[str, Any] = field(default_factory=dict)
 
 
 def encode(meta: CopysetMeta) -> bytes:
@@ -58,6 +59,8 @@ def encode(meta: CopysetMeta) -> bytes:
         "deferred": meta.deferred,
         "writers": meta.writers,
     }
+    if meta.allocations:
+        body["allocations"] = meta.allocations
     return seal(MAGIC, msgspec.msgpack.encode(body))
 
 
@@ -85,6 +88,7 @@ def decode(data: bytes, *, where: str) -> CopysetMeta:
             unfilled=[(chunk, since, blocks) for chunk, since, blocks in state.get("unfilled", ())],
             deferred=[(chunk, Change(*change)) for chunk, change in state.get("deferred", ())],
             writers=state["writers"],
+            allocations=state.get("allocations", {}),
         )
     except (KeyError, TypeError, ValueError, msgspec.MsgspecError) as error:
         raise Corruption(f"not readable: {error}", where=where, todo="The replica must be rebuilt") from error

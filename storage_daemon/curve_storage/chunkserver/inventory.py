@@ -5,7 +5,7 @@ from __future__ import annotations
 from array import array
 
 from curve_storage.chunkserver.copyset import Copyset
-from curve_storage.wire.inventory import Inventory, InventoryRequest, VolumeWriter
+from curve_storage.wire.inventory import Allocations, Inventory, InventoryRequest, VolumeWriter
 
 
 async def take(copyset: Copyset, wish: InventoryRequest) -> Inventory:
@@ -17,7 +17,9 @@ async def take(copyset: Copyset, wish: InventoryRequest) -> Inventory:
             owners.append(copyset.owner(chunk))
         return Inventory(owners=owners)
     table = copyset.writers.dump()
+    allocations = copyset.allocations.dump()
     return Inventory(
+        allocations=Allocations(**allocations) if allocations else None,
         chunks=array("Q", {*copyset.chunks.ids(), *copyset.deferred.chunks()}).tobytes(),
         writers=[
             VolumeWriter(volume, fence, *table["writers"].get(volume, (0, 0))[:2])

@@ -32,5 +32,13 @@ class DeleteVolumeMeta(msgspec.Struct):
     chunks: list[int]
 
 
+class AllocateMeta(msgspec.Struct):
+    """chunks: (chunk, volume) pairs. complete: see `AllocationTable`."""
+
+    group: int
+    chunks: list[tuple[int, int]]
+    complete: bool
+
+
 def decode(kind: type[StructT], meta: Buffer) -> StructT:
     return msgspec.msgpack.decode(meta, type=kind)

@@ -18,7 +18,7 @@ import msgspec
 from curve_storage.chunkserver import commands
 from curve_storage.chunkserver.block_copysets import BlockCopysets
 from curve_storage.chunkserver.chunk_file import read_buffer
-from curve_storage.chunkserver.copyset import Copyset, fenced
+from curve_storage.chunkserver.copyset import Copyset, fenced, not_allocated
 from curve_storage.chunkserver.disk_state import DiskMonitor
 from curve_storage.chunkserver.new_chunks import NewChunks
 from curve_storage.chunkserver.pending_owners import PendingOwners
@@ -26,7 +26,14 @@ from curve_storage.chunkserver.placed import PlacedChunks
 from curve_storage.chunkserver.pool import ChunkPool
 from curve_storage.chunkserver.reading import read, read_checked, read_into, read_now, settled, show_deferred
 from curve_storage.chunkserver.repair import FetchRequest, Repairer
-from curve_storage.chunkserver.requests import ChunkOfGroup, DeleteVolumeMeta, FenceMeta, GroupMeta, decode
+from curve_storage.chunkserver.requests import (
+    AllocateMeta,
+    ChunkOfGroup,
+    DeleteVolumeMeta,
+    FenceMeta,
+    GroupMeta,
+    decode,
+)
 from curve_storage.chunkserver.space_notice import AbsentMembers, SpaceNotices
 from curve_storage.chunkserver.statistics import Statistics
 from curve_storage.chunkserver.writers import MAX_WINDOW
@@ -111,6 +118,7 @@ class ChunkService:
         server.handle(kind.CHUNK_CHECKSUMS, self.checksums, scope="any")
         server.handle(kind.CHUNK_FETCH, self.fetch, scope="cluster")
         server.handle(kind.FENCE, self.fence, scope="cluster")
+        server.handle(kind.ALLOCATE, self.allocate, scope="cluster")
         server.handle(kind.DELETE_VOLUME, self.delete_volume, scope="cluster")
         server.handle(kind.GET_LEADER, self.get_leader, scope="any")
 
@@ -182,6 +190,9 @@ class ChunkService:
         self, group: int, volume: int, chunks: Sequence[int], header: bytes, payload: Buffer, ended: Ended
     ) -> None:
         """Propose a command, and keep other volumes from its chunks until it has been applied."""
+        if self._groups[group].allocations.complete:  # The table decides when the command is applied.
+            self._host.submit(group, header, payload, ended)
+            return
         for chunk in chunks:
             if self._pending.is_foreign(group, chunk, volume):
                 raise Unavailable(f"another volume is changing chunk {chunk}", where=f"volume {volume}", todo="Retry")
@@ -257,6 +268,13 @@ class ChunkService:
         self._group(meta.group)
         self._host.submit(meta.group, commands.fence(meta.volume, meta.epoch), b"", partial(self._mutated, request))
 
+    def allocate(self, request: Request) -> None:
+        """Record chunk allocations. The MDS sends them only when the feature level allows it."""
+        meta = decode(AllocateMeta, request.meta)
+        self._group(meta.group)
+        header, payload = commands.allocate(meta.chunks, meta.complete)
+        self._host.submit(meta.group, header, payload, partial(self._mutated, request))
+
     def delete_volume(self, request: Request) -> None:
         self._start(request, self._delete_volume(request, decode(DeleteVolumeMeta, request.meta)))
 
@@ -274,6 +292,7 @@ class ChunkService:
             for chunk in meta.chunks
             if copyset.owner(chunk) in (0, meta.volume) and not self._pending.is_foreign(meta.group, chunk, meta.volume)
         ]
+        self._group(meta.group)  # The replica may have been removed in the meantime.
         forgotten = copyset.writers.too_old() if self._level.allows(Feature.FORGET_DELETED) else ()
         header, payload = commands.delete_volume(meta.volume, own, forgotten)
         self._submit(meta.group, meta.volume, own, header, payload, partial(self._mutated, request))
@@ -306,7 +325,13 @@ class ChunkService:
         return copyset
 
     def _check_chunk(self, copyset: Copyset, chunk: int, volume: int, wait: bool = True) -> bool:
-        """A chunk belongs to the volume that wrote it first. Without `wait` False when it takes the disk to know."""
+        """Raise PermissionDenied if the chunk is allocated to another volume, or another volume has written it.
+
+        Without `wait`, return False if the answer requires reading the disk. Chunks that are allocated to no volume
+        are refused when a command is applied, because this replica may not have applied the allocation yet.
+        """
+        if copyset.allocations.is_foreign(chunk, volume):
+            raise not_allocated(chunk, volume)
         try:
             owner = copyset.owner(chunk, wait)
         except BlockingIOError:
@@ -440,6 +465,7 @@ class ChunkService:
             raise self._not_leader(meta.group)
         await self._host.read_barrier(meta.group)
         chunk = copyset.chunks.get(meta.chunk)
+        self._check_owner(request, copyset.allocations.volumes.get(meta.chunk, 0))
         self._check_owner(request, chunk.volume if chunk is not None else 0)
         exists = copyset.chunks.exists(meta.chunk) or meta.chunk in copyset.deferred
         answer = {
@@ -454,6 +480,7 @@ class ChunkService:
         """Of the local replica, whatever its role: for comparing replicas."""
         meta = decode(ChunkOfGroup, request.meta)
         copyset = self._group(meta.group)
+        self._check_owner(request, copyset.allocations.volumes.get(meta.chunk, 0))
         chunk = copyset.chunks.get(meta.chunk)
         if chunk is None:
             raise ChunkNotExist("there is no such chunk on this chunkserver", where=f"chunk {meta.chunk}")

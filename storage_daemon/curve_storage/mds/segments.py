@@ -8,6 +8,7 @@ from curve_storage.errors import Fenced, NoSpace, OutOfRange, PermissionDenied, 
 from curve_storage.mds import chunk_ids
 from curve_storage.mds.allocation import SegmentAllocator, copyset_weight
 from curve_storage.mds.attachment import Attachments, check_node
+from curve_storage.mds.chunk_allocations import ChunkAllocations
 from curve_storage.mds.core import Core
 from curve_storage.mds.monitor import Disk, Online
 from curve_storage.mds.namespace import Namespace
@@ -21,7 +22,15 @@ CONSIDERED = 256
 
 
 class Segments:
-    def __init__(self, core: Core, namespace: Namespace, sessions: Sessions, attachments: Attachments) -> None:
+    def __init__(
+        self,
+        core: Core,
+        namespace: Namespace,
+        sessions: Sessions,
+        attachments: Attachments,
+        allocations: ChunkAllocations,
+    ) -> None:
+        self._allocations = allocations
         self._core = core
         self._namespace = namespace
         self._sessions = sessions
@@ -57,7 +66,8 @@ class Segments:
                 first_chunk=await chunk_ids.reserve(self._core, index),
                 copysets=pack_ids([copyset for _, copyset in copysets]),
             )
-            await self._core.state.commit(segment)
+            async with self._allocations.recording([segment], min(timeout, self._core.config.fence_timeout)):
+                await self._core.state.commit(segment)
             return segment
 
     async def deallocate(self, volume: int, offset: int, *, session: str, epoch: int, node: str = "") -> None:

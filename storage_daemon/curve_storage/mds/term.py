@@ -13,8 +13,9 @@ import structlog
 
 from curve_storage.clock import Clock, to_next
 from curve_storage.errors import CurveError, FailedPrecondition, Internal, NotLeader
-from curve_storage.mds import levels, unheard_leaders
+from curve_storage.mds import chunk_allocations, levels, unheard_leaders
 from curve_storage.mds.attachment import Attachments
+from curve_storage.mds.chunk_allocations import ChunkAllocations
 from curve_storage.mds.cleaner import Cleaner
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.core import Core, Signer
@@ -77,14 +78,17 @@ class Term:
         self.namespace = Namespace(self.core, self.sessions)
         self.attachments = Attachments(self.core, self.namespace, self.sessions)
         self.presence = Presence(self.core, self.sessions, self.attachments)
-        self.segments = Segments(self.core, self.namespace, self.sessions, self.attachments)
+        self.allocations = ChunkAllocations(self.core, caller)
+        self.segments = Segments(self.core, self.namespace, self.sessions, self.attachments, self.allocations)
         self.topology = Topology(self.core, self.lineage)
         self.heartbeats = Heartbeats(self.core, self.topology, self.lineage)
         self.scheduling = Scheduling(self.core)
         self.cleaner = Cleaner(self.core, self.namespace)
         self.filesystems = Filesystems(self.core)
         self.levels = Levels(self.core, members)
-        self.recovery = Recovery(self.core, caller, self.lineage, self.namespace, self.sessions, settled)
+        self.recovery = Recovery(
+            self.core, caller, self.lineage, self.namespace, self.sessions, self.allocations, settled
+        )
 
     async def start(self, *, background: bool = True) -> int:
         """Loads all of the state; returns the number of records. Raises Corruption, NewerVersion, NotLeader,
@@ -109,6 +113,7 @@ class Term:
             self._spawn(self._loop("sessions", EXPIRY_INTERVAL, self.sessions.expire))
             self._spawn(self._loop("cleaner", CLEANING_INTERVAL, self.cleaner.round))
             self._spawn(self._loop("levels", levels.INTERVAL, self.levels.round))
+            self._spawn(self._loop("allocations", chunk_allocations.INTERVAL, self.allocations.complete_tables))
             self._spawn(self._loop("leaders", unheard_leaders.INTERVAL, lambda: unheard_leaders.depose(self.core)))
         return count
 

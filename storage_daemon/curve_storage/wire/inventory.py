@@ -34,12 +34,21 @@ class HeldPartition(msgspec.Struct, array_like=True):
     ended: list[int]
 
 
+class Allocations(msgspec.Struct):
+    """The allocated chunks and their volumes, u64 each. If `complete` is set, no other chunk can be written."""
+
+    chunks: bytes
+    volumes: bytes
+    complete: bool
+
+
 class Inventory(msgspec.Struct):
     """chunks: their ids, u64 each. owners: in the order of the request, 0: not known. level: the cluster's feature
-    level, as far as this daemon has heard."""
+    level, as far as this daemon has heard. allocations: None if the MDS has never sent the copyset any."""
 
     chunks: bytes = b""
     owners: list[int] = []
     writers: list[VolumeWriter] = []
     partitions: list[HeldPartition] = []
     level: int = 0
+    allocations: Allocations | None = None

@@ -38,6 +38,7 @@ class MessageType(IntEnum):
     REACH = 36  # msgpack {group, client, reached: [chunkserver id], relayed?}: the members that a client reaches
 
     INVENTORY = 37  # see `wire.inventory`; the reply is its payload (cluster token)
+    ALLOCATE = 38  # msgpack {group, chunks: [[chunk, volume]], complete}: replicated (cluster token)
     RAFT_BATCH = 48  # one-way, cluster token
     SNAPSHOT_BEGIN = 49
     SNAPSHOT_PIECE = 50

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from curve_storage.errors import CurveError, Fenced, InvalidArgument, NotFound, NotLeader, Unavailable
 from curve_storage.feature_level import LEVEL, Feature
 from curve_storage.mds import chunk_ids, health, paths
+from curve_storage.mds.chunk_allocations import ChunkAllocations
 from curve_storage.mds.core import DEFAULT_POOLSET, Core
 from curve_storage.mds.fence import CopysetCaller
 from curve_storage.mds.lineage import JUMP, STAMP, Lineage
@@ -55,6 +56,7 @@ class Recovery:
         lineage: Lineage,
         namespace: Namespace,
         sessions: Sessions,
+        allocations: ChunkAllocations,
         led: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._led = led
@@ -63,6 +65,7 @@ class Recovery:
         self._lineage = lineage
         self._namespace = namespace
         self._sessions = sessions
+        self._allocations = allocations
         self._survey = Survey()
         self._surveyed = asyncio.Event()
         self._settled: set[int] = set()
@@ -107,6 +110,7 @@ class Recovery:
         await self._hear_chunkservers()
         self._survey = await self._take_survey()
         await self._raise_counters()
+        await self._raise_level()
         self._surveyed.set()
         self._core.restoring = "writers of volumes are being heard"
 
@@ -175,6 +179,14 @@ class Recovery:
             await core.state.skip(name, max(max(highest, tables.counters.get(name, 0)) + margin, by_time))
         await core.state.skip(chunk_ids.RESTORED_SERIAL, tables.counters[chunk_ids.SERIAL])
 
+    async def _raise_level(self) -> None:
+        """Adopt the copysets' feature level. This precedes any allocation, because they may require its ALLOCATE."""
+        tables = self._core.tables
+        with_files = any(pool.kind != BLOCK for pool in tables.pools.values())
+        level = min(LEVEL, max(self._survey.level, Feature.POOL_KINDS.level if with_files else 0))
+        if level > tables.level:
+            await self._core.state.commit(LevelRecord(level=level))
+
     # ---- volumes
 
     def serves(self, volume: int) -> bool:
@@ -215,8 +227,7 @@ class Recovery:
                 raise NotFound("the volume was deleted", where=claim.path)
             newest = max(traces.newest, (entry.epoch, entry.generation) if entry is not None else (0, 0))
             older = (session.epoch, session.generation) < newest
-            foreign = volumes.covers_foreign_chunks(core.tables, self._survey, session.volume, claim.segments)
-            if older or foreign or volumes.contradicts(core.tables, session.volume, claim.segments):
+            if older or not await self._owns_segments(claim):
                 raise Fenced(
                     "the metadata were restored, and this is not the volume's last writer",
                     where=claim.path,
@@ -225,11 +236,32 @@ class Recovery:
             await self._take_claim(entry, claim, traces)
         core.on_event("volume_claimed", {"volume": session.volume, "epoch": session.epoch})
 
+    async def _owns_segments(self, claim: Claim) -> bool:
+        """Return whether the records and the copysets agree with the claim's segments. Raises Unavailable."""
+        tables, volume = self._core.tables, claim.session.volume
+        if volumes.contradicts(tables, volume, claim.segments):
+            return False
+        new, found = volumes.unrecorded(tables, volume, claim.segments), self._survey
+        if new and not self.running:
+            found = Survey()
+            keys = {(segment.pool, copyset) for segment in new for copyset in segment.copyset_ids()}
+            await survey.take(tables, self._caller, sorted(keys), found)
+            if found.unreached:
+                raise Unavailable(
+                    f"cannot verify the claimed segments: copysets {_names(sorted(found.unreached))} do not respond",
+                    where=claim.path,
+                    todo="Start their chunkservers",
+                )
+            if volumes.contradicts(tables, volume, claim.segments):  # The records may have changed in the meantime.
+                return False
+        return volumes.were_allocated(found, volume, new)
+
     async def _take_claim(self, entry: Entry | None, claim: Claim, traces: Traces) -> None:
         core, volume = self._core, claim.session.volume
         if not self.running:  # nobody asks again once the writer is recorded
             late = volumes.layout(core.tables, volume, traces, claim.segments)
-            await self._commit([*late.freed, *late.segments])
+            async with self._allocations.recording(late.segments, core.config.fence_timeout):
+                await self._commit([*late.freed, *late.segments])
         async with self._naming:
             more: list[Record] = []
             if entry is None:
@@ -264,7 +296,11 @@ class Recovery:
             if (findings.VOLUME, entry.id) not in core.tables.findings and entry.status != DELETING:
                 records.append(findings.volume_grown(entry.id, path, last + SEGMENT_SIZE))
             records.append(replace(entry, size=last + SEGMENT_SIZE))
-        await self._commit([*records, *layout.freed, *layout.segments])
+        # The unwritten chunks of a segment that no writer has claimed may now be in other copysets than before.
+        claimed = {segment.first_chunk for segment in told}
+        rebuilt = [segment for segment in layout.segments if segment.first_chunk not in claimed]
+        async with self._allocations.recording(rebuilt, core.config.fence_timeout):
+            await self._commit([*records, *layout.freed, *layout.segments])
 
     def _unclaimed(self) -> list[int]:
         tables, traces = self._core.tables, self._survey.volumes
@@ -331,10 +367,7 @@ class Recovery:
         await self._commit([*puts, *self._findings()])
         for start in range(0, len(deletes), MAX_CHANGES):
             await core.state.commit(delete=deletes[start : start + MAX_CHANGES])
-        with_files = any(pool.kind != BLOCK for pool in tables.pools.values())
-        level = min(LEVEL, max(found.level, Feature.POOL_KINDS.level if with_files else 0))
-        if level > tables.level:
-            await core.state.commit(LevelRecord(level=level))
+        await self._raise_level()
         assert tables.cluster is not None
         assert tables.restore is not None
         stamp = max(tables.counters.get(STAMP, 0), self._lineage.latest) + JUMP

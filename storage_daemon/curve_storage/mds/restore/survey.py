@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from curve_storage.errors import CurveError
+from curve_storage.feature_level import Feature
 from curve_storage.mds import chunk_ids
 from curve_storage.mds.fence import CopysetCaller
 from curve_storage.mds.records import Freed, Segment
@@ -41,11 +42,15 @@ class Traces:
 
 @dataclass(slots=True)
 class Survey:
-    """volumes: by id; 0 has the chunks whose volume is not known. unreached: why a copyset has not answered."""
+    """volumes: by id; 0 has the chunks whose volume is not known. unreached: why a copyset has not answered.
+    allocated: the volumes of allocated chunks that no record names. complete: the copysets that know all their
+    allocations."""
 
     volumes: defaultdict[int, Traces] = field(default_factory=lambda: defaultdict(Traces))
     partitions: list[tuple[CopysetKey, HeldPartition]] = field(default_factory=list)
     level: int = 0
+    allocated: dict[tuple[CopysetKey, int], int] = field(default_factory=dict)
+    complete: set[CopysetKey] = field(default_factory=set)
     unreached: dict[CopysetKey, str] = field(default_factory=dict)
 
 
@@ -72,6 +77,12 @@ async def take(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], su
             return
         survey.unreached.pop(key, None)
         survey.level = max(survey.level, held.level)
+        if (table := held.allocations) is not None:
+            survey.level = max(survey.level, Feature.CHUNK_ALLOCATIONS.level)
+            pairs = zip(array("Q", table.chunks), array("Q", table.volumes), strict=True)
+            survey.allocated.update({(key, chunk): volume for chunk, volume in pairs if not known(chunk)})
+            if table.complete:
+                survey.complete.add(key)
         survey.partitions += [(key, partition) for partition in held.partitions]
         for chunk, owner in zip(chunks, owners, strict=True):
             survey.volumes[owner].chunks[chunk] = key

@@ -105,15 +105,27 @@ def _whole(volume: int, first: int, chunks: dict[int, CopysetKey]) -> Segment:
     return Segment(volume=volume, index=index, pool=used[0][0], first_chunk=first, copysets=pack_ids(places))
 
 
-def covers_foreign_chunks(tables: Tables, survey: Survey, volume: int, claimed: Sequence[Segment]) -> bool:
-    """Return whether a claimed segment without a record contains a chunk that another volume has written."""
-    present = {each.first_chunk for each in tables.segments.get(volume, {}).values()}
-    new: list[Segment | Freed] = [each for each in claimed if each.first_chunk not in present]
-    if not new:
-        return False
-    covered = recorded(new)
+def unrecorded(tables: Tables, volume: int, claimed: Sequence[Segment]) -> list[Segment]:
+    """Return the claimed segments that the volume's records lack."""
+    present = {(each.index, each.first_chunk) for each in tables.segments.get(volume, {}).values()}
+    return [each for each in claimed if (each.index, each.first_chunk) not in present]
+
+
+def were_allocated(survey: Survey, volume: int, segments: Sequence[Segment]) -> bool:
+    """Return whether the copysets confirm that segments without a record belong to the volume.
+
+    A copyset whose allocation table is incomplete can only show that another volume has a chunk.
+    """
+    if not segments:
+        return True
+    for segment in segments:
+        for chunk, copyset in segment.chunks():
+            key = (segment.pool, copyset)
+            if survey.allocated.get((key, chunk), 0 if key in survey.complete else volume) != volume:
+                return False
+    covered = recorded([*segments])
     others = (traces for owner, traces in survey.volumes.items() if owner not in (0, volume))
-    return any(covered(chunk) for traces in others for chunk in traces.chunks)
+    return not any(covered(chunk) for traces in others for chunk in traces.chunks)
 
 
 def contradicts(tables: Tables, volume: int, told: Sequence[Segment]) -> bool:

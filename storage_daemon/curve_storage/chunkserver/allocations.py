@@ -1,0 +1,61 @@
+"""The chunks of one copyset that the MDS has allocated, and their volumes.
+
+The table is part of the replicated state and changes only through log commands, so all replicas make the same
+decisions. It is empty below feature level 2. See docs/architecture.md, "Chunk allocations".
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable
+from typing import Any
+
+
+class AllocationTable:
+    """Maps chunk ids to volume ids.
+
+    Attributes:
+        volumes: The volume of each allocated chunk, whether or not the chunk is written.
+        complete: The MDS has sent all earlier allocations, so a chunk without an entry belongs to no volume.
+    """
+
+    __slots__ = ("complete", "volumes")
+
+    def __init__(self) -> None:
+        self.volumes: dict[int, int] = {}
+        self.complete = False
+
+    def permits(self, chunk: int, volume: int) -> bool:
+        """Return whether the volume may change the chunk."""
+        owner = self.volumes.get(chunk)
+        return not self.complete if owner is None else owner == volume
+
+    def is_foreign(self, chunk: int, volume: int) -> bool:
+        """Return whether the chunk is allocated to another volume. True is reliable even on a lagging replica."""
+        return self.volumes.get(chunk, volume) != volume
+
+    def add(self, allocations: Iterable[tuple[int, int]], complete: bool) -> None:
+        """Record (chunk, volume) pairs. A chunk that is already allocated keeps its volume."""
+        for chunk, volume in allocations:
+            self.volumes.setdefault(chunk, volume)
+        self.complete = self.complete or complete
+
+    def remove_volume(self, volume: int) -> None:
+        self.volumes = {chunk: owner for chunk, owner in self.volumes.items() if owner != volume}
+
+    def dump(self) -> dict[str, Any]:
+        """Return the table in a form that MessagePack can encode. An unused table gives an empty dictionary."""
+        if not (self.volumes or self.complete):
+            return {}
+        return {
+            "chunks": array("Q", self.volumes).tobytes(),
+            "volumes": array("Q", self.volumes.values()).tobytes(),
+            "complete": self.complete,
+        }
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Replace the table with the result of `dump`."""
+        self.volumes = dict(
+            zip(array("Q", state.get("chunks", b"")), array("Q", state.get("volumes", b"")), strict=True)
+        )
+        self.complete = state.get("complete", False)
