@@ -62,7 +62,21 @@ ONE_NODE: dict[str, Any] = {"node": "n0", "zone": "a"}
 OLD_CONFIG = "chunkserver.config: a chunkserver's name"
 
 BACKUP = "the CronJob follows; the backups that were made stay"
-TO_S3 = {"bucket": "b", "path": "p", "endpoint": "http://s3", "region": "r", "secretRef": {"name": "keys"}}
+S3_CONNECTION = {
+    "caBundle": "pem",
+    "addressingStyle": "virtual",
+    "proxy": "http://proxy",
+    "serverSideEncryption": "aws:kms",
+    "kmsKeyId": "key",
+    "timeoutSeconds": 60,
+}
+TO_S3 = S3_CONNECTION | {
+    "bucket": "b",
+    "path": "p",
+    "endpoint": "http://s3",
+    "region": "r",
+    "secretRef": {"name": "keys"},
+}
 
 EDITS = (
     *_safe(
@@ -172,6 +186,7 @@ FILESYSTEM_EDITS: dict[str, tuple[Any, Any, str]] = {
     "s3.bucket": ({"s3": _S3}, {"s3": {**_S3, "bucket": "c"}}, "the data lie there"),
     "s3.path": ({"s3": _S3}, {"s3": {**_S3, "path": "below"}}, "the data lie there"),
     "s3.endpoint": ({"s3": _S3}, {"s3": {**_S3, "endpoint": "http://two"}}, ""),
+    **{f"s3.{key}": ({"s3": _S3}, {"s3": {**_S3, key: value}}, "") for key, value in S3_CONNECTION.items()},
     "s3.region": ({"s3": _S3}, {"s3": {**_S3, "region": "north"}}, ""),
     "s3.secretRef": ({"s3": _S3}, {"s3": {**_S3, "secretRef": {"name": "b"}}}, ""),
     "objectServer.storageClassName": ({}, {"objectServer": {"storageClassName": "fast"}}, "storageClassName cannot"),

@@ -50,6 +50,11 @@ controller:
   affinity: {}
   priorityClassName: system-cluster-critical
   podAnnotations: {}
+  # Added to the container, for example for a workload identity (docs/s3.md)
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  serviceAccountAnnotations: {}
 
 sidecars:
   provisioner:
@@ -92,6 +97,13 @@ volumehost:
   affinity: {}
   priorityClassName: system-node-critical
   podAnnotations: {}
+  # Added to the container, for example for a workload identity (docs/s3.md)
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  serviceAccountAnnotations: {}
+  # An existing service account. By default: curve-volumehost if serviceAccounts.create is true, otherwise none
+  serviceAccountName: ""
   # The new pod takes over beside the old one. With maxUnavailable above 0 it comes after it, and I/O pauses in between.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
   # Each mount's cache of file contents, below dataDir: size (10Gi), free (0.1, the share of that disk which stays free),

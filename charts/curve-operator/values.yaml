@@ -35,6 +35,10 @@ priorityClassQuota: auto
 podAnnotations: {}
 podLabels: {}
 extraArgs: []
+# Added to the container, for example for a workload identity (docs/s3.md)
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
 
 serviceAccount:
   create: true

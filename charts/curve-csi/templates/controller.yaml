@@ -69,6 +69,9 @@ spec:
         {{- end }}
         - --http=0.0.0.0:{{ $.Values.controller.httpPort }}
         - --log-level={{ $.Values.logLevel }}
+        {{- with $.Values.controller.extraEnv }}
+        env: {{- toYaml . | nindent 8 }}
+        {{- end }}
         ports:
         - {name: http, containerPort: {{ $.Values.controller.httpPort }}}
         startupProbe:
@@ -93,6 +96,7 @@ spec:
         - {name: socket, mountPath: /csi}
         - {name: config, mountPath: /etc/curve, readOnly: true}
         - {name: tmp, mountPath: /tmp}
+        {{- with $.Values.controller.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
       {{- if eq $kind "fs" }}
       {{- include "curve-csi.sidecar" (dict "root" $ "name" "provisioner" "args" (list "--extra-create-metadata")) | nindent 6 }}
       {{- else }}
@@ -109,6 +113,7 @@ spec:
       volumes:
       - {name: socket, emptyDir: {}}
       - {name: tmp, emptyDir: {}}
+      {{- with $.Values.controller.extraVolumes }}{{ toYaml . | nindent 6 }}{{ end }}
       - name: config
         projected:
           defaultMode: 0440

@@ -5,6 +5,20 @@ metadata:
   name: curve-csi-controller
   namespace: {{ .Release.Namespace }}
   labels: {{- include "curve-csi.labels" . | nindent 4 }}
+  {{- with .Values.controller.serviceAccountAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+---
+# It has no permissions in Kubernetes. It exists so that the volume hosts can be given a workload identity for S3.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: curve-volumehost
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "curve-csi.labels" . | nindent 4 }}
+  {{- with .Values.volumehost.serviceAccountAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 ---
 apiVersion: v1
 kind: ServiceAccount

@@ -44,6 +44,9 @@ spec:
         checksum/config: {{ toYaml $config | sha256sum }}
         {{- with .Values.volumehost.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
+      {{- with .Values.volumehost.serviceAccountName | default (ternary "curve-volumehost" "" .Values.serviceAccounts.create) }}
+      serviceAccountName: {{ . }}
+      {{- end }}
       automountServiceAccountToken: false
       {{- include "curve-csi.podCommon" (dict "root" . "part" .Values.volumehost) | nindent 6 }}
       # sees the processes that hold a volume's device or mount
@@ -63,6 +66,7 @@ spec:
         # for `curve volume …` in this pod
         - name: CURVE_VOLUMEHOST
           value: {{ .Values.dataDir }}/volumehost/host.sock
+        {{- with .Values.volumehost.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
         ports:
         - {name: http, containerPort: {{ .Values.volumehost.httpPort }}}
         startupProbe:
@@ -87,6 +91,7 @@ spec:
         - {name: dev, mountPath: /dev}
         - {name: config, mountPath: /etc/curve, readOnly: true}
         - {name: tmp, mountPath: /tmp}
+        {{- with .Values.volumehost.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
       volumes:
       - name: data
         hostPath: {path: {{ .Values.dataDir }}, type: DirectoryOrCreate}
@@ -94,6 +99,7 @@ spec:
       - name: dev
         hostPath: {path: /dev, type: Directory}
       - {name: tmp, emptyDir: {}}
+      {{- with .Values.volumehost.extraVolumes }}{{ toYaml . | nindent 6 }}{{ end }}
       - name: config
         projected:
           defaultMode: 0440

@@ -68,6 +68,36 @@ spec:
                 type: string
               s3:
                 properties:
+                  caBundle:
+                    maxLength: 65536
+                    type: string
+                    description: CA certificates of the server in PEM format, if its CA is private
+                  addressingStyle:
+                    enum:
+                    - virtual
+                    - path
+                    type: string
+                    description: Whether the bucket is named in the host name or in the path (the default)
+                  proxy:
+                    maxLength: 512
+                    pattern: ^https?://\S+$
+                    type: string
+                    description: URL of an HTTP proxy
+                  serverSideEncryption:
+                    enum:
+                    - AES256
+                    - aws:kms
+                    type: string
+                    description: The encryption to request for every upload
+                  kmsKeyId:
+                    maxLength: 2048
+                    type: string
+                    description: The key for aws:kms
+                  timeoutSeconds:
+                    maximum: 9999
+                    minimum: 1
+                    type: integer
+                    description: Request timeout; the default is 30
                   bucket:
                     description: It must exist
                     maxLength: 255
@@ -89,7 +119,8 @@ spec:
                   secretRef:
                     properties:
                       name:
-                        description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+                        description: Secret in this namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and
+                          optionally AWS_SESSION_TOKEN
                         maxLength: 253
                         minLength: 1
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
@@ -97,7 +128,7 @@ spec:
                     required:
                     - name
                     type: object
-                    description: Without it, the machines' own role is used
+                    description: Without it, the workload identity or the node's role is used
                 required:
                 - bucket
                 type: object

@@ -188,6 +188,36 @@ spec:
                           cluster
                       s3:
                         properties:
+                          caBundle:
+                            maxLength: 65536
+                            type: string
+                            description: CA certificates of the server in PEM format, if its CA is private
+                          addressingStyle:
+                            enum:
+                            - virtual
+                            - path
+                            type: string
+                            description: Whether the bucket is named in the host name or in the path (the default)
+                          proxy:
+                            maxLength: 512
+                            pattern: ^https?://\S+$
+                            type: string
+                            description: URL of an HTTP proxy
+                          serverSideEncryption:
+                            enum:
+                            - AES256
+                            - aws:kms
+                            type: string
+                            description: The encryption to request for every upload
+                          kmsKeyId:
+                            maxLength: 2048
+                            type: string
+                            description: The key for aws:kms
+                          timeoutSeconds:
+                            maximum: 9999
+                            minimum: 1
+                            type: integer
+                            description: Request timeout; the default is 30
                           bucket:
                             description: It must exist
                             maxLength: 255

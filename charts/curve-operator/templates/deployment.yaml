@@ -53,6 +53,7 @@ spec:
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
         - name: CURVE_IMAGE
           value: {{ .Values.daemonImage | default (include "curve-operator.image" .) | quote }}
+        {{- with .Values.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
         ports:
         - {name: http, containerPort: {{ .Values.metrics.port }}}
         startupProbe:
@@ -75,10 +76,12 @@ spec:
           capabilities: {drop: [ALL]}
         volumeMounts:
         - {name: tmp, mountPath: /tmp}
+        {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
       volumes:
       # client certificates are kept here, in memory
       - name: tmp
         emptyDir: {medium: Memory, sizeLimit: 16Mi}
+      {{- with .Values.extraVolumes }}{{ toYaml . | nindent 6 }}{{ end }}
       {{- with .Values.nodeSelector }}
       nodeSelector: {{- toYaml . | nindent 8 }}
       {{- end }}

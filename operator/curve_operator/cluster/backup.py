@@ -97,6 +97,7 @@ def _cron_job(settings: Settings, backup: Backup, verb: str, *more: str, suspend
     if (s3 := backup.s3) is not None:
         place = ["/".join(filter(None, (f"s3://{s3.bucket}", (s3.path or "").strip("/")))) + "/"]
         place += [f"--{key}={value}" for key, value in (("endpoint", s3.endpoint), ("region", s3.region)) if value]
+        place += [f"--s3-option={key}={value}" for key, value in s3.connection_options().items()]
         if s3.secret_ref is not None:
             secret = s3.secret_ref.name
             env = [{"name": key, "valueFrom": {"secretKeyRef": {"name": secret, "key": key}}} for key in _CREDENTIALS]

@@ -154,6 +154,9 @@ async def _ask(kube: Kube, cluster: Cluster, wanted: Wanted, seen: Seen) -> Answ
         answers = replace(
             answers, usage=await within(TIMEOUT, "metaservers", administration.usage(cluster, record.name))
         )
+        answers = replace(
+            answers, backlog=await within(TIMEOUT, "metaservers", administration.backlog(cluster, record.name))
+        )
     except CurveError as error:
         answers = replace(answers, usage_error=str(error))
     try:

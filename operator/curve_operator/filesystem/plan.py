@@ -13,6 +13,7 @@ from curve_operator.filesystem.seen import Record, Seen, data_of
 from curve_operator.filesystem.server_pair import plan_pair
 from curve_operator.filesystem.settings import Wanted
 from curve_operator.filesystem.store_volume import whereabouts
+from curve_storage.units import format_size
 
 
 def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
@@ -115,6 +116,12 @@ def _keep(wanted: Wanted, seen: Seen, record: Record, plan: FilesystemPlan) -> N
     answers = seen.answers
     usage = answers.usage
     _tell(plan, Finding("MetadataReady", usage is not None, "Answers" if usage else "NotReached", answers.usage_error))
+    if (backlog := answers.backlog) is not None and backlog.objects:
+        text = (
+            f"the store has refused to delete {backlog.objects} objects ({format_size(backlog.size)}) for "
+            f"{backlog.age_seconds // 60} minutes. Check the bucket's permissions and object locks"
+        )
+        plan.findings.append(Finding("GarbageCollected", False, "DeletionRefused", text))
     if seen.on_volume:
         volume = seen.volume
         if volume is not None and volume.store_of == wanted.name and volume.data != str(record.id):

@@ -11,6 +11,7 @@ from curve_operator.observed import Manifest, OfResource
 from curve_operator.placement import Node
 from curve_operator.settings import Settings
 from curve_storage.files.model import Usage
+from curve_storage.files.requests import Backlog
 
 DELETED = "deleted"
 """In the place of a file system's id on its store's claim or volume, before the operator has the MDS forget it."""
@@ -80,6 +81,7 @@ class Answers:
     stray: Volume | None = None
     found: tuple[int, ...] = ()
     found_filesystems: tuple[int, ...] = ()
+    backlog: Backlog | None = None
 
 
 @dataclass(frozen=True)

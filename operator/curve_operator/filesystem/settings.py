@@ -58,6 +58,7 @@ class Wanted:
         if s3 is None:
             return {}
         found = {key: value for key, value in (("endpoint", s3.endpoint), ("region", s3.region)) if value}
+        found |= s3.connection_options()
         if s3.secret_ref is None:
             return found
         where = f"Secret {self.namespace}/{s3.secret_ref.name}"
@@ -68,6 +69,8 @@ class Wanted:
             found[option] = data(secret, key).decode(errors="replace").strip()
             if not found[option]:
                 raise InvalidArgument(f"it has no {key}", where=where, todo=todo)
+        if token := data(secret, "AWS_SESSION_TOKEN").decode(errors="replace").strip():
+            found["session_token"] = token
         return found
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pydantic import ConfigDict, Field
 
 from curve_operator.models.base import ApiModel, rule, rules
+from curve_operator.models.s3 import S3Connection
 
 _NAME = r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"
 _CRON = r"^(@(hourly|daily|midnight|weekly|monthly|yearly|annually)|([0-9A-Za-z*?,/-]+ +){4}[0-9A-Za-z*?,/-]+)$"
@@ -18,7 +19,7 @@ class BackupSecret(ApiModel):
     )
 
 
-class BackupS3(ApiModel):
+class BackupS3(S3Connection):
     bucket: str = Field(max_length=255, pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", description="It must exist")
     path: str | None = Field(default=None, max_length=512, pattern=r"^\S*$", description="Within the bucket")
     endpoint: str | None = Field(

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 from pydantic import ConfigDict, Field
 
 from curve_operator.models.base import ApiModel, fixed, rule, rules
+from curve_operator.models.s3 import S3Connection
 from curve_operator.models.spec import Daemon
 from curve_operator.models.status import Condition
 
@@ -19,11 +20,12 @@ class SecretRef(ApiModel):
         min_length=1,
         max_length=253,
         pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$",
-        description="Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+        description="Secret in this namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally "
+        "AWS_SESSION_TOKEN",
     )
 
 
-class S3(ApiModel):
+class S3(S3Connection):
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(fixed("bucket", "path"), "s3.bucket and s3.path cannot change: the data lie there. Set them back")
@@ -35,7 +37,9 @@ class S3(ApiModel):
         default=None, max_length=512, pattern=r"^https?://\S+$", description="URL of the server; Amazon's unless given"
     )
     region: str | None = Field(default=None, max_length=64)
-    secret_ref: SecretRef | None = Field(default=None, description="Without it, the machines' own role is used")
+    secret_ref: SecretRef | None = Field(
+        default=None, description="Without it, the workload identity or the node's role is used"
+    )
 
 
 class ObjectServer(Daemon):

@@ -15,6 +15,15 @@ from rich.text import Text
 from curve_storage.cli.attach import show_upgraded
 from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, run, volume_host
 from curve_storage.cli.output import Column, Format, console, plain, show_fields, show_rows, size, table, word
+from curve_storage.cli.s3_options import (
+    CaFileOption,
+    S3Option,
+    credentials,
+    explicit_options,
+    store_options,
+    stored_options_only,
+    without_empty,
+)
 from curve_storage.cli.volume import short_time
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
@@ -23,7 +32,7 @@ from curve_storage.client.files.administration import KEEP, LEAST_KEEP
 from curve_storage.client.files.lock_holders import list_locks
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.files.model import LARGEST, Usage
-from curve_storage.files.requests import SetQuota
+from curve_storage.files.requests import Backlog, SetQuota
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import volumehost_pb2
@@ -45,7 +54,6 @@ StoreOption = Annotated[
 EndpointOption = Annotated[str, typer.Option(help="URL of the S3 server; empty: Amazon's.")]
 RegionOption = Annotated[str, typer.Option(help="Of the bucket.")]
 PoolsetOption = Annotated[str, typer.Option(help="Of the metaservers; empty: the default one.")]
-_CREDENTIALS = {"access_key_id": "AWS_ACCESS_KEY_ID", "secret_access_key": "AWS_SECRET_ACCESS_KEY"}
 
 COLUMNS = (
     Column("NAME", lambda r: r["name"]),
@@ -89,14 +97,6 @@ def _on_host(socket: Path | None, method: str, request: Any) -> Any:
     return run(connected())
 
 
-def store_options(store: str, endpoint: str, region: str) -> dict[str, str]:
-    """With the credentials of the environment."""
-    options = {"endpoint": endpoint, "region": region}
-    if store.startswith("s3://") or endpoint:
-        options |= {key: os.environ.get(variable, "") for key, variable in _CREDENTIALS.items()}
-    return {key: value for key, value in options.items() if value}
-
-
 def _get(config: Path | None, name: str) -> pb.Filesystem:
     return on_cluster(config, lambda cluster: cluster.mds.filesystems.Get(pb.NameRequest(name=name)))
 
@@ -128,6 +128,8 @@ def create(
     store: StoreOption = "",
     endpoint: EndpointOption = "",
     region: RegionOption = "",
+    ca_file: CaFileOption = None,
+    s3_option: S3Option = None,
     poolset: PoolsetOption = "",
     keep: Annotated[
         int, typer.Option(min=LEAST_KEEP, max=1 << 30, help="Seconds that deleted data stay for who still reads them.")
@@ -137,14 +139,61 @@ def create(
 ) -> None:
     """Create a file system. Repeating it is harmless.
 
-    Credentials for S3 are taken from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and kept for its mounts.
+    Credentials for S3 are taken from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, and kept for its
+    mounts.
     """
-    given = store_options(store, endpoint, region)
+    given = store_options(store, endpoint, region, ca_file, s3_option)
 
-    def work(cluster: Cluster) -> Awaitable[pb.Filesystem]:
-        return administration.create(cluster, name, store=store, options=given, poolset=poolset, keep=keep)
+    async def work(cluster: Cluster) -> tuple[pb.Filesystem, dict[str, str]]:
+        made = await administration.create(cluster, name, store=store, options=given, poolset=poolset, keep=keep)
+        return made, await _stored_options(cluster, name)
 
-    _show(on_cluster(config, work), output)
+    with stored_options_only():
+        filesystem, stored = on_cluster(config, work)
+    if ignored := sorted(key for key, value in given.items() if stored.get(key) != value):
+        typer.echo(
+            f"warning: {name} already exists with different store options, so these were ignored: "
+            f"{', '.join(ignored)}. To change them, run `curve fs set-store {name}`",
+            err=True,
+        )
+    elif filesystem.store.startswith("s3://") and "access_key_id" not in stored:
+        typer.echo("note: no S3 key is stored, so every volume host needs its own identity for the bucket", err=True)
+    _show(filesystem, output)
+
+
+async def _stored_options(cluster: Cluster, name: str) -> dict[str, str]:
+    return dict((await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))).store_options)
+
+
+@app.command("set-store")
+def set_store(
+    name: NameArgument,
+    endpoint: Annotated[str, typer.Option(help="The new URL of the S3 server.")] = "",
+    region: RegionOption = "",
+    ca_file: CaFileOption = None,
+    s3_option: S3Option = None,
+    new_credentials: Annotated[
+        bool, typer.Option("--credentials", help="Replace the credentials with those in the AWS variables, if any.")
+    ] = False,
+    config: ConfigOption = None,
+) -> None:
+    """Change the S3 options or credentials of a file system. Mounts use them within half a minute.
+
+    Options that are not named keep their values; `--s3-option KEY=` removes one. The new options are tested first.
+    """
+    changes = explicit_options(endpoint, region, ca_file, s3_option) | (credentials() if new_credentials else {})
+    if not changes:
+        raise InvalidArgument("no change was specified", where=name, todo="Add --credentials or an S3 option")
+
+    async def work(cluster: Cluster) -> None:
+        if not (await cluster.mds.filesystems.Get(pb.NameRequest(name=name))).store.startswith("s3://"):
+            raise FailedPrecondition("cannot set S3 options: the file system does not use an S3 store", where=name)
+        options = without_empty(await _stored_options(cluster, name) | changes)
+        await administration.set_store_options(cluster, name, options)
+
+    with stored_options_only():
+        on_cluster(config, work)
+    print(f"the store options of {name} were changed")
 
 
 def _refuse_unless_empty(held: Usage, where: str) -> None:
@@ -348,12 +397,15 @@ def _show_usage(held: Usage, output: Format, **more: Any) -> None:
 def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """How much a file system holds, and may hold, and each of its trees. Directories count as files."""
 
-    async def work(cluster: Cluster) -> tuple[Usage, dict[str, Usage]]:
-        return await administration.usage(cluster, name), await trees.usages(cluster, name)
+    async def work(cluster: Cluster) -> tuple[Usage, dict[str, Usage], Backlog]:
+        held = await administration.usage(cluster, name)
+        return held, await trees.usages(cluster, name), await administration.backlog(cluster, name)
 
-    held, of_trees = on_cluster(config, work)
+    held, of_trees, backlog = on_cluster(config, work)
     rows = [{"name": tree, **msgspec.structs.asdict(each)} for tree, each in of_trees.items()]
-    _show_usage(held, output, trees=rows)
+    _show_usage(held, output, trees=rows, deletion_backlog=msgspec.structs.asdict(backlog))
+    if backlog.objects and output is Format.TABLE:
+        print(f"\n{backlog.objects} objects ({size(backlog.size)}) could not be deleted for {backlog.age_seconds} s")
     if rows and output is Format.TABLE:
         columns = (Column("TREE", lambda r: Text(r["name"])), Column("DATA", _data), Column("FILES", _files))
         console().print("", table(rows, columns))

@@ -24,9 +24,9 @@ from curve_storage.cli.filesystem import (
     RegionOption,
     StoreOption,
     on_cluster,
-    store_options,
 )
 from curve_storage.cli.output import Format, show, size
+from curve_storage.cli.s3_options import CaFileOption, S3Option, store_options, stored_options_only
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files import administration
 from curve_storage.errors import CurveError, InvalidArgument
@@ -44,6 +44,7 @@ def register(app: typer.Typer) -> None:
         app.command(name)(command)
     app.command("check-store")(object_store.check_store)
     app.command("rebuild-store")(object_store.rebuild_store)
+    app.command("repair-marker")(repair_marker)
 
 
 @contextmanager
@@ -82,6 +83,8 @@ def import_(
     store: StoreOption = "",
     endpoint: EndpointOption = "",
     region: RegionOption = "",
+    ca_file: CaFileOption = None,
+    s3_option: S3Option = None,
     poolset: PoolsetOption = "",
     config: ConfigOption = None,
 ) -> None:
@@ -103,12 +106,14 @@ def import_(
             elif objects:
                 location, _, prefix = objects.rstrip("/").rpartition("/")
                 source = open_store(location or "/" * objects.startswith("/"), prefix, options(objects))
-            return await dumps.restore(
-                cluster, name, file, source=source, store=store, options=options(store), poolset=poolset
-            )
+            given = options(store)
+            with stored_options_only():
+                return await dumps.restore(
+                    cluster, name, file, source=source, store=store, options=given, poolset=poolset
+                )
 
     def options(location: str) -> dict[str, str]:
-        return store_options(location, endpoint, region)
+        return store_options(location, endpoint, region, ca_file, s3_option)
 
     with _local_files(file):
         lacking = on_cluster(config, work)
@@ -150,6 +155,14 @@ def waldump(
 def _line(change: wal.Change) -> str:
     key, value = change
     return f"DEL {key.hex()}\n" if value is None else f"SET {key.hex()} {value.hex()}\n"
+
+
+def repair_marker(name: NameArgument, config: ConfigOption = None) -> None:
+    """Restore a file system's missing marker object, after checking the store's data against their checksums."""
+    from curve_storage.client.files import fsck as checking
+
+    repaired = on_cluster(config, lambda cluster: checking.repair_marker(cluster, name))
+    print(f"the marker of {name} {'was restored' if repaired else 'is intact'}")
 
 
 def fsck(

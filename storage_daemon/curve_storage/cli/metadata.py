@@ -6,6 +6,7 @@ import mmap
 import os
 import sys
 import time
+from pathlib import Path
 from typing import IO, Annotated
 
 import typer
@@ -20,9 +21,9 @@ from curve_storage.cli.filesystem import (
     RegionOption,
     StoreOption,
     on_cluster,
-    store_options,
 )
 from curve_storage.cli.output import Column, Format, plain, show, show_rows, size
+from curve_storage.cli.s3_options import CaFileOption, S3Option, store_options
 from curve_storage.cli.volume import parse_labels
 from curve_storage.client import backups
 from curve_storage.client.cluster import Cluster
@@ -38,8 +39,8 @@ _PATIENCE = 60.0
 _PLACES = "A file, - for the standard stream, or a folder of backups: a directory or s3://BUCKET/PATH."
 
 
-def _place(text: str, endpoint: str, region: str) -> Place:
-    return Place(text, store_options(text, endpoint, region))
+def _place(text: str, endpoint: str, region: str, ca_file: Path | None, s3_option: list[str] | None) -> Place:
+    return Place(text, store_options(text, endpoint, region, ca_file, s3_option))
 
 
 def _say(text: str) -> None:
@@ -66,10 +67,12 @@ def backup(
     keep: Annotated[int, typer.Option(min=0, help="In a folder: so many of this cluster stay; 0: all.")] = 0,
     endpoint: EndpointOption = "",
     region: RegionOption = "",
+    ca_file: CaFileOption = None,
+    s3_option: S3Option = None,
     config: ConfigOption = None,
 ) -> None:
     """Write a snapshot of etcd, and check it. It holds secrets of disks and stores."""
-    place = _place(file, endpoint, region)
+    place = _place(file, endpoint, region, ca_file, s3_option)
     if keep and not place.folder:
         raise InvalidArgument("--keep is for a folder of backups", where=file, todo="Name a directory that exists")
 
@@ -93,10 +96,12 @@ def list_backups(
     folder: Annotated[str, typer.Argument(metavar="FOLDER", help="A directory, or s3://BUCKET/PATH.")],
     endpoint: EndpointOption = "",
     region: RegionOption = "",
+    ca_file: CaFileOption = None,
+    s3_option: S3Option = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
     """List the backups in a folder, the newest last."""
-    found = run(_place(folder, endpoint, region).listing())
+    found = run(_place(folder, endpoint, region, ca_file, s3_option).listing())
     rows = [{"name": name, "size": found[name]} for name in backup_store.backups(found)]
     columns = (Column("NAME", lambda r: r["name"]), Column("SIZE", lambda r: size(r["size"]), right=True))
     show_rows(rows, columns, output, empty="no backups")
@@ -118,6 +123,8 @@ def restore(
     ] = "",
     endpoint: EndpointOption = "",
     region: RegionOption = "",
+    ca_file: CaFileOption = None,
+    s3_option: S3Option = None,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -126,7 +133,7 @@ def restore(
         raise InvalidArgument("name either a FILE or --in-place", todo="See `curve metadata restore --help`")
 
     async def read(prefix: str) -> dict[str, bytes]:
-        place = _place(file, endpoint, region)
+        place = _place(file, endpoint, region, ca_file, s3_option)
         if place.folder:
             place = place.file(backup_store.newest_of(await place.listing(), whose, file))
         with place.scratch() as scratch:
@@ -207,10 +214,16 @@ def adopt_filesystem(
     prefix: Annotated[str, typer.Option(help="Its folder in the store, NAME-<16 digits>; not for curve://.")] = "",
     endpoint: EndpointOption = "",
     region: RegionOption = "",
+    ca_file: CaFileOption = None,
+    s3_option: S3Option = None,
     config: ConfigOption = None,
 ) -> None:
     """Tell name and store of a file system that a restore has found. They are checked against the store."""
     request = pb.AdoptRequest(
-        id=number, name=name, store=store, prefix=prefix or name, store_options=store_options(store, endpoint, region)
+        id=number,
+        name=name,
+        store=store,
+        prefix=prefix or name,
+        store_options=store_options(store, endpoint, region, ca_file, s3_option),
     )
     on_cluster(config, lambda cluster: administration.adopt(cluster, request))

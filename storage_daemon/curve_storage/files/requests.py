@@ -262,10 +262,11 @@ class CloseLocks(Request, tag=16):
 
 
 class Sweep(Request, tag=17):
-    """A step of removing what nobody needs. deleted: keys of garbage whose objects are gone. Also for
-    administrators."""
+    """A step of removing what nobody needs. deleted: keys of garbage whose objects are gone. postponed: keys of
+    garbage whose objects the store refuses to delete. Also for administrators."""
 
     deleted: Annotated[list[bytes], Meta(max_length=PAGE)] = []
+    postponed: Annotated[list[bytes], Meta(max_length=PAGE)] = []
 
 
 class Reserve(Request, tag=26):
@@ -397,9 +398,10 @@ class GetUsage(Request, tag=71):
 
 class GetChores(Request, tag=72):
     """nodes: those of `held` that have no name; garbage: what may be deleted now; more: a `Sweep` has work;
-    number: milliseconds for which a file without a name stays."""
+    number: milliseconds for which a file without a name stays. With `backlog`, the reply has only that."""
 
     held: Nodes = []
+    backlog: bool = False
 
 
 class GetTree(Request, tag=73):
@@ -481,6 +483,14 @@ class Garbage(msgspec.Struct, array_like=True):
     record: Record
 
 
+class Backlog(msgspec.Struct, frozen=True):
+    """The garbage that the store has refused to delete. The age is the time since the earliest refusal."""
+
+    objects: int = 0
+    size: int = 0
+    age_seconds: int = 0
+
+
 class Reply(msgspec.Struct, omit_defaults=True):
     errno: int = 0
     inode: Inode | None = None
@@ -492,6 +502,7 @@ class Reply(msgspec.Struct, omit_defaults=True):
     """Each with its order."""
     nodes: list[int] = []
     garbage: list[Garbage] = []
+    backlog: Backlog | None = None
     lock: Lock | None = None
     locks: list[Lock] = []
     usage: Usage | None = None

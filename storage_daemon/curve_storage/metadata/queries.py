@@ -73,6 +73,8 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
         case r.ListTrees():
             return Reply(trees=trees.listed(partition, query.after))
         case r.GetChores():
+            if query.backlog:
+                return Reply(backlog=sweep.backlog(partition))
             nameless = [node for node in query.held if (inode := partition.peek(node)) and not inode.links]
             return Reply(
                 nodes=nameless,

@@ -12,8 +12,8 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from curve_storage.files.model import Inode
-from curve_storage.files.requests import Garbage, Reply, Sweep
+from curve_storage.files.model import BLOCK, Inode
+from curve_storage.files.requests import Backlog, Garbage, Reply, Sweep
 from curve_storage.metadata import contents, keys
 from curve_storage.metadata.partition import Partition, refuse
 
@@ -21,6 +21,11 @@ _NODES: Final = 128
 """In one step."""
 _GARBAGE: Final = 128
 _XATTR_BYTES_PER_RECORD: Final = 256
+_POSTPONED: Final = 1 << 62
+"""Added to the time in the key of garbage that could not be deleted, so that it sorts after all other garbage. Such
+a key ends with the time of the first failure."""
+_KEY_SIZE: Final = len(keys.key(keys.GARBAGE, 0, 0, 0))
+MAX_BACKLOG_RECORDS: Final = 10_000
 _ENDING: Final = -1
 """`Inode.held` of one whose removal has begun."""
 
@@ -60,13 +65,40 @@ def has_work(partition: Partition) -> bool:
 
 def garbage(partition: Partition) -> list[Garbage]:
     """Some whose objects may be deleted."""
-    return [
-        Garbage(key, keys.numbers(key, 2)[1], contents.decode_record(value))
-        for key, value in _due(partition, keys.GARBAGE, _GARBAGE)
-    ]
+    retry_before = _POSTPONED + max(0, partition.state.clock - partition.state.keep)
+    due = _due(partition, keys.GARBAGE, _GARBAGE) or partition.scan(
+        keys.key(keys.GARBAGE, _POSTPONED), keys.key(keys.GARBAGE, retry_before), _GARBAGE
+    )
+    return [Garbage(key, keys.numbers(key, 2)[1], contents.decode_record(value)) for key, value in due]
+
+
+def backlog(partition: Partition) -> Backlog:
+    """Summarize the postponed garbage, up to MAX_BACKLOG_RECORDS records."""
+    objects, size, earliest = 0, 0, partition.state.clock
+    for key, value in partition.scan(
+        keys.key(keys.GARBAGE, _POSTPONED), keys.behind(keys.GARBAGE), MAX_BACKLOG_RECORDS
+    ):
+        record = contents.decode_record(value)
+        objects += -(-record.length // BLOCK)
+        size += record.length
+        earliest = min(earliest, int.from_bytes(key[_KEY_SIZE:], "big"))
+    return Backlog(objects, size, (partition.state.clock - earliest) // 1000)
+
+
+def _postpone(partition: Partition, key: bytes) -> None:
+    """Make garbage due again after `State.keep`. Another mount may already have deleted or postponed it."""
+    for found, value in partition.scan(key, key + b"\0", 1):
+        _, node, order = keys.numbers(found, 3)
+        first_failure = found[_KEY_SIZE:] or partition.state.clock.to_bytes(8, "big")
+        partition.delete(found)
+        partition.put(keys.key(keys.GARBAGE, _POSTPONED + partition.state.clock, node, order) + first_failure, value)
 
 
 def sweep(partition: Partition, wanted: Sweep) -> Reply:
+    for key in wanted.postponed:
+        if not key.startswith(keys.GARBAGE):
+            refuse(errno.EINVAL)
+        _postpone(partition, key)
     for key in wanted.deleted:
         if not key.startswith(keys.GARBAGE):
             refuse(errno.EINVAL)

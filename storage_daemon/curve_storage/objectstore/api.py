@@ -29,7 +29,8 @@ class ObjectStore(Protocol):
         ...
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
-        """Durable when it returns. May be repeated with the same data, which it does not keep. Raises NoSpace."""
+        """Durable when it returns. May be repeated with the same data, which it does not keep. Raises NoSpace;
+        InvalidArgument if the store refuses this object permanently."""
         ...
 
     async def get(self, name: str, offset: int, length: int) -> bytes:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, Literal
 
 import obstore
 import obstore.store
 from obstore.exceptions import BaseError
 
-from curve_storage.errors import Corruption, NoSpace, NotFound, Unavailable
+from curve_storage.errors import Corruption, InvalidArgument, NoSpace, NotFound, Unavailable
 from curve_storage.objectstore.api import MARK
+from curve_storage.objectstore.transfers import TransferWindow
+from curve_storage.units import MiB
 
 _SAID = 400
 """Characters of the library's message that are passed on."""
@@ -25,16 +29,40 @@ _NO_CREDENTIALS = {
 }
 """By words of the library, which asks the cloud's metadata service when it has no key."""
 _FULL_CODES = frozenset({"QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded", "InsufficientStorage"})
-_UNREADABLE_CODES = frozenset(
+_PERMANENT_CODES = frozenset(
     {
-        "AccessDenied",
         "InvalidObjectState",
+        "EntityTooLarge",
         "KMS.DisabledException",
         "KMS.NotFoundException",
         "KMS.KMSInvalidStateException",
     }
 )
-"""Error codes of a read that can concern either one object or the whole bucket."""
+"""The server has accepted the credentials, and a retry gets the same answer."""
+_DEFAULT_TIMEOUT = 30
+_UPLOAD_UNIT = 4 * MiB
+"""A larger upload gets proportionally more time."""
+_MIN_WINDOWED_BYTES = 256 * 1024
+"""Smaller downloads say little about the speed of the link, and must not wait behind large ones."""
+_UNLIMITED = timedelta(days=1)
+REFUSAL_GRACE_SECONDS = 15.0
+"""How long a refused upload is retried before it fails. A new key or policy takes some seconds to propagate."""
+_MAX_TRACKED_REFUSALS = 4096
+
+
+def _status(error: BaseException) -> int:
+    """Return the HTTP status of the server's response, or 0."""
+    match = re.search(r"status code: (\d{3})", str(error))
+    return int(match[1]) if match else 0
+
+
+def _is_timeout(error: BaseException) -> bool:
+    """Return whether an established connection timed out. A connect timeout says nothing about the link's speed."""
+    return "TimedOut" in str(error) and "Connect" not in str(error)
+
+
+def _may_be_permanent(error: BaseException) -> bool:
+    return _error_code(error) in _PERMANENT_CODES or _error_code(error) == "AccessDenied" or _status(error) == 413
 
 
 def _error_code(error: BaseException) -> str:
@@ -56,74 +84,141 @@ def _describe(error: BaseException) -> str:
 
 
 class S3Store:
-    """Implements api.ObjectStore. options: endpoint, region, access_key_id, secret_access_key; what is missing is taken
-    from the AWS variables of the environment, or from the machine's role. When their owner changes them, the next
-    request uses the new ones."""
+    """Implements api.ObjectStore. See `s3_options` for the options.
+
+    Settings that are not given come from the AWS variables of the environment. Without a key, the store uses the
+    workload identity or the role of the machine. When the caller changes `options`, the next request uses the new
+    values.
+    """
 
     def __init__(self, bucket: str, prefix: str, options: Mapping[str, str]) -> None:
         self.where = f"s3://{bucket}/{prefix}"
         self._bucket, self._prefix, self._options = bucket, prefix, options
+        self._clients: dict[str, obstore.store.S3Store] = {}
+        self._opened_with = dict(options)
         self._bulk_delete = True
+        self._uploads, self._downloads = TransferWindow(), TransferWindow()
+        self._refused_since: dict[str, float] = {}
         with self._errors():
-            self._open()
-
-    def _open(self) -> None:
-        config: Any = dict(self._options)
-        overrides: Any = {} if self._bulk_delete else {"disable_bulk_delete": "true"}
-        self._opened = obstore.store.S3Store(
-            self._bucket,
-            prefix=self._prefix,
-            config=config | overrides,
-            client_options={"allow_http": True},
-            retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=10)},  # callers go on, and say why
-        )
-        self._opened_with = config
+            self._client()
 
     @property
-    def _store(self) -> obstore.store.S3Store:
+    def _timeout(self) -> int:
+        return int(self._options.get("timeout", _DEFAULT_TIMEOUT))
+
+    def _client(self, purpose: Literal["general", "upload", "single_delete"] = "general") -> obstore.store.S3Store:
         if self._opened_with != self._options:
-            self._open()
-        return self._opened
+            self._opened_with = dict(self._options)
+            self._clients.clear()
+            self._refused_since.clear()
+        if purpose not in self._clients:
+            self._clients[purpose] = self._open(purpose)
+        return self._clients[purpose]
+
+    def _open(self, purpose: str) -> obstore.store.S3Store:
+        config: Any = dict(self._options)
+        config.pop("timeout", None)
+        client: Any = {"allow_http": True, "timeout": _UNLIMITED}
+        if purpose != "upload":  # The library counts the time spent on sending as time without progress.
+            client["read_timeout"] = timedelta(seconds=self._timeout)
+        if purpose == "single_delete":
+            config["disable_bulk_delete"] = True
+        if ca_bundle := config.pop("ca_bundle", ""):
+            client["root_certificate"] = ca_bundle
+        if proxy := config.pop("proxy", ""):
+            client["proxy_url"] = proxy
+            client["proxy_excludes"] = "169.254.0.0/16,fd00:ec2::/32"  # the credential services of the machine
+        if key_id := config.pop("kms_key_id", ""):
+            config["sse_kms_key_id"] = key_id
+        if config.pop("addressing_style", "path") == "virtual":
+            config["virtual_hosted_style_request"] = True
+            scheme, _, host = config.get("endpoint", "").partition("://")
+            if host and not host.startswith(f"{self._bucket}."):  # The library uses an endpoint as it is.
+                config["endpoint"] = f"{scheme}://{self._bucket}.{host}"
+        try:
+            return obstore.store.S3Store(
+                self._bucket,
+                prefix=self._prefix,
+                config=config,
+                client_options=client,
+                # Callers retry further, and report why they wait.
+                retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=10)},
+            )
+        except ValueError as error:
+            raise Unavailable(f"the S3 options are invalid: {_describe(error)}", where=self.where) from error
 
     async def prepare(self) -> None:
         """A prefix need not be made."""
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
+        async def upload(seconds: float) -> None:
+            try:
+                async with asyncio.timeout(seconds):
+                    await obstore.put_async(self._client("upload"), name, data, use_multipart=False)
+            except TimeoutError:
+                raise TimeoutError(f"an upload of {len(data)} bytes timed out after {seconds:g} s") from None
+
         with self._errors(writing=True):
-            await obstore.put_async(self._store, name, data, use_multipart=False)
+            try:
+                await self._uploads.run(upload, self._timeout * max(1, len(data) / _UPLOAD_UNIT))
+            except BaseError as error:
+                if name == MARK or not _may_be_permanent(error) or not await self._stays_refused(name, error):
+                    raise
+                raise InvalidArgument(
+                    f"the S3 server refuses to store this object: {_describe(error)}",
+                    where=f"{self.where}/{name}",
+                    todo="Check the bucket's policy and encryption settings, and the size limit of any proxy",
+                ) from error
+        self._refused_since.pop(name, None)
+
+    async def _stays_refused(self, name: str, error: BaseError) -> bool:
+        """Return whether this upload has been refused for the whole grace period, with valid credentials."""
+        since = self._refused_since.pop(name, time.monotonic())
+        await self._check_credentials(error)  # If this raises, the grace period starts again.
+        if len(self._refused_since) >= _MAX_TRACKED_REFUSALS:
+            self._refused_since.clear()
+        self._refused_since[name] = since
+        return time.monotonic() - since >= REFUSAL_GRACE_SECONDS
+
+    async def _check_credentials(self, error: BaseError) -> None:
+        """Raise the library's error if access is denied to the whole bucket, which a new key can cure."""
+        if _error_code(error) == "AccessDenied":
+            with suppress(NotFound):
+                await self._get_range(MARK, 0, 1)
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
         with self._errors():
             try:
-                return await self._get_range(name, offset, length)
+                if length < _MIN_WINDOWED_BYTES:
+                    return await self._get_range(name, offset, length)
+                return await self._downloads.run(lambda _: self._get_range(name, offset, length), self._timeout)
             except BaseError as error:
-                if name == MARK or _error_code(error) not in _UNREADABLE_CODES:
+                if not _may_be_permanent(error):
                     raise
-            # If the marker is refused too, the credentials or the bucket are at fault, and the caller must wait.
-            # Otherwise read the object again, because access may have been restored between the two requests.
-            with suppress(NotFound):
-                await self._get_range(MARK, 0, 1)
-            try:
+                await self._check_credentials(error)
+            try:  # Access may have been restored between the two requests.
                 return await self._get_range(name, offset, length)
             except BaseError as error:
-                if (code := _error_code(error)) not in _UNREADABLE_CODES:
+                if not _may_be_permanent(error):
                     raise
                 raise Corruption(
-                    f"the S3 server refuses to read this object ({code})",
+                    f"the S3 server refuses to read this object ({_error_code(error)})",
                     where=f"{self.where}/{name}",
                     todo="Check the object's storage class, encryption key and access policy",
                 ) from error
 
     async def _get_range(self, name: str, offset: int, length: int) -> bytes:
         try:
-            return bytes(await obstore.get_range_async(self._store, name, start=offset, length=length))
+            return bytes(await obstore.get_range_async(self._client(), name, start=offset, length=length))
         except FileNotFoundError as error:
             if "NoSuchBucket" in str(error):
                 raise
             raise NotFound("there is no such object", where=f"{self.where}/{name}") from None
         except BaseError as error:
-            if "status code: 416" in str(error):  # it ends before `offset`
+            if _status(error) == 416:  # it ends before `offset`
                 return b""
+            if _is_timeout(error):
+                raise TimeoutError(_describe(error)) from error
             raise
 
     async def delete(self, names: list[str]) -> None:
@@ -131,26 +226,32 @@ class S3Store:
             await self._delete(names)
 
     async def _delete(self, names: list[str]) -> None:
-        try:
-            await obstore.delete_async(self._store, names)
-        except BaseError as error:
-            if not self._bulk_delete or _error_code(error) not in ("NotImplemented", "MethodNotAllowed"):
-                raise
-            self._bulk_delete = False  # The server does not implement DeleteObjects.
-            self._open()
-            await obstore.delete_async(self._store, names)
+        if self._bulk_delete:
+            try:
+                await obstore.delete_async(self._client(), names)
+                return
+            except (BaseError, FileNotFoundError) as error:
+                if _status(error) not in (400, 403, 404, 405, 501):
+                    raise
+        client = self._client("single_delete")
+        for name in names:
+            try:
+                await obstore.delete_async(client, name)
+            except FileNotFoundError as error:
+                if "NoSuchBucket" in str(error):
+                    raise
+        self._bulk_delete = False  # The server refuses DeleteObjects, but accepts DeleteObject.
 
     async def listing(self, after: str) -> list[tuple[str, int]]:
         with self._errors():
-            async for found in obstore.list(self._store, offset=after or None, chunk_size=1000):
+            async for found in obstore.list(self._client(), offset=after or None, chunk_size=1000):
                 return [(each["path"], each["size"]) for each in found]
         return []
 
     async def clear(self) -> None:
         with self._errors():
-            async for found in obstore.list(self._store, chunk_size=1000):
-                with suppress(FileNotFoundError):
-                    await self._delete([each["path"] for each in found])
+            async for found in obstore.list(self._client(), chunk_size=1000):
+                await self._delete([each["path"] for each in found])
 
     @contextmanager
     def _errors(self, *, writing: bool = False) -> Iterator[None]:
@@ -159,11 +260,17 @@ class S3Store:
         except (BaseError, OSError) as error:
             said = _describe(error)
             code = _error_code(error)
-            if writing and (code in _FULL_CODES or "status code: 507" in said):
+            if writing and (code in _FULL_CODES or _status(error) == 507):
                 raise NoSpace(
                     f"the bucket is full ({code or 'HTTP 507'})",
                     where=self.where,
                     todo="Delete files, or raise the quota of the bucket",
+                ) from error
+            if isinstance(error, TimeoutError):
+                raise Unavailable(
+                    f"the store cannot be used: {said}",
+                    where=self.where,
+                    todo="Check that this machine reaches the server, and the speed of the link",
                 ) from error
             if lack := next((why for words, why in _NO_CREDENTIALS.items() if words in said), None):
                 raise Unavailable(

@@ -29,6 +29,7 @@ _START = 60.0  # seconds until a new process answers on its socket, on the most 
 _POLL = 0.02
 _LEAVING = 1.0  # seconds that a client which closes its connection may take
 _LOG_LIMIT = 4 << 20
+_LOG_TAIL = 2048
 
 
 class DataProcess:
@@ -182,6 +183,7 @@ class DataProcess:
                 raise DeadlineExceeded(f"it was not opened within {timeout:g} s", where=str(self.control))
             if not self.alive:
                 log = self.control.parent / "process.log"
+                _log.error("a data process exited during startup", pid=self.pid, last_lines=_last_lines(log))
                 raise reported or Unavailable(f"the data process {self.status}", where=str(log))
             try:
                 self.report = await self.ask("wait_ready", timeout=left)
@@ -264,6 +266,16 @@ async def _end_silent(control: Path, clock: Clock) -> None:
         return
     _log.error("a data process that does not answer is killed", pid=pid)
     await process.end(0.0)
+
+
+def _last_lines(log: Path) -> str:
+    """Return the end of a process's log, which is removed together with a mount or attachment that failed."""
+    try:
+        with log.open("rb") as file:
+            file.seek(max(0, log.stat().st_size - _LOG_TAIL))
+            return file.read(_LOG_TAIL).decode(errors="replace")
+    except OSError:
+        return ""
 
 
 def _open_log(path: Path) -> int:

@@ -135,3 +135,28 @@ async def test_an_object_that_was_cut_short_is_not_taken_for_a_store_that_is_awa
     await store.put("empty", b"")
     asked = [("short", 2), ("short", 4), ("short", 9), ("empty", 0)]
     assert [await store.get(name, offset, 5) for name, offset in asked] == [b"23", b"", b"", b""]
+
+
+@pytest.mark.turns(2, "storage_daemon/curve_storage/objectstore", "storage_daemon/curve_storage/cli")
+def test_s3_options_can_be_changed_and_the_marker_repaired(files: Files, s3: str, tmp_path: Path) -> None:
+    create = ("fs", "create", "repair", "--store", "s3://bucket/repair", "--endpoint", s3)
+    files.curve(*create, environment=KEYS)
+    assert "ignored: timeout" in files.curve(*create, "--s3-option", "timeout=60", environment=KEYS).stderr
+    change = ("fs", "set-store", "repair", "--s3-option", "timeout=60", "--credentials")
+    files.curve(*change, status=4, environment={**KEYS, "AWS_SECRET_ACCESS_KEY": "wrong"})
+    files.curve(*change, environment=KEYS)
+    assert "ignored" not in files.curve(*create, "--s3-option", "timeout=60", environment=KEYS).stderr
+    place = files.folder / "repair"
+    files.curve("fs", "mount", "repair", place)
+    (place / "file").write_bytes(b"x" * MiB)
+    files.curve("fs", "umount", place)
+    (marker,) = (tmp_path / "bucket").glob("repair/*/filesystem")
+    (data,) = marker.parent.glob("*/*")
+    marker.unlink()
+    assert "repair-marker" in files.curve("fs", "fsck", "repair", status=8).stdout
+    data.write_bytes(b"y" * MiB)
+    assert "no object that matches" in files.curve("fs", "repair-marker", "repair", status=5).stderr
+    data.write_bytes(b"x" * MiB)
+    files.curve("fs", "repair-marker", "repair")
+    files.curve("fs", "fsck", "repair")
+    files.curve("fs", "delete", "repair", "--yes")

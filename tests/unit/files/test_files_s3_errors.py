@@ -1,5 +1,6 @@
 """How the S3 store classifies the errors of a server."""
 
+import asyncio
 import socket
 import threading
 from collections.abc import Iterator
@@ -7,8 +8,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from curve_storage.errors import Corruption, NoSpace, Unavailable
+from curve_storage.errors import Corruption, InvalidArgument, NoSpace, Unavailable
+from curve_storage.objectstore import s3
 from curve_storage.objectstore.s3 import S3Store
+from curve_storage.objectstore.transfers import TransferWindow
 
 
 class Server(ThreadingHTTPServer):
@@ -50,8 +53,10 @@ def server() -> Iterator[Server]:
         thread.join()
 
 
-def store_at(port: int) -> S3Store:
-    return S3Store("b", "p", {"endpoint": f"http://127.0.0.1:{port}", "access_key_id": "a", "secret_access_key": "s"})
+def store_at(port: int, **options: str) -> S3Store:
+    return S3Store(
+        "b", "p", {"endpoint": f"http://127.0.0.1:{port}", "access_key_id": "a", "secret_access_key": "s"} | options
+    )
 
 
 @pytest.mark.parametrize(
@@ -69,13 +74,15 @@ async def test_refused_upload_is_classified_by_code(
 @pytest.mark.parametrize(
     ("status", "code"), [(403, "AccessDenied"), (403, "InvalidObjectState"), (400, "KMS.DisabledException")]
 )
-async def test_refused_read_is_permanent_only_if_the_bucket_is_readable(server: Server, status: int, code: str) -> None:
+async def test_refused_read_is_permanent_unless_the_whole_bucket_is_denied(
+    server: Server, status: int, code: str
+) -> None:
     store = store_at(server.server_port)
     server.refusals["GET /b/p/x"] = status, code
     with pytest.raises(Corruption, match=code):
         await store.get("x", 0, 1)
     server.refusals["GET /b/p/filesystem"] = status, code
-    with pytest.raises(Unavailable, match=code):
+    with pytest.raises(Unavailable if code == "AccessDenied" else Corruption, match=code):
         await store.get("x", 0, 1)
 
 
@@ -90,3 +97,66 @@ async def test_transport_error_names_its_cause() -> None:
         closed.bind(("127.0.0.1", 0))
         with pytest.raises(Unavailable, match="Connection refused"):
             await store_at(closed.getsockname()[1]).put("x", b"x")
+
+
+@pytest.mark.parametrize(("status", "code"), [(403, "AccessDenied"), (400, "EntityTooLarge"), (413, "")])
+async def test_refused_upload_fails_after_the_grace_period(
+    server: Server, status: int, code: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = store_at(server.server_port)
+    server.refusals["PUT /b/p/x"] = status, code
+    monkeypatch.setattr(s3, "REFUSAL_GRACE_SECONDS", 3600)
+    with pytest.raises(Unavailable):
+        await store.put("x", b"x")
+    monkeypatch.setattr(s3, "REFUSAL_GRACE_SECONDS", 0)
+    with pytest.raises(InvalidArgument, match=str(status)):
+        await store.put("x", b"x")
+
+
+async def test_upload_with_revoked_key_keeps_waiting(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(s3, "REFUSAL_GRACE_SECONDS", 0)
+    server.refusals = dict.fromkeys(("PUT /b/p/x", "GET /b/p/filesystem"), (403, "AccessDenied"))
+    with pytest.raises(Unavailable):
+        await store_at(server.server_port).put("x", b"x")
+
+
+async def test_virtual_hosted_request_goes_through_the_proxy(server: Server) -> None:
+    proxy = f"http://127.0.0.1:{server.server_port}"
+    await store_at(
+        0,
+        endpoint="http://s3.invalid",
+        addressing_style="virtual",
+        proxy=proxy,
+        server_side_encryption="aws:kms",
+        kms_key_id="key",
+        session_token="token",
+    ).put("x", b"x")
+    assert server.requests == ["PUT http://b.s3.invalid/p/x"]
+
+
+async def test_silent_server_is_reported_as_a_timeout() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        store = store_at(silent.getsockname()[1], timeout="1")
+        for error in await asyncio.gather(store.put("x", b"x"), store.get("x", 0, 1), return_exceptions=True):
+            assert isinstance(error, Unavailable) and "timed out" in error.what and "speed" in error.todo
+
+
+@pytest.mark.parametrize("seconds_alone", [7, 200])
+async def test_transfers_complete_on_a_slow_link(seconds_alone: int) -> None:
+    window, active = TransferWindow(), 0
+
+    async def transfer(allowed: float) -> None:
+        nonlocal active
+        active += 1
+        await asyncio.sleep(0)
+        needed = seconds_alone * active
+        await asyncio.sleep(0)
+        active -= 1
+        if needed > allowed:
+            raise TimeoutError
+
+    for _ in range(3):
+        results = await asyncio.gather(*(window.run(transfer, 30) for _ in range(6)), return_exceptions=True)
+        if None in results:
+            return
+    raise AssertionError("no transfer completed")

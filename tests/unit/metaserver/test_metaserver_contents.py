@@ -160,3 +160,19 @@ def test_what_the_quota_refuses_changes_nothing(replica: Any) -> None:
     assert records_of(replica, node, 1) == [record(0, 100, 1)] and not collect(replica)
     replica.do(r.SetQuota(50, None))
     assert not replica.do(r.Write(node, [record(0, 100, 3)], 1)).errno, "it takes no more than before"
+
+
+def test_postponed_garbage_does_not_block_other_garbage(replica: Any) -> None:
+    node = replica.make(b"file")
+    for number in range(1, 301):
+        replica.do(r.Write(node, [record(number * 10, 10, number)], 1))
+    finish(replica, r.SetAttributes(node, 1, size=0))
+    for _ in range(2):
+        replica.wait(61)
+        while due := replica.ask(r.GetChores()).garbage:
+            locked = [each.key for each in due if each.record.objects.number <= 200]
+            assert not replica.do(r.Sweep([each.key for each in due if each.key not in locked], locked)).errno
+    backlog = replica.ask(r.GetChores(backlog=True)).backlog
+    assert (backlog.objects, backlog.size) == (200, 2000) and backlog.age_seconds >= 60
+    assert collect(replica) == set(range(1, 201))
+    assert replica.ask(r.GetChores(backlog=True)).backlog == r.Backlog()

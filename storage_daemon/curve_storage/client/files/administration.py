@@ -8,13 +8,13 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from curve_storage.client.cluster import Cluster
+from curve_storage.client.files.garbage import delete_batch
 from curve_storage.client.files.grant import FileGrant
-from curve_storage.client.files.objects import names_of
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.stall import StallMonitor
-from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NotFound, Unavailable
+from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NoSpace, NotFound, Unavailable
 from curve_storage.files.model import ROOT, Usage
-from curve_storage.files.requests import Drop, Format, GetChores, GetUsage, SetQuota, Sweep
+from curve_storage.files.requests import Backlog, Drop, Format, GetChores, GetUsage, SetQuota, Sweep
 from curve_storage.objectstore.api import MARK, ObjectStore
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
@@ -25,30 +25,54 @@ KEEP: Final = 600
 LEAST_KEEP: Final = 10
 """Three signs of life of a mount."""
 _PATIENCE: Final = 30.0
+_PROBE: Final = "probe"
 
 
-def _mark(filesystem: pb.Filesystem) -> bytes:
+def marker_content(filesystem: pb.Filesystem) -> bytes:
     return f"The objects of the Curve file system {filesystem.name} ({filesystem.id})\n".encode()
 
 
 async def marks_on_object_servers(cluster: Cluster) -> dict[int, bytes]:
     """Returns the content of the mark of each file system whose store is an object server, by the file system's ID."""
     known = (await cluster.mds.filesystems.List(pb.ListRequest())).filesystems
-    return {each.id: _mark(each) for each in known if server_of(each.store)}
+    return {each.id: marker_content(each) for each in known if server_of(each.store)}
 
 
 async def check_store(store: ObjectStore, filesystem: pb.Filesystem) -> None:
     """Raises FailedPrecondition when it is not the one that the file system was made with, Unavailable."""
     try:
-        found = await store.get(MARK, 0, len(_mark(filesystem)))
+        found = await store.get(MARK, 0, len(marker_content(filesystem)))
     except NotFound:
-        found = b""
-    if found != _mark(filesystem):
         raise FailedPrecondition(
-            f"the objects of {filesystem.name} are not there",
+            f"the objects of {filesystem.name} are not there: the marker object `{MARK}` is missing",
+            where=store.where,
+            todo="Every machine with a mount must see the same store. If only the marker was deleted, for example by "
+            f"a lifecycle rule, run `curve fs repair-marker {filesystem.name}`",
+        ) from None
+    if found != marker_content(filesystem):
+        raise FailedPrecondition(
+            f"the objects of {filesystem.name} are not there: the marker object `{MARK}` has other content",
             where=store.where,
             todo="Every machine with a mount must see the same store",
         )
+
+
+async def has_objects_without_marker(store: ObjectStore) -> bool:
+    """Return whether the file system's prefix contains objects although its marker is missing."""
+    try:
+        await store.get(MARK, 0, 1)
+    except NotFound:
+        return bool(await store.listing(""))
+    return False
+
+
+async def _check_permissions(store: ObjectStore, filesystem: pb.Filesystem) -> None:
+    """Verify that the credentials of an S3 store may write, list and delete. Raises CurveError."""
+    if filesystem.store.startswith("s3://"):
+        with suppress(NoSpace):  # A full bucket must not prevent a key rotation.
+            await store.put(_PROBE, b"probe")
+        await store.listing("")
+        await store.delete([_PROBE])
 
 
 @asynccontextmanager
@@ -90,7 +114,8 @@ async def create(
             try:
                 objects = grant.store(cluster)
                 await objects.prepare()
-                await objects.put(MARK, _mark(filesystem))
+                await _check_permissions(objects, filesystem)
+                await objects.put(MARK, marker_content(filesystem))
                 await check_store(objects, filesystem)
             except CurveError:
                 with suppress(CurveError):
@@ -132,7 +157,14 @@ async def set_store_options(cluster: Cluster, name: str, options: Mapping[str, s
     access.store_options.clear()
     access.store_options.update(options)
     async with _granted(cluster, access) as (grant, _):
-        await check_store(grant.store(cluster), grant.filesystem)
+        store = grant.store(cluster)
+        try:
+            await check_store(store, grant.filesystem)
+        except FailedPrecondition:
+            # The marker cannot be repaired without working credentials, so its absence must not block new ones.
+            if not await has_objects_without_marker(store):
+                raise
+        await _check_permissions(store, grant.filesystem)
     request = pb.StoreOptionsRequest(id=access.filesystem.id, store_options=options)
     await cluster.mds.filesystems.SetStoreOptions(request)
 
@@ -168,6 +200,18 @@ async def usage(cluster: Cluster, name: str, quota: SetQuota | None = None) -> U
     return reply.usage
 
 
+async def backlog(cluster: Cluster, name: str) -> Backlog:
+    """Return the amount and age of the garbage that the store has refused to delete. Raises CurveError."""
+    total = Backlog()
+    async with administered(cluster, name) as (_, partitions):
+        for first in partitions.firsts:
+            part = (await partitions.ask(first, GetChores(backlog=True))).backlog or Backlog()
+            total = Backlog(
+                total.objects + part.objects, total.size + part.size, max(total.age_seconds, part.age_seconds)
+            )
+    return total
+
+
 async def collect(cluster: Cluster, name: str, *, seconds: float = 20.0) -> bool:
     """Removes what is due of deleted trees and files, with their objects, as mounts do by themselves. Begins no step
     after `seconds`; returns whether nothing more is due.
@@ -177,15 +221,16 @@ async def collect(cluster: Cluster, name: str, *, seconds: float = 20.0) -> bool
     deadline = cluster.clock.monotonic() + seconds
     async with administered(cluster, name) as (grant, partitions):
         store, checked = grant.store(cluster), False
+        failure: CurveError | None = None
         for first in partitions.firsts:
             await partitions.change(first, Sweep())
             while (due := await partitions.ask(first, GetChores())).garbage or due.more:
                 if cluster.clock.monotonic() >= deadline:
                     return False
-                if names := names_of((each.node, each.record) for each in due.garbage):
-                    if not checked:
-                        await check_store(store, grant.filesystem)
-                        checked = True
-                    await store.delete(names)
-                await partitions.change(first, Sweep([each.key for each in due.garbage]))
+                if due.garbage and not checked:
+                    await check_store(store, grant.filesystem)
+                    checked = True
+                failure = await delete_batch(store, partitions, first, due.garbage) or failure
+    if failure is not None:
+        raise Unavailable(f"some objects could not be deleted and were postponed: {failure.what}", where=failure.where)
     return True

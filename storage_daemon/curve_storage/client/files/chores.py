@@ -9,9 +9,10 @@ from typing import Final
 
 from curve_storage.client.files.admission import RENEW_INTERVAL
 from curve_storage.client.files.filesystem import Filesystem
+from curve_storage.client.files.garbage import delete_batch
 from curve_storage.errors import CurveError
 from curve_storage.files.model import NODE_BITS
-from curve_storage.files.requests import PAGE, SESSION_TTL, GetChores, Renew, Sweep
+from curve_storage.files.requests import PAGE, SESSION_TTL, GetChores, Renew
 from curve_storage.telemetry import logs
 
 STAGED_FOR: Final = 5.0
@@ -83,5 +84,5 @@ class Chores:
     async def _sweep(self) -> None:
         for first in self._partitions.firsts:
             while (due := await self._partitions.ask(first, GetChores())).garbage or due.more:
-                await self._filesystem.objects.delete((each.node, each.record) for each in due.garbage)
-                await self._partitions.change(first, Sweep([each.key for each in due.garbage]))
+                if error := await delete_batch(self._filesystem.objects.store, self._partitions, first, due.garbage):
+                    _log.warning("failed to delete objects; they will be retried later", reason=str(error))

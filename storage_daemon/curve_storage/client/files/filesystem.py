@@ -85,6 +85,7 @@ class Use:
         file.users -= 1
         if not (file.users or file.stages or file.node in self._filesystem.handles.of):
             del self._filesystem.files[file.node]
+            self._filesystem.objects.cancel_read_ahead(file.node)
 
 
 class Filesystem:

@@ -8,16 +8,22 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files import dumps
-from curve_storage.client.files.administration import administered, check_store
+from curve_storage.client.files.administration import (
+    administered,
+    check_store,
+    has_objects_without_marker,
+    marker_content,
+)
 from curve_storage.client.files.objects import checksums_of, together
 from curve_storage.client.files.partitions import Partitions
-from curve_storage.errors import Corruption, NotFound
-from curve_storage.files.model import BLOCK, CHUNK, NODE_BITS, PIECE, Record
+from curve_storage.errors import Corruption, FailedPrecondition, NotFound
+from curve_storage.files.model import BLOCK, CHUNK, NODE_BITS, PIECE, ROOT, Record
 from curve_storage.files.requests import GetRecords
 from curve_storage.metadata import check, keys
 from curve_storage.metadata.partition import Partition
@@ -26,6 +32,7 @@ from curve_storage.objectstore.api import MARK, RELEASED, ObjectStore
 
 MOST_SHOWN: Final = 1000
 _READERS: Final = 8
+MAX_REPAIR_SAMPLES: Final = 16
 _LISTED: Final = bytes(8) + b"object/"
 """Begins the keys, in the scratch engine, of objects that no record was found for yet."""
 
@@ -56,11 +63,42 @@ async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> Report
     """read_data: all objects are read against their checksums, not only looked for. Raises CurveError."""
     async with administered(cluster, name) as (grant, partitions):
         store = grant.store(cluster)
-        await check_store(store, grant.filesystem)
+        marker_missing = await has_objects_without_marker(store)
+        if not marker_missing:
+            await check_store(store, grant.filesystem)
         with dumps.scratch() as engine:
             async for page in dumps.exported(partitions, grant.filesystem.id):
                 engine.write(dict(page))
-            return await _Run(engine, partitions, store, read_data).report(grant.filesystem.id)
+            report = await _Run(engine, partitions, store, read_data).report(grant.filesystem.id)
+    if marker_missing:
+        report.problems += 1
+        what = f"the marker object `{MARK}` is missing; run `curve fs repair-marker {name}`"
+        report.findings.insert(0, Finding(ROOT, "/", what))
+    return report
+
+
+async def repair_marker(cluster: Cluster, name: str) -> bool:
+    """Write a missing marker object again, after verifying that the store has this file system's data.
+
+    Returns False if the marker is intact. Raises FailedPrecondition if the store is a different one, or CurveError.
+    """
+    async with administered(cluster, name) as (grant, partitions):
+        store, filesystem = grant.store(cluster), grant.filesystem
+        with suppress(NotFound):
+            await store.get(MARK, 0, 1)
+            await check_store(store, filesystem)
+            return False
+        with dumps.scratch() as engine:
+            async for page in dumps.exported(partitions, filesystem.id):
+                engine.write(dict(page))
+            if not await _Run(engine, partitions, store, True).has_matching_data(filesystem.id):
+                raise FailedPrecondition(
+                    f"cannot repair the marker of {name}: the store has no object that matches its checksums",
+                    where=store.where,
+                    todo="Check that this machine sees the right store",
+                )
+        await store.put(MARK, marker_content(filesystem))
+    return True
 
 
 class _Run:
@@ -95,6 +133,22 @@ class _Run:
             self._found.clear()
         return report
 
+    async def has_matching_data(self, filesystem: int) -> bool:
+        """Return whether one of the first objects that exist matches its checksums, or no file has any object."""
+        records, mismatches = 0, 0
+        for first in self._partitions.firsts:
+            for node, _, record in check.records(Partition(self._engine, filesystem, first >> NODE_BITS)):
+                assert record.objects is not None
+                records += 1
+                name, length = record.objects.name(node, 0), min(BLOCK, record.length)
+                fault = await self._fault(name, length, record.objects.checksums)
+                if not fault:
+                    return True
+                mismatches += fault != "is missing"
+                if mismatches >= MAX_REPAIR_SAMPLES:
+                    return False
+        return not records
+
     def _note(self, problem: check.Problem) -> None:
         self._report.problems += 1
         if self._report.problems <= MOST_SHOWN:
@@ -128,8 +182,8 @@ class _Run:
             data = await self._store.get(name, 0, length)
         except NotFound:
             return "is missing"
-        except Corruption:
-            return "is damaged"
+        except Corruption as error:
+            return f"is damaged or unreadable ({error.what})"
         if len(data) != length:
             return "is too short"
         return "" if expected.startswith(checksums_of(data)) else "is damaged"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import mmap
 import struct
 from collections import OrderedDict
@@ -17,7 +18,7 @@ from curve_storage import errand
 from curve_storage.client.files.partitions import Partitions
 from curve_storage.client.retry import Backoff
 from curve_storage.client.stall import StallMonitor
-from curve_storage.errors import Corruption, CurveError, Unavailable
+from curve_storage.errors import Corruption, CurveError, InvalidArgument, Unavailable
 from curve_storage.files.model import BLOCK, PIECE, Objects, Record
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.units import MiB
@@ -77,6 +78,8 @@ class RecordObjects:
         self._buffers: list[memoryview] = []
         self._idle: asyncio.TimerHandle | None = None
         self._blocks: OrderedDict[str, asyncio.Task[bytes]] = OrderedDict()
+        self._fetching: dict[asyncio.Task[bytes], int] = {}
+        """The inode of each read-ahead task that is still running."""
         self._spent: set[str] = set()
         """Those of them that were read to their end."""
 
@@ -109,6 +112,9 @@ class RecordObjects:
     async def _put(self, name: str, data: bytes | memoryview) -> None:
         try:
             await self.store.put(name, data)
+        except InvalidArgument as error:
+            self.works = False
+            raise OSError(errno.EIO, str(error)) from error
         except CurveError:
             self.works = False
             raise
@@ -179,12 +185,21 @@ class RecordObjects:
                         return
                     self._forget(idle[0])
                 self._blocks[name] = asyncio.ensure_future(self._get(node, record, block * BLOCK, (block + 1) * BLOCK))
+                self._fetching[self._blocks[name]] = node
                 self._blocks[name].add_done_callback(partial(self._fetched, name))
             needed = False
 
     def _fetched(self, name: str, task: asyncio.Task[bytes]) -> None:
-        if task.cancelled() or task.exception():
+        self._fetching.pop(task, None)
+        if (task.cancelled() or task.exception()) and self._blocks.get(name) is task:
             self._forget(name)
+
+    def cancel_read_ahead(self, node: int) -> None:
+        """Stop fetching blocks of a file that has no readers left."""
+        if self._fetching:
+            for name, task in list(self._blocks.items()):
+                if self._fetching.get(task) == node and task.cancel():
+                    self._forget(name)
 
     def _forget(self, name: str) -> None:
         self._blocks.pop(name, None)

@@ -53,7 +53,8 @@ monitoring:
 filesystem:
   storageClass: {enabled: false}
   spec:
-    s3: {bucket: files, path: team, endpoint: "https://s3.example.com", region: here, secretRef: {name: s3-keys}}
+    s3: {bucket: files, path: team, endpoint: "https://s3.example.com", region: here, secretRef: {name: s3-keys},
+         caBundle: pem, addressingStyle: virtual, proxy: "http://proxy", serverSideEncryption: "aws:kms", kmsKeyId: key, timeoutSeconds: 60}
 ---
 # The other fields of spec have their cases in tests/cluster_edits.py.
 filesystem: {enabled: false}

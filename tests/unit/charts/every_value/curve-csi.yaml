@@ -11,6 +11,9 @@ nodeLoss: {afterSeconds: 47}
 controller:
   replicas: 3
   httpPort: 19811
+  extraEnv: [{name: AWS_ROLE_ARN, value: role}]
+  extraVolumes: [{name: identity, secret: {secretName: identity}}]
+  extraVolumeMounts: [{name: identity, mountPath: /identity}]
   resources: {requests: {cpu: 21m, memory: 97Mi}, limits: {memory: 901Mi}}
   nodeSelector: {controller-selector: "yes"}
   tolerations: [{key: controller-taint, operator: Exists}]
@@ -51,6 +54,10 @@ node:
   updateStrategy: {type: OnDelete, rollingUpdate: {maxUnavailable: 41%}}
 volumehost:
   httpPort: 19813
+  extraEnv: [{name: AWS_ROLE_ARN, value: role}]
+  extraVolumes: [{name: identity, secret: {secretName: identity}}]
+  extraVolumeMounts: [{name: identity, mountPath: /identity}]
+  serviceAccountName: existing
   resources: {requests: {cpu: 101m, memory: 257Mi}}
   nodeSelector: {volumehost-selector: "yes"}
   tolerations: [{key: volumehost-taint, operator: Exists}]
@@ -90,3 +97,6 @@ otherKubeletDirs: [/var/snap/microk8s/common/var/lib/kubelet]
 volumehost: {updateStrategy: {rollingUpdate: {maxSurge: 2}}}
 ---
 volumehost: {updateStrategy: {rollingUpdate: {maxUnavailable: 42%}}}
+---
+controller: {serviceAccountAnnotations: {role: controller}}
+volumehost: {serviceAccountAnnotations: {role: volumehost}}

@@ -4,6 +4,9 @@ image: {registry: own.example.com, repository: team/product, tag: "9.8.7", pullP
 daemonImage: daemons.example.com/daemons:3
 crds: {enabled: false}
 replicas: 3
+extraEnv: [{name: AWS_ROLE_ARN, value: role}]
+extraVolumes: [{name: identity, secret: {secretName: identity}}]
+extraVolumeMounts: [{name: identity, mountPath: /identity}]
 watchNamespaces: [another-team]
 priorityClassQuota: always
 logLevel: debug

@@ -1,0 +1,57 @@
+"""Adapt the number of concurrent transfers to the speed of the link."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+T = TypeVar("T")
+MAX_TRANSFERS: Final = 256
+MAX_TIMEOUT_FACTOR: Final = 32
+
+
+class TransferWindow:
+    """Limits concurrent transfers in one direction, so that they complete on a slow link.
+
+    A timeout halves the limit. If a transfer times out although it ran alone, the next one gets twice the time.
+    Transfers that complete quickly undo these steps.
+    """
+
+    def __init__(self) -> None:
+        self.limit = MAX_TRANSFERS
+        self.timeout_factor = 1
+        self._active = 0
+        self._waiters: list[asyncio.Future[None]] = []
+
+    async def run(self, transfer: Callable[[float], Awaitable[T]], timeout: float) -> T:
+        """Wait for a free slot, then call `transfer` with the seconds that it may take.
+
+        The transfer enforces that time itself, and raises TimeoutError.
+        """
+        loop = asyncio.get_running_loop()
+        while self._active >= self.limit:
+            self._waiters.append(waiter := loop.create_future())
+            await waiter
+        self._active += 1
+        alone, allowed, start = self.limit == 1, timeout * self.timeout_factor, loop.time()
+        try:
+            result = await transfer(allowed)
+        except TimeoutError:
+            self.limit = max(1, min(self.limit, self._active) // 2)
+            if alone:
+                self.timeout_factor = min(self.timeout_factor * 2, MAX_TIMEOUT_FACTOR)
+            raise
+        else:
+            if loop.time() - start < allowed / 4:
+                if self.timeout_factor > 1:
+                    self.timeout_factor //= 2
+                else:
+                    self.limit = min(self.limit + 1, MAX_TRANSFERS)
+            return result
+        finally:
+            self._active -= 1
+            waiters, self._waiters = self._waiters, []
+            for waiter in waiters:
+                if not waiter.done():
+                    waiter.set_result(None)
