@@ -128,6 +128,27 @@ async def test_staged_bytes_are_limited_across_files(world: Any, monkeypatch: py
     assert state(world).usage.bytes == 4 * MiB
 
 
+async def test_successor_keeps_the_quota_of_inherited_writes(world: Any) -> None:
+    quota(world, 100 * KiB)
+    mount = world.mount(1)
+    handle, node = await mount.open(), await another_file(world, mount, b"other")
+    await mount.write(bytes(60 * KiB))
+    mount = world.mount(1, generation=2)
+    with no_space():
+        await renewing([mount], write_to(world, mount, node, bytes(60 * KiB)))
+    await mount.sync(handle)
+
+
+async def test_writes_refused_by_a_quota_do_not_make_the_mount_synchronous(world: Any) -> None:
+    mount = world.mount(1)
+    await mount.write(LARGE)
+    quota(world, 1)
+    await mount.files.flush_all()
+    quota(world, 0)
+    await mount.write(LARGE)
+    assert state(world).usage.bytes == 0, "the write was not staged"
+
+
 # ---- dropped writes
 
 
@@ -175,6 +196,29 @@ async def test_fsync_on_another_mount_does_not_hide_the_error_from_the_writer_s_
     for each in (other, mount):
         with no_space():
             await each.sync(await each.open())
+
+
+@pytest.mark.parametrize("generation", [1, 2], ids=["same process", "successor"])
+async def test_descriptor_that_was_open_on_another_mount_reports_dropped_writes(world: Any, generation: int) -> None:
+    other = world.mount(2)
+    handle = await other.open()
+    await drop_writes(world, world.mount(1), "release")
+    with no_space():
+        await (other if generation == 1 else world.mount(2, generation)).sync(handle)
+
+
+async def test_crash_before_the_error_is_recorded_keeps_the_writes(world: Any) -> None:
+    async def crash(command: r.Command) -> None:
+        if isinstance(command, r.SetWriteError):
+            raise asyncio.CancelledError
+
+    mount = world.mount(1)
+    await mount.write(LARGE)
+    mount.calls.before = crash
+    with full_store(mount):
+        await asyncio.gather(mount.flush(), return_exceptions=True)
+    await world.mount(1, generation=2).flush()
+    assert await world.mount(2).read() == LARGE
 
 
 async def test_writer_gets_the_error_from_write_close_and_fsync_until_it_writes_again(world: Any) -> None:

@@ -159,7 +159,7 @@ async def test_writes_that_went_with_their_lock_are_gone_from_the_disk_before_it
     loser.calls.before = sent
     monkeypatch.setattr(os, "fsync", lambda directory: events.append(os.listdir(directory)))
     await loser.release(handle)
-    assert events == [r.Write, [], r.SetWriteError, r.CloseLocks]
+    assert events == [r.Write, r.SetWriteError, [], r.CloseLocks]
 
 
 async def test_a_lock_that_nobody_has_wanted_is_not_lost(world: Any) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from curve_storage.client.files.open_file import OpenFile
@@ -73,7 +74,8 @@ class Admission:
 
         Raises CurveError if the mount has ended.
         """
-        if self._now() < self._synchronous_until:
+        # The first write to an unlinked file charges all of it, which a reservation for the write would not cover.
+        if self._now() < self._synchronous_until or not (inode.links or inode.open_unlinked):
             return False
         account = self._accounts.get(inode.tree)
         if account is None:
@@ -125,6 +127,10 @@ class Admission:
 
     async def _reserve(self, account: _Account, tree: int, wanted: int) -> None:
         account.quota_bytes = 0  # the metaserver may take back the unused part
+        for file in list(self._files.values()):
+            if file.stages and file.content.inode is None:  # inherited from the previous data process
+                with suppress(OSError):
+                    await file.content.known()
         staged, asked_at = sum([file.growth() for file in self._staged_in(tree)]), self._now()
         account.valid_until = asked_at  # if the request is cancelled, `renew` releases what it may have reserved
         reply = await self._partitions.change(account.node, Reserve(tree, staged, wanted))

@@ -27,8 +27,6 @@ class Chores:
     def __init__(self, filesystem: Filesystem) -> None:
         self._filesystem = filesystem
         self._partitions = filesystem.partitions
-        self._held_at = float("-inf")
-        self._keep = 0.0
 
     async def begin(self) -> None:
         """From here on nothing takes effect that an earlier process has sent. Raises CurveError."""
@@ -62,19 +60,15 @@ class Chores:
                 filesystem.flush_beside(file)
 
     async def _renew(self) -> None:
-        """Open files are named ten times within the time for which those without a name stay."""
-        now = self._filesystem.clock.monotonic()
-        if now - self._held_at >= self._keep / 10:
-            nodes = sorted(self._filesystem.handles.of)
-            for _, group in itertools.groupby(nodes, lambda node: node >> NODE_BITS):
-                await self._hold(list(group))
-            self._held_at = now
+        """Renew the session, and keep and charge the open files that have been unlinked, perhaps by another mount."""
+        nodes = sorted(self._filesystem.handles.of)
+        for _, group in itertools.groupby(nodes, lambda node: node >> NODE_BITS):
+            await self._hold(list(group))
         await self.begin()
 
     async def _hold(self, nodes: list[int]) -> None:
         for first in range(0, len(nodes), PAGE):
             reply = await self._partitions.ask(nodes[0], GetChores(nodes[first : first + PAGE]))
-            self._keep = reply.number / 1000
             if reply.nodes:
                 await self._partitions.change(nodes[0], Renew(reply.nodes))
                 self._filesystem.open_unlinked.update(reply.nodes)

@@ -150,8 +150,7 @@ class Filesystem:
         with self.using(command.node) as file:
             inode = await file.alter(unique, command)
         if isinstance(command, r.SetAttributes) and command.size is not None:
-            for handle in list(self.handles.of.get(inode.node, ())):
-                self.handles.clear_reported(inode.node, handle)
+            self._clear_reported(inode.node)
             if not command.size:  # the dropped writes would be gone now anyway
                 self.handles.set_inode_error(inode.node, 0)
         return inode
@@ -232,18 +231,19 @@ class Filesystem:
             self._fail_write_once(handle)
             if flags & os.O_APPEND:
                 await file.append(unique, bytes(data), self.now())
-                return
-            try:
-                await file.write_through(unique, offset, data, self.now())
-            except NoSpace:
-                self.admission.out_of_space()
-                raise
+            else:
+                try:
+                    await file.write_through(unique, offset, data, self.now())
+                except NoSpace:
+                    self.admission.out_of_space()
+                    raise
             if flags & _IN_STEP:
                 await self._check_journal(node, synced=True)
                 self._fail_write_once(handle)
 
     async def write_back(self, unique: int, node: int, offset: int, data: memoryview, flags: int) -> None:
         """Write dirty pages of a mapping. No program receives the result, so a failure is recorded for fsync."""
+        self._clear_reported(node)
         try:
             await self.write(unique, node, offset, data, flags)
             return
@@ -305,7 +305,11 @@ class Filesystem:
     async def sync(self, node: int, handle: int = 0) -> None:
         """fsync(2); without a handle, of a directory. Raises ENOSPC or EIO if writes to the file were dropped."""
         with self.using(node) as file:
+            commits = bool(file.stages)
             await self._flush_or_say(file)
+            if not commits:  # otherwise the reply to the commit has brought the current `write_error`
+                with suppress(OSError):  # the file was deleted
+                    await file.content.refresh()
             if self.partitions.calls.dead is not None:
                 raise self.partitions.calls.dead
             await self._check_journal(node, synced=True)
@@ -335,6 +339,10 @@ class Filesystem:
                 self.partitions.tell_loss(node)
         except OSError:
             self.handles.record_error(node, errno.EIO)
+
+    def _clear_reported(self, node: int) -> None:
+        for handle in list(self.handles.of.get(node, ())):
+            self.handles.clear_reported(node, handle)
 
     def _fail_write_once(self, handle: int) -> None:
         if (number := self.handles.errors.get(handle)) and handle not in self.handles.failed_write:
@@ -427,7 +435,7 @@ class Filesystem:
             ino=file.node, lost_bytes=sum([stage.written for stage in file.stages]), reason=str(cause),
         )  # fmt: skip
         self.handles.record_error(file.node, errno_of(cause))
-        if errno_of(cause) == errno.ENOSPC:
+        if isinstance(cause, NoSpace):  # not for a quota: that concerns only one tenant
             self.admission.out_of_space()
         self._cached.pop(file.node, None)
         self.kernel.invalidate_attributes(file.node)

@@ -197,13 +197,14 @@ class OpenFile:
             return
         except Exception as error:
             failure = error
+        with suppress(CurveError):  # before anything is dropped, so that a crash cannot lose both data and error
+            await self.set_write_error(errno_of(failure))
         while self._uploads:
             with suppress(OSError, CurveError):
                 await self._undo(await self._uploaded(next(iter(self._uploads))))
         if self._partitions.calls.dead is None:  # otherwise the stages belong to the next data process
-            self._on_dropped(self, failure)  # first, so that a crash cannot lose both the data and the error
+            self._on_dropped(self, failure)
             self._discard()
-            await self.set_write_error(errno_of(failure))
         raise failure
 
     async def set_write_error(self, number: int) -> None:
