@@ -1,4 +1,4 @@
-"""PostgreSQL keeps exactly its committed transactions after crashes and a full store."""
+"""PostgreSQL keeps exactly its committed transactions after crashes, a full claim and a full store."""
 
 from __future__ import annotations
 
@@ -210,7 +210,7 @@ def test_postgresql_recovers_on_the_other_mount_after_kill_9(files: Files) -> No
 
 @pytest.mark.turns(2)
 @pytest.mark.parametrize("wal", ["shared", "local"])
-@pytest.mark.parametrize("what", ["store"])
+@pytest.mark.parametrize("what", ["claim", "store"])
 def test_postgresql_loses_no_commit_when_space_runs_out(files: Files, what: str, wal: str) -> None:
     """With the write-ahead log on a local disk, commits continue while writes to the tables fail."""
     with database(files, f"postgresql-{what}-{wal}", local_wal=wal == "local") as (space, server):

@@ -27,6 +27,17 @@ create table account (id integer primary key, batches, padding);
 insert into account values (1, 0, zeroblob(3000)), (2, 0, zeroblob(3000)), (3, 0, zeroblob(3000));
 commit;
 """
+INTERRUPTED_WRITER = """
+import os, signal, sqlite3, sys
+connection = sqlite3.connect(sys.argv[1], isolation_level=None, timeout=90)
+connection.execute("pragma cache_size = 1")
+connection.execute("begin immediate")
+connection.execute("update account set batches = 7 where id = 1")
+print(flush=True)
+input()
+connection.execute("update account set batches = 7")
+os.kill(os.getpid(), signal.SIGKILL)
+"""
 _numbers = itertools.count(1)
 
 
@@ -104,6 +115,24 @@ def test_sqlite_recovers_on_the_other_mount_after_kill_9(space: Claim, tmp_path:
                 space.kill_data_process(side)
         database.verify(1 - side)
     database.verify(1)
+
+
+def test_sqlite_rolls_back_a_hot_journal_that_the_other_mount_has_seen_empty(space: Claim, tmp_path: Path) -> None:
+    for number in range(4):
+        side, database = number % 2, Database(space, tmp_path)
+        command = [sys.executable, "-c", INTERRUPTED_WRITER, database.paths[side]]
+        with (
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer,
+            closing(connect(database.paths[1 - side])) as reader,
+        ):
+            assert writer.stdout is not None and writer.stdout.readline()
+            # This query makes the reader's mount cache the attributes of the journal.
+            assert reader.execute("select sum(batches) from account").fetchall() == [(0,)]
+            writer.communicate(b"\n")
+            assert writer.returncode == -9
+            reader.execute("update account set padding = 'changed' where id = 3")
+        database.verify(side)
+        database.verify(1 - side)
 
 
 @pytest.mark.parametrize("what", ["claim", "store"])
