@@ -146,7 +146,9 @@ class FileRequests(Operations):
             self._cache.forget((node, name))
             self._sizes.tries_again(request.pid, node)  # a retry ends here, so the thread's next call is a new one
             return errno.ENOENT
-        return self._entry(node, name, self._told(self._files.view(reply.inode)), since)
+        inode = self._files.view(reply.inode)
+        await self._files.invalidate_before_growth(inode)
+        return self._entry(node, name, self._told(inode), since)
 
     async def _make(
         self, request: Request, parent: int, name: bytes | None, mode: int, umask: int,
@@ -247,6 +249,8 @@ class FileRequests(Operations):
         dots = [(b".", _DOT, node, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
         found = [(each.name, each.position, each.inode.node, self._files.view(each.inode)) for each in reply.entries]
         for *_, inode in found if plus else ():
+            if inode.node in self._files.files:
+                await self._files.invalidate_before_growth(inode)
             self._sizes.told(inode)
         if since == self._cache.epoch:
             self._listed.learn((inode for *_, inode in found), asked)
@@ -261,8 +265,9 @@ class FileRequests(Operations):
 
     async def _getattr(self, request: Request, node: int, body: memoryview) -> bytes:
         since = self._cache.epoch
-        inode = self._told(await self._files.ask(node, r.GetInode(node)))
-        return replies.attributes(inode, self._attribute_timeout(inode, since))
+        inode = await self._files.ask(node, r.GetInode(node))
+        await self._files.invalidate_before_growth(inode)
+        return replies.attributes(self._told(inode), self._attribute_timeout(inode, since))
 
     async def _setattr(self, request: Request, node: int, body: memoryview) -> bytes:
         valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
@@ -355,11 +360,15 @@ class FileRequests(Operations):
         else:
             keeps_setid = not request.write_flags & abi.WRITE_KILL_SUIDGID
             await privileges.before_write(self._files, inode, keeps_setid=keeps_setid)
-            await self._files.write(request.unique, inode, offset, data, flags, handle)
+            try:
+                await self._files.write(request.unique, inode, offset, data, flags, handle)
+            except Exception:
+                self._files.forget_pages(inode)  # the kernel has already copied the data into them
+                raise
         if passed:
             await self._follow(inode)
         if not request.write_flags & abi.WRITE_CACHE:
-            await self._files.invalidate_after_write(inode, handle)
+            await self._files.invalidate_after_write(inode, handle, offset + len(data))
         self._sizes.written(inode, offset + len(data))
         return len(data)
 

@@ -150,6 +150,7 @@ class Filesystem:
         with self.using(command.node) as file:
             inode = await file.alter(unique, command)
         if isinstance(command, r.SetAttributes) and command.size is not None:
+            file.kernel_size = inode.size
             self._clear_reported(inode.node)
             if not command.size:  # the dropped writes would be gone now anyway
                 self.handles.set_inode_error(inode.node, 0)
@@ -199,6 +200,8 @@ class Filesystem:
         if not file.stages:  # else it is a view
             file.content.learn(inode)
         file.kernel_has[handle] = inode.version
+        if len(self.handles.of[inode.node]) == 1:
+            file.kernel_size = inode.size
         return handle
 
     async def read(self, node: int, offset: int, size: int, flags: int) -> bytes | bytearray:
@@ -386,7 +389,30 @@ class Filesystem:
             except (OSError, CurveError) as error:
                 _log.warning("cannot free the quota of a closed, unlinked file", node=node, reason=str(error))
 
-    async def invalidate_after_write(self, node: int, handle: int) -> None:
+    async def invalidate_before_growth(self, inode: Inode) -> None:
+        """Drop the cached pages of an open file that has grown elsewhere. Call it before the kernel gets `inode`.
+
+        The kernel raises the size first and drops its pages afterwards. In between, other readers would get the zero
+        padding of the old last page as content.
+        """
+        file = self.files.get(inode.node)
+        if file is None:
+            return
+        if inode.size > file.kernel_size and self._has_cached_handle(inode.node):
+            await self._drop_pages(inode.node)
+        file.kernel_size = inode.size
+
+    def _has_cached_handle(self, node: int) -> bool:
+        return any(not handle & _UNCACHED for handle in self.handles.of.get(node, ()))
+
+    def forget_pages(self, node: int) -> None:
+        """Drop cached pages that hold refused data. It does not wait, because a write in progress has locked some."""
+        self._cached.pop(node, None)
+        if (file := self.files.get(node)) is not None:
+            file.kernel_has.clear()
+        self.start(self._drop_pages(node))
+
+    async def invalidate_after_write(self, node: int, handle: int, end: int) -> None:
         """Drop the cached pages that a write through this handle has bypassed. Call it before replying to the write.
 
         The kernel pads the last page of a file with zeros. The reply raises the file size, so readers would get that
@@ -394,8 +420,10 @@ class Filesystem:
         """
         if handle & _UNCACHED:
             self._cached.pop(node, None)
-            if any(not other & _UNCACHED for other in self.handles.of.get(node, ())):
-                await asyncio.get_running_loop().run_in_executor(self._dropping, self.kernel.invalidate_pages, node)
+            if self._has_cached_handle(node):
+                await self._drop_pages(node)
+        elif (file := self.files.get(node)) is not None:
+            file.kernel_size = max(file.kernel_size, end)
 
     async def expire_names(self, names: list[tuple[int, bytes]]) -> None:
         """Make the kernel look these names up again before it uses them."""
@@ -437,12 +465,10 @@ class Filesystem:
         self.handles.record_error(file.node, errno_of(cause))
         if isinstance(cause, NoSpace):  # not for a quota: that concerns only one tenant
             self.admission.out_of_space()
-        self._cached.pop(file.node, None)
         self.kernel.invalidate_attributes(file.node)
-        self.start(self._drop_pages(file.node))
+        self.forget_pages(file.node)
 
     async def _drop_pages(self, node: int) -> None:
-        """Not awaited by a request: a write that is in progress holds page locks that this needs."""
         await asyncio.get_running_loop().run_in_executor(self._dropping, self.kernel.invalidate_pages, node)
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:

@@ -69,6 +69,8 @@ class OpenFile:
         self.since = 0.0
         self.incapable_at = -1
         self.kernel_has: dict[int, int] = {}
+        self.kernel_size = 0
+        """The file size up to which the kernel's cached pages are known to hold content and not zero padding."""
         self.flushing = asyncio.Lock()
         self.releasing = asyncio.Lock()
         self._folder = folder
