@@ -53,7 +53,8 @@ def read_from(descriptor: int, mode: str, offset: int = 0) -> bytes:
     """Reads from `offset` to the end of a file that was opened with `read_flags(mode)`."""
     if mode == "mmap":
         size = os.fstat(descriptor).st_size
-        if size <= offset:
+        # While a file grows, fstat can be ahead of the size that page faults use. A read of the last byte is not.
+        if size <= offset or not os.pread(descriptor, 1, size - 1):
             return b""
         with mmap.mmap(descriptor, size, prot=mmap.PROT_READ) as mapping:
             return mapping[offset:]

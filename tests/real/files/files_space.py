@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import subprocess
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -37,12 +38,21 @@ class Claim:
     def full(self, what: str, free: int = 64 * KiB) -> Iterator[None]:
         """Leaves only `free` bytes in the "claim" or in the "store" while the block runs."""
         if what == "store":
-            usage = os.statvfs(self.store)
-            self._resize_store((usage.f_blocks - usage.f_bfree) * usage.f_frsize + free)
+            done = threading.Event()
+
+            def keep_full() -> None:
+                while not done.wait(0.2):
+                    self._shrink_store(free)
+
+            self._shrink_store(free)
+            shrinking = threading.Thread(target=keep_full)  # garbage collection frees space in the meantime
+            shrinking.start()
             try:
                 yield
             finally:
-                self._resize_store(STORE_SIZE)
+                done.set()
+                shrinking.join()
+                self._resize_store(STORE_SIZE, check=True)
             return
         filler = self.paths[0] / "filler"
         with filler.open("wb", buffering=0) as file:
@@ -60,8 +70,13 @@ class Claim:
             filler.unlink()
         until(lambda: all(_available(path) > free + MiB for path in self.paths))
 
-    def _resize_store(self, size: int) -> None:
-        subprocess.run(["mount", "-o", f"remount,size={size}", self.store], check=True)
+    def _shrink_store(self, free: int) -> None:
+        usage = os.statvfs(self.store)
+        if usage.f_bfree * usage.f_frsize > free:  # the remount fails if a writer has filled more in the meantime
+            self._resize_store((usage.f_blocks - usage.f_bfree) * usage.f_frsize + free, check=False)
+
+    def _resize_store(self, size: int, *, check: bool) -> None:
+        subprocess.run(["mount", "-o", f"remount,size={size}", self.store], check=check)
 
 
 def _available(path: Path) -> int:

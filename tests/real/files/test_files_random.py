@@ -84,7 +84,8 @@ class Programs:
 
     def _check(self, program: Program, status: int | None) -> None:
         if program.process.poll() != status:
-            pytest.fail(f"CURVE_TEST_SEED={SEED}: a check failed\n{program.last_operations()}", pytrace=False)
+            summary = f"CURVE_TEST_SEED={SEED}: a program ended with status {program.process.poll()}"
+            pytest.fail(f"{summary}\n{program.last_operations()}", pytrace=False)
 
 
 @contextmanager
