@@ -22,7 +22,9 @@ kubeletDir: /var/lib/kubelet
 # Where it is not the same on all nodes: the others, such as /var/lib/k0s/kubelet. Each is made, empty, on every node.
 otherKubeletDirs: []
 # Folder of volume host and keeper on the nodes. The sockets are in its sub-folder volumehost.
-dataDir: /var/lib/curve
+# Each release needs its own. If empty, an installed release keeps its directory, and a new one uses /var/lib/curve, or
+# /var/lib/curve-<driverName> if driverName is not the default.
+dataDir: ""
 logLevel: info
 
 # Of the block driver
@@ -106,6 +108,7 @@ volumehost:
   serviceAccountName: ""
   # The new pod takes over beside the old one. With maxUnavailable above 0 it comes after it, and I/O pauses in between.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
+  # The time limit for the unsynced writes of a node that comes back is config.late_writes.limit (seconds; 3600).
   # Each mount's cache of file contents, below dataDir: size (10Gi), free (0.1, the share of that disk which stays free),
   # passthrough (never, unwritable or always). entry_timeout and attribute_timeout are the seconds for which the kernel
   # caches names and attributes, from 0 to 1 (the default).

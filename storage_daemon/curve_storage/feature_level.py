@@ -30,6 +30,7 @@ class Feature(Enum):
     POOL_KINDS = (2, "pools of other services than volumes")
     CHUNK_ALLOCATIONS = (2, "copysets that know to which volume each chunk is allocated")
     FILE_SYSTEMS = (2, "file systems")
+    POOL_DELETION = (2, "the deletion of pools")
 
     def __init__(self, level: int, text: str) -> None:
         self.level = level

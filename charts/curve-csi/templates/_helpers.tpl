@@ -105,7 +105,7 @@ affinity: {{- toYaml . | nindent 2 }}
 {{- define "curve-csi.certificateArgs" -}}
 - --client=/etc/curve/client.yaml
 - --certificate-signer=operator.curve.io/{{ .Release.Namespace }}.{{ .Values.cluster.name }}
-- --certificate-dir={{ .Values.dataDir }}/certificate
+- --certificate-dir={{ include "curve-csi.dataDir" $ }}/certificate
 {{- end }}
 {{- /* kind → name of each driver that is on, as YAML. Values kept from a release without `drivers` have both. */ -}}
 {{- define "curve-csi.drivers" -}}
@@ -129,5 +129,32 @@ affinity: {{- toYaml . | nindent 2 }}
 {{- with dig "metricsFrom" (list $default) .Values.networkPolicy }}
 - from: {{- toYaml . | nindent 2 }}
   ports: [{port: http}, {port: fs-http}]
+{{- end }}
+{{- end }}
+
+{{- /* The data directory of a volume host's DaemonSet. */ -}}
+{{- define "curve-csi.dataDirOf" -}}
+{{- range dig "spec" "template" "spec" "volumes" list . }}
+{{- if and (eq .name "data") .hostPath }}{{ clean .hostPath.path }}{{ end }}
+{{- end }}
+{{- end }}
+{{- /* The directory on the nodes. An installed release keeps its directory, because its volumes are attached there. */ -}}
+{{- define "curve-csi.dataDir" -}}
+{{- if .Values.dataDir }}{{ .Values.dataDir }}
+{{- else }}
+{{- $installed := include "curve-csi.dataDirOf" (lookup "apps/v1" "DaemonSet" .Release.Namespace "curve-volumehost") }}
+{{- $suffix := ternary "" (printf "-%s" .Values.driverName) (eq .Values.driverName "block.csi.curve.io") }}
+{{- $installed | default (printf "/var/lib/curve%s" $suffix) }}
+{{- end }}
+{{- end }}
+{{- /* Fails if a release in another namespace uses the same directory. An installed release can always keep its own. */ -}}
+{{- define "curve-csi.checkDataDir" -}}
+{{- $dir := clean (include "curve-csi.dataDir" .) }}
+{{- if ne $dir (include "curve-csi.dataDirOf" (lookup "apps/v1" "DaemonSet" .Release.Namespace "curve-volumehost")) }}
+{{- range (lookup "apps/v1" "DaemonSet" "" "").items }}
+{{- if and (eq .metadata.name "curve-volumehost") (eq $dir (include "curve-csi.dataDirOf" .)) }}
+{{- fail (printf "dataDir %s is used by the release of curve-csi in the namespace %s. Two releases cannot share a directory: set another dataDir" $dir .metadata.namespace) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}

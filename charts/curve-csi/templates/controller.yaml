@@ -64,7 +64,7 @@ spec:
         {{- range $each, $driver := $drivers }}
         - --recover={{ $each }}={{ $driver }}
         {{- end }}
-        - --mounts-dir={{ $.Values.dataDir }}/filesystems
+        - --mounts-dir={{ include "curve-csi.dataDir" $ }}/filesystems
         - --node-loss-after={{ include "curve-csi.nodeLossAfter" $ | default 0 }}
         {{- end }}
         - --http=0.0.0.0:{{ $.Values.controller.httpPort }}

@@ -27,7 +27,7 @@ spec:
       - name: keeper
         image: {{ .Values.keeper.image | default (include "curve-csi.image" .) }}
         imagePullPolicy: {{ .Values.image.pullPolicy }}
-        command: [curve-keeper, --socket, "{{ .Values.dataDir }}/volumehost/keeper.sock"]
+        command: [curve-keeper, --socket, "{{ include "curve-csi.dataDir" $ }}/volumehost/keeper.sock"]
         resources: {{- toYaml .Values.keeper.resources | nindent 10 }}
         securityContext:
           allowPrivilegeEscalation: false
@@ -35,10 +35,10 @@ spec:
           capabilities: {drop: [ALL]}
           seccompProfile: {type: RuntimeDefault}
         volumeMounts:
-        - {name: sockets, mountPath: "{{ .Values.dataDir }}/volumehost"}
+        - {name: sockets, mountPath: "{{ include "curve-csi.dataDir" $ }}/volumehost"}
       volumes:
       - name: sockets
-        hostPath: {path: "{{ .Values.dataDir }}/volumehost", type: DirectoryOrCreate}
+        hostPath: {path: "{{ include "curve-csi.dataDir" $ }}/volumehost", type: DirectoryOrCreate}
 {{- if .Values.networkPolicy.enabled }}
 ---
 apiVersion: networking.k8s.io/v1

@@ -33,7 +33,7 @@ spec:
         args:
         - --endpoint=unix:///csi/csi.sock
         - --driver-name={{ .Values.driverName }}
-        - --volumehost={{ .Values.dataDir }}/volumehost/host.sock
+        - --volumehost={{ include "curve-csi.dataDir" $ }}/volumehost/host.sock
         - --node-id=$(NODE_NAME)
         - --max-volumes={{ .Values.node.maxVolumes | default 0 }}
         - --registration-dir=/registration
@@ -72,7 +72,7 @@ spec:
         - {name: registration-{{ $index }}, mountPath: "/registration-{{ $index }}"}
         {{- end }}
         {{- include "curve-csi.kubeletMounts" . | nindent 8 }}
-        - {name: data, mountPath: {{ .Values.dataDir }}, mountPropagation: HostToContainer}
+        - {name: data, mountPath: {{ include "curve-csi.dataDir" $ }}, mountPropagation: HostToContainer}
         - {name: dev, mountPath: /dev}
         - {name: config, mountPath: /etc/curve, readOnly: true}
         - {name: tmp, mountPath: /tmp}
@@ -86,9 +86,9 @@ spec:
         - --endpoint=unix:///csi/csi.sock
         - --kind=fs
         - --driver-name={{ $drivers.fs }}
-        - --volumehost={{ .Values.dataDir }}/volumehost/host.sock
+        - --volumehost={{ include "curve-csi.dataDir" $ }}/volumehost/host.sock
         - --node-id=$(NODE_NAME)
-        - --mounts-dir={{ .Values.dataDir }}/filesystems
+        - --mounts-dir={{ include "curve-csi.dataDir" $ }}/filesystems
         - --registration-dir=/registration
         {{- range $index, $_ := .Values.otherKubeletDirs }}
         - --registration-dir=/registration-{{ $index }}
@@ -125,7 +125,7 @@ spec:
         - {name: registration-{{ $index }}, mountPath: "/registration-{{ $index }}"}
         {{- end }}
         {{- include "curve-csi.kubeletMounts" . | nindent 8 }}
-        - {name: data, mountPath: {{ .Values.dataDir }}, mountPropagation: Bidirectional}
+        - {name: data, mountPath: {{ include "curve-csi.dataDir" $ }}, mountPropagation: Bidirectional}
         - {name: config, mountPath: /etc/curve, readOnly: true}
         - {name: tmp, mountPath: /tmp}
       {{- end }}
@@ -146,7 +146,7 @@ spec:
       {{- end }}
       {{- include "curve-csi.kubeletVolumes" . | nindent 6 }}
       - name: data
-        hostPath: {path: {{ .Values.dataDir }}, type: DirectoryOrCreate}
+        hostPath: {path: {{ include "curve-csi.dataDir" $ }}, type: DirectoryOrCreate}
       - name: dev
         hostPath: {path: /dev, type: Directory}
       - {name: tmp, emptyDir: {}}

@@ -1,5 +1,6 @@
 # Starts and replaces the data processes of this node's volumes. A new pod takes them over beside the old one, which lives
 # until then; after a crash they are taken over from the keeper.
+{{- include "curve-csi.checkDataDir" . }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -8,7 +9,7 @@ metadata:
   labels: {{- include "curve-csi.labels" . | nindent 4 }}
 data:
   volumehost.yaml: |
-    {{- $config := dict "root" (printf "%s/volumehost" .Values.dataDir) "node" "set-by-CURVE_NODE" "client" "/etc/curve/client.yaml" "http" (printf "0.0.0.0:%d" (int .Values.volumehost.httpPort)) "log_level" .Values.logLevel }}
+    {{- $config := dict "root" (printf "%s/volumehost" (include "curve-csi.dataDir" $)) "node" "set-by-CURVE_NODE" "client" "/etc/curve/client.yaml" "http" (printf "0.0.0.0:%d" (int .Values.volumehost.httpPort)) "log_level" .Values.logLevel }}
     {{- with .Values.volumehost.fileCache }}{{ $_ := set $config "file_cache" . }}{{ end }}
     {{- with .Values.volumehost.filesInStep }}{{ $_ := set $config "files_in_step" . }}{{ end }}
     {{- /* Kubernetes takes a surge or unavailable pods, not both; and only with a surge a second pod comes beside the first. */}}
@@ -62,10 +63,10 @@ spec:
           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
         # where the node plugin keeps this node's certificate
         - name: CURVE_NODE_CERTIFICATE_DIR
-          value: {{ .Values.dataDir }}/certificate
+          value: {{ include "curve-csi.dataDir" $ }}/certificate
         # for `curve volume …` in this pod
         - name: CURVE_VOLUMEHOST
-          value: {{ .Values.dataDir }}/volumehost/host.sock
+          value: {{ include "curve-csi.dataDir" $ }}/volumehost/host.sock
         {{- with .Values.volumehost.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
         ports:
         - {name: http, containerPort: {{ .Values.volumehost.httpPort }}}
@@ -86,7 +87,7 @@ spec:
         securityContext:
           privileged: true
         volumeMounts:
-        - {name: data, mountPath: {{ .Values.dataDir }}, mountPropagation: Bidirectional}
+        - {name: data, mountPath: {{ include "curve-csi.dataDir" $ }}, mountPropagation: Bidirectional}
         {{- include "curve-csi.kubeletMounts" . | nindent 8 }}
         - {name: dev, mountPath: /dev}
         - {name: config, mountPath: /etc/curve, readOnly: true}
@@ -94,7 +95,7 @@ spec:
         {{- with .Values.volumehost.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
       volumes:
       - name: data
-        hostPath: {path: {{ .Values.dataDir }}, type: DirectoryOrCreate}
+        hostPath: {path: {{ include "curve-csi.dataDir" $ }}, type: DirectoryOrCreate}
       {{- include "curve-csi.kubeletVolumes" . | nindent 6 }}
       - name: dev
         hostPath: {path: /dev, type: Directory}

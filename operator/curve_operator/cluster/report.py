@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime
 
-from curve_operator import growth, shared_certificate, way_back
+from curve_operator import growth, names, shared_certificate, way_back
 from curve_operator.actions import Finding, Plan
 from curve_operator.cluster.backup import last_success
 from curve_operator.etcd.roster import recalled
@@ -156,7 +156,9 @@ def _health(observed: Observed, plan: Plan, *, pool_created: bool) -> tuple[Heal
     if not mds.known:
         if pool_created:
             why = observed.another_cluster or f"the MDS does not answer: {mds.error}"
-            return "Unavailable", list(dict.fromkeys([why, *trouble_found]))
+            # Without etcd no MDS can start, so the advice for a lost etcd comes first.
+            advice = [text for text in trouble_found if names.ANNOTATION_ETCD_ANEW in text]
+            return "Unavailable", list(dict.fromkeys([*advice, why, *trouble_found]))
         return "Unknown", trouble_found
     reasons = [*mds.reasons, *trouble_found]
     if not pool_created:
@@ -187,8 +189,7 @@ def _capacity(observed: Observed) -> Capacity:
     mds = observed.mds
     if not mds.known:
         return Capacity.model_validate(observed.status.get("capacity") or {})
-    usable = sum(pool.capacity for pool in mds.pools if not pool.meta)
-    used = sum(pool.used for pool in mds.pools if not pool.meta)
+    usable, used = mds.capacity, mds.used  # not the sum over the pools, which may share disks
     return Capacity(
         total_bytes=usable,
         used_bytes=used,

@@ -86,6 +86,14 @@ async def observe(kube: Kube, mds: MdsConnection, wanted: Wanted, resource: Mapp
         nodes = await kube.list("v1", "Node", keep=lambda item: {"node": node_of(item)})
         daemons = await kube.list("apps/v1", "StatefulSet", namespace, names.selector(cluster_name), keep=_metadata)
         seen = replace(seen, nodes=[item["node"] for item in nodes], daemons=daemons)
+    if seen.answers.found_filesystems:
+        handles = (
+            item["spec"]["csi"]["volumeHandle"].split("/")
+            for item in await kube.list("v1", "PersistentVolume")
+            if lies_in(item, seen.answers.cluster_id, wanted.name)
+        )
+        dedicated = {parts[1] for parts in handles if len(parts) > 1 and parts[1].startswith("csi.")}
+        seen = replace(seen, dedicated=tuple(sorted(dedicated)))
     if not seen.deleting:
         return seen
     cluster_id = str(seen.status.get("clusterId") or "")

@@ -115,6 +115,8 @@ def _refusal(wanted: Wanted, seen: Seen) -> Finding | None:
 def _keep(wanted: Wanted, seen: Seen, record: Record, plan: FilesystemPlan) -> None:
     answers = seen.answers
     usage = answers.usage
+    if text := restored.dedicated_claims(wanted, seen):
+        plan.findings.append(Finding("ClaimsAdopted", False, "FoundByRestore", text))
     _tell(plan, Finding("MetadataReady", usage is not None, "Answers" if usage else "NotReached", answers.usage_error))
     if (backlog := answers.backlog) is not None and backlog.objects:
         text = (

@@ -19,6 +19,21 @@ def adoption(wanted: Wanted, seen: Seen) -> str:
     )
 
 
-def command(wanted: Wanted, number: str) -> str:
+def dedicated_claims(wanted: Wanted, seen: Seen) -> str:
+    """Returns the advice for dedicated claims whose file systems the MDS does not know, or '' if there are none."""
+    found = seen.answers.found_filesystems
+    unknown = sorted(set(seen.dedicated) - {record.name for record in seen.answers.sharing})
+    if not found or not unknown:
+        return ""
+    # A PersistentVolume has the file system's name but not its ID, so only a single pair can be matched.
+    number = str(found[0]) if len(found) == len(unknown) == 1 else "ID"
+    commands = "; ".join(command(wanted, number, name) for name in unknown[:5])
+    return (
+        f"{len(unknown)} dedicated claim(s) were made after the backup and must be adopted. Do not run `curve metadata "
+        f"accept` for them, which gives up their data. See `curve metadata status`, then run: {commands}"
+    )
+
+
+def command(wanted: Wanted, number: str, name: str = "") -> str:
     prefix = " --prefix PREFIX" if wanted.spec.s3 else ""
-    return f"curve metadata adopt-fs {number} {wanted.name} --store {wanted.store}{prefix}"
+    return f"curve metadata adopt-fs {number} {name or wanted.name} --store {wanted.store}{prefix}"

@@ -102,6 +102,8 @@ class Seen(OfResource):
     persistent_volumes: tuple[str, ...] = ()
     nodes: Sequence[Node] = ()
     daemons: Sequence[Manifest] = ()
+    dedicated: tuple[str, ...] = ()
+    """The file systems of the dedicated claims in this store. Read only while a restore has found file systems."""
 
     @property
     def cluster_status(self) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -13,7 +14,7 @@ import typer
 from rich.text import Text
 
 from curve_storage.cli.attach import show_upgraded
-from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, run, volume_host
+from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, find_host_socket, run, volume_host
 from curve_storage.cli.output import Column, Format, console, plain, show_fields, show_rows, size, table, word
 from curve_storage.cli.s3_options import (
     CaFileOption,
@@ -36,7 +37,7 @@ from curve_storage.files.requests import Backlog, SetQuota
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import volumehost_pb2
-from curve_storage.units import parse_size
+from curve_storage.units import format_size, parse_size
 
 app = typer.Typer(help="Shared file systems: create, mount on any number of nodes, delete.", no_args_is_help=True)
 
@@ -297,6 +298,39 @@ def umount(
     request = volumehost_pb2.UnmountRequest(path=str(_mount_point(directory)), force=force)
     _on_host(host_socket, "UnmountFilesystem", request)
     print(f"{request.path} unmounted")
+
+
+@app.command()
+def kept(
+    mount: Annotated[str | None, typer.Argument(metavar="[MOUNT]", help="The ID of a mount in the list.")] = None,
+    export: Annotated[Path | None, typer.Option(help="Write the mount's data to this new directory.")] = None,
+    discard: Annotated[bool, typer.Option("--discard", help="Delete the mount's data, after any export.")] = False,
+    host_socket: HostOption = None,
+) -> None:
+    """List, export or discard the unsynced writes that were refused and kept aside on this node."""
+    from curve_storage.volumehost import kept_writes
+
+    root = find_host_socket(host_socket).parent
+    folder = root / kept_writes.FOLDER
+    try:
+        os.listdir(root)  # a directory that cannot be read must not look empty
+        found = [each for each in kept_writes.find(folder) if mount in (None, each.mount)]
+        if export is None and not discard:
+            for each in found:
+                print(f"{each.mount}  {each.filesystem}  {each.path}  {format_size(each.size)}")
+            if not found:
+                print("No writes are kept aside.")
+            return
+        if mount is None or not found:
+            raise NotFound("no kept writes match", where=str(folder), todo="Name a mount that `curve fs kept` lists")
+        if export is not None and (problems := kept_writes.export(folder / mount, export)):
+            raise FailedPrecondition("; ".join(problems), where=str(export), todo="The rest has been exported")
+        if discard:
+            shutil.rmtree(folder / mount)
+    except OSError as error:
+        raise FailedPrecondition(
+            f"cannot access the kept writes: {error}", where=str(root), todo="Run the command as root on the node"
+        ) from error
 
 
 @app.command()

@@ -171,6 +171,18 @@ def create_pool(
     show_rows([run(work())], POOL_COLUMNS, output, empty="")
 
 
+@pools.command("delete")
+def delete_pool(name: Annotated[str, typer.Argument(help="Name of the pool.")], config: ConfigOption = None) -> None:
+    """Delete a pool that holds no data and whose space no volume needs. Repeating the command is harmless."""
+
+    async def work() -> None:
+        async with mds(config) as client:
+            await client.topology.DeletePool(mds_pb2.DeletePoolRequest(name=name), timeout=POOL_CREATE_TIMEOUT)
+
+    run(work())
+    print(f"pool {name} deleted")
+
+
 @copysets.command("list")
 def list_copysets(
     pool: Annotated[int, typer.Option(help="Only of this pool (its number); 0: all.")] = 0,

@@ -13,6 +13,7 @@ from typing import Any
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.files import salvage, shelf
 from curve_storage.client.files.administration import check_store
+from curve_storage.client.files.aside import Aside
 from curve_storage.client.files.behind import WriteBehind
 from curve_storage.client.files.cache import Cache, Limits
 from curve_storage.client.files.cached_file import Owner
@@ -26,15 +27,18 @@ from curve_storage.errors import CurveError, Fenced
 from curve_storage.filemount.kernel_cache import KernelCache, Timeouts
 from curve_storage.filemount.passthrough import Passthrough, Policy
 from curve_storage.filemount.requests import HANDLERS, FileRequests
-from curve_storage.files.requests import Leave, Renew
+from curve_storage.files.requests import LATE_LIMIT, Leave, Renew
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Operations
 from curve_storage.fuse.session import Session
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.telemetry import logs
 
 _MDS_TIMEOUT = 5.0
 _RETRY = 0.5
 _GIVE_BACK = 1.0
+
+_log = logs.get("files")
 
 
 class Mount:
@@ -48,6 +52,7 @@ class Mount:
         self._partitions = WriteBehind(cluster, grant, self.stall, session=mount.id)
         self._objects = RecordObjects(grant.store(cluster), self._partitions, self.stall, grant.generation)
         self._filesystem: Filesystem | None = None
+        self._late_limit = LATE_LIMIT
 
     @classmethod
     async def open(cls, cluster: Cluster, name: str, mount: pb.Mount, generation: int, *, again: bool) -> Mount:
@@ -71,6 +76,13 @@ class Mount:
         """Why nothing works any more."""
         return self._partitions.calls.dead
 
+    def limit_late_writes(self, limit: float, aside: Aside) -> None:
+        """Sets the seconds of silence after which unsynced writes are refused, and where refused writes are kept.
+
+        Call it before `take_over` or `salvage`.
+        """
+        self._late_limit, self._partitions.aside = limit, aside
+
     async def take_over(
         self, folder: Path, caches: Path, device: int, limits: Limits, policy: Policy,
         *, in_step: bool = False, timeouts: Timeouts | None = None,
@@ -82,7 +94,7 @@ class Mount:
         cache = Cache(folder / shelf.CACHE, limits, owner)
         self._filesystem = filesystem = Filesystem(self._partitions, self._objects, folder, self._cluster.clock, cache)
         filesystem.start(self._grant.keep())
-        self._chores = Chores(filesystem)
+        self._chores = Chores(filesystem, self._late_limit)
         await self._chores.begin()
         await self._partitions.recover(folder, Cargo(self._objects, self._cluster.clock), take_leases=not in_step)
         if self._read_only and policy == "unwritable":
@@ -124,15 +136,24 @@ class Mount:
         CurveError, OSError; it may be repeated by another process."""
         partitions, keeping = self._partitions, asyncio.create_task(self._grant.keep())
         try:
+            overdue = False
             for first in partitions.firsts:
-                await partitions.change(first, Renew())
-            await salvage.save(folder, partitions, self._objects)
+                overdue |= (await partitions.change(first, Renew(limit=int(self._late_limit * 1000)))).more
+            if overdue:
+                _log.error("a lost mount is back too late: its writes are not applied", limit=self._late_limit)
+                self._keep_all(folder)
+            else:
+                await salvage.save(folder, partitions, self._objects)
             for first in partitions.firsts:
                 await partitions.change(first, Leave())
         except Fenced:
-            pass  # it has ended before, or was released
+            self._keep_all(folder)  # it has ended before, or was released
         finally:
             keeping.cancel()
+
+    def _keep_all(self, folder: Path) -> None:
+        if self._partitions.aside is not None:
+            self._partitions.aside.keep_all(folder)
 
     async def give_back(self) -> None:
         """Before this process ends: no other mount has to wait for its successor. Gives up soon."""

@@ -26,6 +26,8 @@ PAGE: Final = 1000
 """The most items in one request or reply."""
 SESSION_TTL: Final = 30.0
 """Seconds of silence after which a session's locks go to whoever wants them."""
+LATE_LIMIT: Final = 3600.0
+"""The default for the seconds of silence after which a mount's unsynced writes are not applied."""
 LEASE_TTL: Final = 15.0
 """Seconds of silence after which a lease ends."""
 MOST_CHANGES: Final = 512
@@ -127,9 +129,15 @@ class Load(Request, tag=20):
 
 
 class Renew(Request, tag=4):
-    """A sign of life. held: open files that have no name."""
+    """A sign of life. held: open files that have no name.
+
+    `limit` is the number of milliseconds of silence after which the mount is overdue; 0 leaves it unchanged. `more` in
+    the reply says that it is overdue. With `resume` the mount declares that it has set its staged writes aside.
+    """
 
     held: Nodes = []
+    limit: Number = 0
+    resume: bool = False
 
 
 class Leave(Request, tag=5):

@@ -38,7 +38,7 @@ RULES: Final[Mapping[str, frozenset[Role]]] = {
     **_rules("mds.v1.Topology", _ALL, "GetCopysets"),
     **_rules("mds.v1.Topology", _SERVERS, "RegisterChunkServer"),
     **_rules("mds.v1.Topology", _NOBODY_ELSE, "CreatePool ListPools ListServers ListChunkServers ListCopysets"),
-    **_rules("mds.v1.Topology", _NOBODY_ELSE, "SetChunkServerState"),
+    **_rules("mds.v1.Topology", _NOBODY_ELSE, "SetChunkServerState DeletePool"),
     **_rules("mds.v1.Heartbeat", _SERVERS, "Report"),
     **_rules("mds.v1.Schedule", _NOBODY_ELSE, "GetStatus SetScheduler RapidLeader"),
     **_rules("mds.v1.Admin", _ALL, "GetLeader"),

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -61,6 +63,8 @@ class Core:
     monitor: Monitor = field(init=False)
     operators: Operators = field(init=False)
     wake: asyncio.Event = field(default_factory=asyncio.Event)  # set when a step has ended: the next may begin
+    allocating: Counter[int] = field(default_factory=Counter)
+    closing_pools: set[int] = field(default_factory=set)
     promising: dict[str, int] = field(default_factory=dict)  # poolset → bytes being created just now
     restoring: str = ""  # what a restore that is under way does or waits for
     orphans: dict[str, float] = field(default_factory=dict)  # other clusters → when one of their disks last asked
@@ -110,7 +114,20 @@ class Core:
 
     def block_pools(self) -> list[PoolRecord]:
         """Those that volumes can use."""
-        return [p for p in self.tables.pools.values() if p.kind == BLOCK and p.complete]
+        return [p for p in self.tables.pools.values() if p.kind == BLOCK and self.is_open(p)]
+
+    def is_open(self, pool: PoolRecord) -> bool:
+        """Returns whether new data may be placed in the pool."""
+        return pool.complete and pool.id not in self.closing_pools
+
+    @contextmanager
+    def allocating_in(self, pool: int) -> Iterator[None]:
+        """Keeps the pool from being deleted between choosing it and committing the allocation."""
+        self.allocating[pool] += 1
+        try:
+            yield
+        finally:
+            self.allocating[pool] -= 1
 
     def pools_of(self, poolset: str) -> list[PoolRecord]:
         return [p for p in self.block_pools() if p.poolset == poolset]
@@ -137,10 +154,28 @@ class Core:
 
     def pool_capacity(self, pool: PoolRecord) -> int:
         """Usable bytes, after replication."""
+        return self._usable(pool, self.members_of_pool(pool))
+
+    def space_of(self, pools: Iterable[PoolRecord]) -> tuple[int, int]:
+        """Returns the usable and the used bytes of these pools together, after replication. Each disk counts once.
+
+        A volume's data can go to any of the pools. So where pools share disks, the least economical one decides.
+        """
+        sharing: dict[str, list[PoolRecord]] = {}
+        for pool in pools:
+            sharing.setdefault(pool.physical_pool, []).append(pool)
+        usable = used = 0
+        for group in sharing.values():
+            members = sorted({member for pool in group for member in self.members_of_pool(pool)})
+            usable += min(self._usable(pool, members) for pool in group)
+            used += sum(self.reported(member)[1] for member in members) // max(pool.replicas for pool in group)
+        return usable, used
+
+    def _usable(self, pool: PoolRecord, members: Iterable[int]) -> int:
         now = self.clock.monotonic()
         present: dict[int, tuple[str, int]] = {}
         lost: dict[int, tuple[str, int]] = {}
-        for member in self.members_of_pool(pool):
+        for member in members:
             record = self.tables.chunkservers.get(member)
             if record is None or record.admin == RETIRED:
                 continue
@@ -162,7 +197,7 @@ class Core:
         )
 
     def _capacity(self, poolset: str) -> int:
-        return sum(self.pool_capacity(pool) for pool in self.require_pools(poolset))
+        return self.space_of(self.require_pools(poolset))[0]
 
     def check_space(self, poolset: str, wanted: int) -> None:
         """Raises PoolsetFull with figures, FailedPrecondition when the poolset has no pool."""

@@ -43,6 +43,8 @@ class Figures:
         now = core.clock.monotonic()
         self._volumes.set(sum(1 for e in core.tables.entries.values() if not e.directory and not e.deleted_ms))
         self._promised.set(sum(core.tables.live_bytes.values()))
+        self._capacity.clear()  # a pool may have been deleted
+        self._allocated.clear()
         for pool in core.tables.pools.values():
             self._capacity.labels(pool.name).set(core.pool_capacity(pool))
             self._allocated.labels(pool.name).set(core.tables.allocated_in(pool.id))

@@ -93,13 +93,15 @@ class Filesystems:
                 return known
             if known is None:
                 first = self._emptiest(poolset or DEFAULT_POOLSET)
-                number = await core.state.reserve("filesystem", batch=1, floor=core.later_than(0))
+                with core.allocating_in(first[0]):
+                    number = await core.state.reserve("filesystem", batch=1, floor=core.later_than(0))
                 prefix = f"{name}-{core.rng.getrandbits(64):016x}"
                 known = FilesystemRecord(
                     id=number, name=name, store=store, prefix=prefix, partitions=(first,), created_ms=core.now_ms()
                 )
             record = replace(known, store_options=dict(options))
-            await core.state.commit(record)
+            with core.allocating_in(record.partitions[0][0]):
+                await core.state.commit(record)
             return record
 
     async def adopt(
@@ -129,7 +131,9 @@ class Filesystems:
 
     def _emptiest(self, poolset: str) -> CopysetKey:
         tables = self._core.tables
-        pools = [p.id for p in tables.pools.values() if p.kind == META and p.complete and p.poolset == poolset]
+        pools = [
+            p.id for p in tables.pools.values() if p.kind == META and self._core.is_open(p) and p.poolset == poolset
+        ]
         if not pools:
             raise FailedPrecondition(
                 f"there is no pool of metaservers in poolset {poolset!r}",

@@ -119,7 +119,9 @@ def _pools(core: Core) -> Iterable[Reason]:
     if all(pool.kind != BLOCK for pool in core.tables.pools.values()):
         yield Reason("no_pool", "there is no pool yet, so no volume can be made: curve pool create")
     for pool in core.tables.pools.values():
-        if not pool.complete:
+        if pool.deleting:
+            yield Reason("pool_incomplete", f"the deletion of pool {pool.name} is not finished: delete it again")
+        elif not pool.complete:
             yield Reason("pool_incomplete", f"the creation of pool {pool.name} was cut short: create it again to go on")
 
 

@@ -32,6 +32,7 @@ class OrderKind(Enum):
     ADD_PEER = 3
     REMOVE_PEER = 4
     CHANGE_PEER = 5
+    DELETE_COPYSET = 6
 
 
 _ORDER_OF = {
@@ -179,7 +180,9 @@ class Heartbeats:
                     answer.orders.append(Order(OrderKind.CREATE, key, record.epoch, members=record.members))
             for key in mine.keys() - wanted:
                 ghost = core.tables.copysets.get(key)
-                if ghost is not None and self._is_ghost(chunkserver, mine[key], ghost):
+                if key[0] in core.tables.deleted_pools:
+                    answer.orders.append(Order(OrderKind.DELETE_COPYSET, key, mine[key].epoch))
+                elif ghost is not None and self._is_ghost(chunkserver, mine[key], ghost):
                     answer.orders.append(Order(OrderKind.REMOVE_REPLICA, key, mine[key].epoch))
             if mine.keys() == wanted:
                 state.in_order = versions  # nothing to look at until one of them changes

@@ -204,6 +204,9 @@ class PoolRecord(Record, frozen=True, kw_only=True):
     requested_copysets: int = 0
     requested_scatter: int = 0
     kind: int = BLOCK
+    deleting: bool = False
+    deleted: bool = False
+    """The record is only a tombstone; see `pool_deletion`."""
 
     @property
     def place(self) -> Place:

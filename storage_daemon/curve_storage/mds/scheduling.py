@@ -73,7 +73,9 @@ class Scheduling:
 
     def _begin(self, step: Step) -> bool:
         core = self._core
-        record: CopysetRecord = core.tables.copysets[step.copyset]
+        record: CopysetRecord | None = core.tables.copysets.get(step.copyset)
+        if record is None:  # its pool was deleted meanwhile
+            return False
         now, wall = core.clock.monotonic(), core.clock.wall()
         if not core.operators.add(step, record.epoch, now=now, wall=wall):
             return False

@@ -58,16 +58,17 @@ class Segments:
                 return present
             entry = await self._attachments.fence(entry, timeout)
             pool, copysets = self.choose(entry)
-            await self._fence_new(entry, sorted(set(copysets)), timeout)
-            segment = Segment(
-                volume=volume,
-                index=index,
-                pool=pool.id,
-                first_chunk=await chunk_ids.reserve(self._core, index),
-                copysets=pack_ids([copyset for _, copyset in copysets]),
-            )
-            async with self._allocations.recording([segment], min(timeout, self._core.config.fence_timeout)):
-                await self._core.state.commit(segment)
+            with self._core.allocating_in(pool.id):
+                await self._fence_new(entry, sorted(set(copysets)), timeout)
+                segment = Segment(
+                    volume=volume,
+                    index=index,
+                    pool=pool.id,
+                    first_chunk=await chunk_ids.reserve(self._core, index),
+                    copysets=pack_ids([copyset for _, copyset in copysets]),
+                )
+                async with self._allocations.recording([segment], min(timeout, self._core.config.fence_timeout)):
+                    await self._core.state.commit(segment)
             return segment
 
     async def deallocate(self, volume: int, offset: int, *, session: str, epoch: int, node: str = "") -> None:

@@ -8,6 +8,7 @@ import grpc.aio
 
 from curve_storage.mds import health, messages
 from curve_storage.mds.namespace_service import NamespaceService
+from curve_storage.mds.pool_deletion import delete_pool
 from curve_storage.mds.scheduling import NAMES
 from curve_storage.mds.service import Context, Leadership, Service, time_left
 from curve_storage.mds.term import Term
@@ -64,6 +65,11 @@ class TopologyService(Service, rpc.TopologyServicer):
         )
         await term.topology.wait_for_leaders(pool, min(term.core.config.pool_wait, time_left(context)))
         return pb.PoolReply(pool=messages.pool(term.core, pool))
+
+    async def DeletePool(self, request: pb.DeletePoolRequest, context: Context[Any, Any]) -> pb.Empty:
+        term = await self._confirmed(context)
+        await term.run(delete_pool(term.core, request.name))
+        return pb.Empty()
 
     async def ListPools(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ListPoolsReply:
         core = self._leadership.term().core
@@ -175,7 +181,7 @@ class AdminService(Service, rpc.AdminServicer):
         chunkservers = [messages.chunkserver(core, r) for r in core.tables.chunkservers.values()]
         in_use = [c for c in chunkservers if c.admin != pb.ADMIN_STATE_RETIRED]
         pools = messages.pools(core)
-        of_volumes = [pool for pool in pools if pool.kind == pb.POOL_KIND_BLOCK]
+        capacity, used = core.space_of(core.tables.pools[p.id] for p in pools if p.kind == pb.POOL_KIND_BLOCK)
         volumes = [e for e in core.tables.entries.values() if not e.directory and not e.deleted_ms]
         return pb.StatusReply(
             cluster_id=core.tables.cluster.cluster_id if core.tables.cluster else "",
@@ -189,8 +195,8 @@ class AdminService(Service, rpc.AdminServicer):
             copysets_healthy=counts.healthy,
             copysets_available=counts.available,
             volumes=len(volumes),
-            capacity=sum(pool.capacity for pool in of_volumes),
-            used=sum(pool.used for pool in of_volumes),
+            capacity=capacity,
+            used=used,
             versions=sorted({c.version for c in in_use if c.version}),
             operators_running=len(core.operators.running),
             volume_bytes=sum(core.tables.live_bytes.values()),

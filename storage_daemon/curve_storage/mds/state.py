@@ -67,6 +67,7 @@ class Tables:
     chunkservers: dict[int, ChunkServerRecord] = field(default_factory=dict)
     by_uuid: dict[str, int] = field(default_factory=dict)
     pools: dict[int, PoolRecord] = field(default_factory=dict)
+    deleted_pools: dict[int, PoolRecord] = field(default_factory=dict)
     copysets: dict[CopysetKey, CopysetRecord] = field(default_factory=dict)
     copysets_of: dict[int, set[CopysetKey]] = field(default_factory=dict)
     filesystems: dict[int, FilesystemRecord] = field(default_factory=dict)
@@ -144,6 +145,9 @@ class Tables:
                 self.freed[record.volume, record.first_chunk] = record
             case Session():
                 self.sessions.setdefault(record.volume, {})[record.id] = record
+            case PoolRecord() if record.deleted:
+                self.pools.pop(record.id, None)
+                self.deleted_pools[record.id] = record
             case PoolRecord():
                 self.pools[record.id] = record
                 for key in self.pool_copysets.get(record.id, ()):

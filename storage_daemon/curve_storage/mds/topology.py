@@ -393,6 +393,10 @@ class Topology:
         async with self._core.topology:
             pool = next((p for p in self._core.tables.pools.values() if p.name == name), None)
             if pool is not None:
+                if pool.deleting:
+                    raise FailedPrecondition(
+                        "the pool is being deleted", where=name, todo=f"Finish that first: curve pool delete {name}"
+                    )
                 self._check_same(pool, physical_pool, poolset, replicas, copysets, scatter_width, zones, kind)
                 if pool.complete:
                     return pool

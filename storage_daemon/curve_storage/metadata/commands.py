@@ -61,8 +61,11 @@ def execute(stored: Keys, head: Head, wall: int, command: r.Command) -> Outcome:
     session = sessions.load(partition, head.session)
     if (refusal := session.refusal(head)) is not None:
         return Outcome(refusal, {})
+    silent = session.check_silence(partition.state, command)
     result = session.hear(head, partition.state.clock)
     if result is None:
+        if isinstance(command, r.Renew) and command.resume and not silent:
+            session.overdue = False
         try:
             reply = _change(stored, partition, session, head.session, command)
         except (OSError, Occupied) as error:
@@ -108,6 +111,8 @@ def _change(stored: Keys, partition: Partition, session: sessions.Session, numbe
     """number: of the session. Raises OSError, Occupied."""
     if not isinstance(command, r.Disown):  # a command that overtakes its mount's late journal would have that refused
         partition.unreturned = dict.fromkeys(session.journals, Lease(number, 0))
+    if session.overdue and isinstance(command, (r.Write, r.LateWrite)):
+        refuse(errno.ETIME)
     if journaled.of_content(command):
         locks.refuse_loser(partition, command.node, number)  # type: ignore[union-attr]
     if isinstance(command, r.Write) and command.reserved:
@@ -148,7 +153,7 @@ def _change(stored: Keys, partition: Partition, session: sessions.Session, numbe
             for node in command.held:
                 if (inode := partition.peek(node)) is not None and not inode.links:
                     sweep.hold_open(partition, partition.inode(node))
-            return Reply()
+            return Reply(more=session.overdue)
         case r.CloseUnlinked():
             if (inode := partition.peek(command.node)) is not None and inode.open_unlinked:
                 contents.uncharge_unlinked(partition, partition.inode(command.node))

@@ -5,7 +5,8 @@ state any more. Whoever meets a node of a living lease is told so and waits; the
 the rest of its journal, and gives the lease back. A lease whose holder is silent ends by the partition's clock.
 
 A journal that comes after that is still taken if no command has met any of its nodes meanwhile: those that have were
-stored without the number. Otherwise none of it is. Commands of the holder itself wait for its journal.
+stored without the number. Otherwise none of it is, nor if the holder was silent beyond its time limit
+(`Session.check_silence`). Commands of the holder itself wait for its journal.
 
 A lease has a share of each quota, which others do not get, so that nothing in a journal can be refused for space.
 """
@@ -41,6 +42,8 @@ _OF_A_NODE: Final = 17
 
 def acquire(partition: Partition, session: Session, number: int, wanted: r.Acquire) -> Reply:
     """number: of the session. EBUSY: another mount has it. Without a grant: it is not fit for a lease."""
+    if session.overdue:  # a new journal could carry staged writes that are too old
+        return Reply()
     try:
         inode = partition.inode(wanted.node)
     except Occupied as occupied:
@@ -97,7 +100,7 @@ def replay(stored: Keys, partition: Partition, session: Session, wanted: r.Repla
         return Reply()
     changes = wanted.changes[reached - wanted.first :]
     try:
-        if wanted.first > reached:
+        if wanted.first > reached or (changes and wanted.lease <= session.last_late_lease):
             refuse(errno.ESTALE)
         size, files = _apply(stored, partition, wanted.lease, changes)
     except OSError:

@@ -13,9 +13,10 @@ from typing import Final
 import msgspec
 
 from curve_storage.errors import Aborted, CurveError, Fenced
-from curve_storage.files.requests import SESSION_TTL, Head, encode
+from curve_storage.files.requests import SESSION_TTL, Command, Head, Renew, encode
 from curve_storage.metadata import keys
 from curve_storage.metadata.partition import Partition
+from curve_storage.metadata.state import State
 
 
 class Answer(msgspec.Struct, array_like=True):
@@ -35,6 +36,26 @@ class Session(msgspec.Struct, array_like=True):
     answers: dict[int, Answer] = {}
     left: bool = False
     journals: dict[int, int] = {}
+    limit: int = 0
+    """Milliseconds of silence after which the mount is overdue; 0 means never."""
+    overdue: bool = False
+    """The mount's staged writes are too old. They are refused with ETIME until it has set them aside."""
+    last_late_lease: int = 0
+    """The journals of leases up to this number are too old, and are always refused."""
+
+    def check_silence(self, state: State, command: Command) -> bool:
+        """Marks the mount as overdue if it has been silent for too long, and returns whether it has.
+
+        Call this before `hear`. The partition's clock advances only while commands arrive, so an outage of the whole
+        cluster does not count.
+        """
+        known = self.limit > 0
+        if isinstance(command, Renew) and command.limit:
+            self.limit = command.limit
+        silent = known and state.clock - self.seen > self.limit
+        if silent:
+            self.overdue, self.last_late_lease = True, state.leased
+        return silent
 
     def refusal(self, head: Head) -> CurveError | None:
         """Why the command must not be applied."""

@@ -1362,6 +1362,25 @@ class RegisterChunkServerReply(_message.Message):
 Global___RegisterChunkServerReply: _TypeAlias = RegisterChunkServerReply  # noqa: Y015
 
 @_typing.final
+class DeletePoolRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeletePoolRequest: _TypeAlias = DeletePoolRequest  # noqa: Y015
+
+@_typing.final
 class CreatePoolRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1988,6 +2007,8 @@ class CopysetOrder(_message.Message):
         """leader only"""
         CHANGE_PEER: CopysetOrder._Kind.ValueType  # 5
         """leader only; replace `old` by target in one joint change"""
+        DELETE_COPYSET: CopysetOrder._Kind.ValueType  # 6
+        """its pool was deleted: delete the local replica, even if it is the leader"""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     CREATE: CopysetOrder.Kind.ValueType  # 0
@@ -2002,6 +2023,8 @@ class CopysetOrder(_message.Message):
     """leader only"""
     CHANGE_PEER: CopysetOrder.Kind.ValueType  # 5
     """leader only; replace `old` by target in one joint change"""
+    DELETE_COPYSET: CopysetOrder.Kind.ValueType  # 6
+    """its pool was deleted: delete the local replica, even if it is the leader"""
 
     KIND_FIELD_NUMBER: _builtins.int
     POOL_ID_FIELD_NUMBER: _builtins.int

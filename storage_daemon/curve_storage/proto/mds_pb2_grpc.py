@@ -890,6 +890,11 @@ class TopologyStub:
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.CreatePoolRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.PoolReply.FromString,
                 _registered_method=True)
+        self.DeletePool = channel.unary_unary(
+                '/curve.mds.v1.Topology/DeletePool',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.DeletePoolRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+                _registered_method=True)
         self.ListPools = channel.unary_unary(
                 '/curve.mds.v1.Topology/ListPools',
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
@@ -932,6 +937,12 @@ class TopologyServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CreatePool(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeletePool(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -985,6 +996,11 @@ def add_TopologyServicer_to_server(servicer, server):
                     servicer.CreatePool,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.CreatePoolRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.PoolReply.SerializeToString,
+            ),
+            'DeletePool': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeletePool,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.DeletePoolRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
             ),
             'ListPools': grpc.unary_unary_rpc_method_handler(
                     servicer.ListPools,
@@ -1071,6 +1087,33 @@ class Topology:
             '/curve.mds.v1.Topology/CreatePool',
             curve__storage_dot_proto_dot_mds__pb2.CreatePoolRequest.SerializeToString,
             curve__storage_dot_proto_dot_mds__pb2.PoolReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeletePool(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.mds.v1.Topology/DeletePool',
+            curve__storage_dot_proto_dot_mds__pb2.DeletePoolRequest.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
             options,
             channel_credentials,
             insecure,

@@ -220,6 +220,7 @@ class TopologyStub:
     def __new__(cls, channel: _aio.Channel) -> TopologyAsyncStub: ...
     RegisterChunkServer: _grpc.UnaryUnaryMultiCallable[_mds_pb2.RegisterChunkServerRequest, _mds_pb2.RegisterChunkServerReply]
     CreatePool: _grpc.UnaryUnaryMultiCallable[_mds_pb2.CreatePoolRequest, _mds_pb2.PoolReply]
+    DeletePool: _grpc.UnaryUnaryMultiCallable[_mds_pb2.DeletePoolRequest, _mds_pb2.Empty]
     ListPools: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListPoolsReply]
     ListServers: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListServersReply]
     ListChunkServers: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ListChunkServersRequest, _mds_pb2.ListChunkServersReply]
@@ -232,6 +233,7 @@ class TopologyAsyncStub(TopologyStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     RegisterChunkServer: _aio.UnaryUnaryMultiCallable[_mds_pb2.RegisterChunkServerRequest, _mds_pb2.RegisterChunkServerReply]  # type: ignore[assignment]
     CreatePool: _aio.UnaryUnaryMultiCallable[_mds_pb2.CreatePoolRequest, _mds_pb2.PoolReply]  # type: ignore[assignment]
+    DeletePool: _aio.UnaryUnaryMultiCallable[_mds_pb2.DeletePoolRequest, _mds_pb2.Empty]  # type: ignore[assignment]
     ListPools: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListPoolsReply]  # type: ignore[assignment]
     ListServers: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListServersReply]  # type: ignore[assignment]
     ListChunkServers: _aio.UnaryUnaryMultiCallable[_mds_pb2.ListChunkServersRequest, _mds_pb2.ListChunkServersReply]  # type: ignore[assignment]
@@ -253,6 +255,13 @@ class TopologyServicer(metaclass=_abc_1.ABCMeta):
         request: _mds_pb2.CreatePoolRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mds_pb2.PoolReply, _abc.Awaitable[_mds_pb2.PoolReply]]: ...
+
+    @_abc_1.abstractmethod
+    def DeletePool(
+        self,
+        request: _mds_pb2.DeletePoolRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.Empty, _abc.Awaitable[_mds_pb2.Empty]]: ...
 
     @_abc_1.abstractmethod
     def ListPools(

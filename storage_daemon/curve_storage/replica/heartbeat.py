@@ -217,6 +217,12 @@ class Heartbeat:
         if order.kind == _Order.CREATE:
             self._copysets.create(group, reports.founding_membership(order), self._host)
             return
+        if order.kind == _Order.DELETE_COPYSET:
+            if group in self._copysets.by_group:
+                self._start(self._removal(group))
+            else:
+                self._remove(group, order.epoch)
+            return
         if order.kind == _Order.REMOVE_REPLICA:
             self._remove(group, order.epoch)
             return

@@ -8,6 +8,7 @@ from typing import Literal
 from pydantic import Field
 
 from curve_storage.config import ConfigModel
+from curve_storage.files.requests import LATE_LIMIT
 from curve_storage.replica.config import Size
 from curve_storage.units import GiB
 
@@ -30,6 +31,14 @@ class FileCacheConfig(ConfigModel):
     attribute_timeout: float = Field(
         default=1.0, ge=0, le=1, description="Seconds for which the kernel caches a file's attributes, from 0 to 1"
     )
+
+
+class LateWritesConfig(ConfigModel):
+    limit: float = Field(
+        default=LATE_LIMIT, ge=10, description="Seconds of silence after which a mount's unsynced writes are kept aside"
+    )
+    keep: float = Field(default=7 * 86400.0, gt=0, description="Seconds until writes that were kept aside are deleted")
+    size: Size = Field(default=10 * GiB, ge=0, description="Bytes kept aside beyond which the oldest are deleted")
 
 
 class VolumeHostConfig(ConfigModel):
@@ -56,6 +65,7 @@ class VolumeHostConfig(ConfigModel):
     loop_block_size: int = Field(default=4096, description="Logical block of loop devices in bytes: 512 or 4096")
     open_timeout: float = Field(default=60.0, gt=0, description="Seconds a new attachment may take to open its volume")
     file_cache: FileCacheConfig = Field(default=FileCacheConfig(), description="Of mounts of file systems")
+    late_writes: LateWritesConfig = Field(default=LateWritesConfig(), description="Of mounts that were lost or cut off")
     device_files: Path | None = Field(
         default=None, description="Tests and benchmarks only: serve the file <volume id> of this folder, not a volume"
     )
@@ -80,6 +90,10 @@ class VolumeHostConfig(ConfigModel):
     @property
     def salvage(self) -> Path:
         return self.root / "salvage"
+
+    @property
+    def kept(self) -> Path:
+        return self.root / "kept"
 
     @property
     def caches(self) -> Path:

@@ -104,7 +104,7 @@ class Daemon:
     async def _act(self) -> None:
         host = self._host = VolumeHost(self._config, self._clock)
         self._started, self._has_acted = False, True
-        collector = VolumeCollector(host)
+        collector = VolumeCollector(host, self._config.kept)
         metrics.registry().register(collector)
         starting = asyncio.create_task(host.start())
         await self._until(self._over, starting)

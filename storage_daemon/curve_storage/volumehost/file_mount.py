@@ -132,6 +132,7 @@ class FileMount(Served):
             f"--folder={self._folder}", f"--generation={state.generation}", f"--caches={self._config.caches}",
             f"--cache-size={cache.size}", f"--cache-free={cache.free}", f"--passthrough={cache.passthrough}",
             f"--entry-timeout={cache.entry_timeout}", f"--attribute-timeout={cache.attribute_timeout}",
+            f"--kept={self._config.kept / state.name}", f"--late-limit={self._config.late_writes.limit}",
         ]  # fmt: skip
         return state.generation, arguments + ["--read-only"] * state.read_only + [
             "--in-step"

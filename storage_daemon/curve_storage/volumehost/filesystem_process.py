@@ -13,6 +13,7 @@ from typing import Any, get_args
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
+from curve_storage.client.files.aside import Aside
 from curve_storage.client.files.cache import Limits
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.filemount.kernel_cache import Timeouts
@@ -64,6 +65,7 @@ class FilesystemProcess(Serving):
     async def _serve(self) -> None:
         if self._mount is not None:
             given = self._arguments
+            self._mount.limit_late_writes(given.late_limit, Aside(given.kept, given.filesystem, given.path))
             limits = Limits(given.cache_size, given.cache_free)
             try:
                 self._requests = await self._mount.take_over(
@@ -146,6 +148,8 @@ def main() -> None:
     parser.add_argument("--path", required=True, help="where it is mounted")
     parser.add_argument("--folder", type=Path, required=True, help="for what a successor has to find")
     parser.add_argument("--caches", type=Path, required=True, help="where mounts that have ended have left theirs")
+    parser.add_argument("--kept", type=Path, required=True, help="directory for writes that are refused")
+    parser.add_argument("--late-limit", type=float, required=True, help="seconds of silence after which they are")
     parser.add_argument("--in-step", action="store_true", help="every change waits for the metaservers")
     parser.add_argument("--generation", type=int, required=True, help="higher than that of every process before")
     parser.add_argument("--cache-size", type=int, default=0, help="bytes of contents that are kept in the folder")

@@ -9,10 +9,12 @@ import signal
 import sys
 from pathlib import Path
 
+from curve_storage.client.config import ClientConfig, find_config_file
 from curve_storage.clock import SystemClock
 from curve_storage.config import load
 from curve_storage.errors import ConfigError, CurveError
 from curve_storage.telemetry import logs
+from curve_storage.volumehost import owner
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.daemon import Daemon
 
@@ -34,6 +36,9 @@ def main() -> None:
         logs.configure(config.log_level, "volumehost", config.node)
         if os.geteuid() != 0:
             raise ConfigError("the volume host mounts and must run as root", where=str(arguments.config))
+        if config.device_files is None:
+            # The claim comes before any handover, and lasts until the process ends.
+            owner.claim(config, load(ClientConfig, find_config_file(config.client), {}).mds)
         asyncio.run(run(config))
     except CurveError as error:
         sys.exit(f"curve-volumehost: {error}")

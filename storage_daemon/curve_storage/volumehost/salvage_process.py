@@ -16,6 +16,7 @@ from structlog.contextvars import bind_contextvars
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
+from curve_storage.client.files.aside import Aside
 from curve_storage.errors import CurveError, FailedPrecondition, NewerVersion, NotFound
 from curve_storage.filemount.mount import Mount
 from curve_storage.proto import filesystems_pb2
@@ -46,8 +47,12 @@ async def _run(given: argparse.Namespace) -> int:
     try:
         cluster = Cluster(load_client_config(given.config))
         try:
-            if (mount := await _open(cluster, given)) is not None:
+            aside = Aside(given.kept, given.filesystem, given.path)
+            if (mount := await _open(cluster, given)) is None:
+                aside.keep_all(given.folder)
+            else:
                 try:
+                    mount.limit_late_writes(given.late_limit, aside)
                     await mount.salvage(given.folder)
                 finally:
                     await mount.close()
@@ -66,6 +71,8 @@ def main() -> None:
     parser.add_argument("--mount", type=int, required=True, help="id of the mount")
     parser.add_argument("--path", required=True, help="where it was mounted")
     parser.add_argument("--generation", type=int, required=True, help="higher than that of every process before")
+    parser.add_argument("--kept", type=Path, required=True, help="directory for writes that are refused")
+    parser.add_argument("--late-limit", type=float, required=True, help="seconds of silence after which they are")
     parser.add_argument("--config", type=Path, help="client configuration")
     parser.add_argument("--node", default="")
     parser.add_argument("--log-level", default="info")

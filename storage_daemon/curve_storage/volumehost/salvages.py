@@ -19,9 +19,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
-from curve_storage.volumehost import mount_state
+from curve_storage.volumehost import kept_writes, mount_state
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.mount_state import MountState
 
@@ -29,6 +30,7 @@ _PROGRAM: Final = "curve_storage.volumehost.salvage_process"
 _GATHERED: Final = "salvage"
 """In the mount's folder, until it is complete."""
 _LONGEST_PAUSE: Final = 60.0
+_TRIM_INTERVAL: Final = 60.0
 
 _log = logs.get("salvage")
 
@@ -41,10 +43,12 @@ class Salvages:
         self.unreadable: set[int] = set()
         self._config = config
         self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._trimming: list[asyncio.Task[None]] = []
 
     def start(self) -> list[str]:
         """Goes on with those of a host before this one; a sentence for each that cannot be read."""
         problems = []
+        self._trimming = [asyncio.get_running_loop().create_task(self._trim_kept_writes())]
         with suppress(OSError):  # while there is room
             self._config.salvage.mkdir(mode=0o700, exist_ok=True)
         for folder in sorted(self._config.salvage.glob("[0-9a-f]" * 16)):
@@ -91,10 +95,19 @@ class Salvages:
 
     async def stop(self) -> None:
         """Their processes end; the next host goes on."""
-        tasks = list(self._tasks.values())
+        tasks = [*self._tasks.values(), *self._trimming]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _trim_kept_writes(self) -> None:
+        limits = self._config.late_writes
+        while True:
+            await asyncio.sleep(_TRIM_INTERVAL)
+            with suppress(OSError):
+                await asyncio.to_thread(
+                    kept_writes.trim, self._config.kept, SystemClock().wall(), max_age=limits.keep, max_size=limits.size
+                )
 
     def _begin(self, state: MountState) -> None:
         self.pending[state.id] = state
@@ -126,6 +139,7 @@ class Salvages:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", _PROGRAM, f"--folder={folder}", f"--filesystem={state.filesystem}",
             f"--mount={state.id}", f"--path={state.path}", f"--generation={state.generation}",
+            f"--kept={config.kept / state.name}", f"--late-limit={config.late_writes.limit}",
             f"--node={config.node}", f"--log-level={config.log_level}",
             *([] if config.client is None else [f"--config={config.client}"]),
             stdin=subprocess.PIPE, cwd="/",

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import accumulate
+from pathlib import Path
 from typing import Any
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from curve_storage.telemetry import metrics
+from curve_storage.volumehost import kept_writes
 from curve_storage.volumehost.host import VolumeHost
 from curve_storage.volumehost.served import Condition
 
@@ -19,7 +21,8 @@ _LABELS = ("volume", "path")
 class VolumeCollector(Collector):
     """Counters start anew with each data process, as Prometheus expects of a restart."""
 
-    def __init__(self, host: VolumeHost) -> None:
+    def __init__(self, host: VolumeHost, kept: Path) -> None:
+        self._kept = kept
         self._host = host
 
     def collect(self) -> Iterable[Metric]:
@@ -58,4 +61,11 @@ class VolumeCollector(Collector):
             present, _ = attachment.condition()
             for one in Condition:
                 condition.add_metric([*labels, one.value], float(one is present))
-        return [seconds, transferred, errors, resent, inflight, oldest, takeovers, condition]
+        kept = GaugeMetricFamily(
+            "curve_fs_kept_bytes",
+            "Refused writes that were kept aside",
+            labels=("filesystem", "mount"),
+        )
+        for each in kept_writes.find(self._kept):
+            kept.add_metric([each.filesystem, each.mount], each.size)
+        return [seconds, transferred, errors, resent, inflight, oldest, takeovers, condition, kept]

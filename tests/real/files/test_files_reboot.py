@@ -8,6 +8,7 @@ import random
 import signal
 import struct
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -17,6 +18,8 @@ from files_cluster import METASERVERS, Files, Mounted, until
 from test_files_leases import Maker, whole_files
 from test_files_passthrough import Cached, folder_of
 
+from curve_storage.cli.playground import cluster
+from curve_storage.cli.playground.processes import spawn
 from curve_storage.client.files import administration
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import MiB
@@ -118,6 +121,7 @@ def test_a_lost_mount_is_saved_while_nothing_waits_for_that(files: Files, mounte
     assert (mounted.other / "mine").read_bytes() == DATA
     assert (mounted.other / "contested").read_bytes() == b"theirs"
     assert any("are refused" in line and f'"node": {node},' in line for line in host_log(files).splitlines())
+    assert any(root_of(files).glob(f"kept/*/staged/{node}.1"))
     until(lambda: len(files.data("fs", "mounts", mounted.name)) == 1)
     files.curve("fs", "fsck", mounted.name, "--data")
 
@@ -135,6 +139,36 @@ def test_the_saving_of_a_mount_ends_with_its_release(files: Files, mounted: Moun
         files.curve("fs", "release", mounted.name, number)
         until(lambda: not unsaved(files))
     assert (mounted.other / "file").read_bytes() == b""
+    assert any(root_of(files).glob(f"kept/{number}/staged/*"))
+
+
+@pytest.mark.turns(2, *CODE)
+def test_a_mount_that_is_back_too_late_is_kept_aside(
+    files: Files, mounted: Mounted, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pid, number = files.data_process(mounted.one), folder_of(files, mounted.one).name
+    with without_its_store(mounted), unclosed(mounted.one / "file") as (file,):
+        os.fsync(file)
+        node = os.fstat(file).st_ino
+        os.write(file, DATA)
+        lose(files, pid)
+    for _ in range(24):  # each change advances the metaservers' clock, to at least 11.5 s in all
+        os.utime(mounted.other)
+        time.sleep(0.5)
+    try:
+        with monkeypatch.context() as patch:
+            limit = {"CURVE_LATE_WRITES__LIMIT": "10"}
+            patch.setattr(cluster, "spawn", lambda argv, log, env, space: spawn(argv, log, env | limit, space))
+            files.heal()
+        until(lambda: "back too late" in host_log(files))
+        until(lambda: not unsaved(files))
+    finally:
+        files.kill("volumehost")
+        files.heal()
+    assert (mounted.other / "file").read_bytes() == b""
+    files.curve("fs", "kept", number, "--export", tmp_path / "kept", "--discard")
+    assert (tmp_path / "kept" / f"inode-{node}").read_bytes() == DATA
+    assert not (root_of(files) / "kept" / number).exists()
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -289,6 +290,30 @@ def test_each_driver_can_be_left_out(off: str, on: str, sidecars: int) -> None:
 def test_the_command_in_a_volume_hosts_pod_finds_it_in_any_data_dir() -> None:
     (host,) = dict(pods(render("curve-csi", "dataDir=/srv/other")))["curve-volumehost"]["containers"]
     assert {"name": "CURVE_VOLUMEHOST", "value": "/srv/other/volumehost/host.sock"} in host["env"]
+
+
+@pytest.mark.parametrize(
+    ("driver", "directory"),
+    [("block.csi.curve.io", "/var/lib/curve"), ("block.team-a.curve.io", "/var/lib/curve-block.team-a.curve.io")],
+)
+def test_each_driver_name_has_its_own_directory_on_the_nodes(driver: str, directory: str) -> None:
+    text = manifests("curve-csi", f"driverName={driver}")
+    assert set(re.findall(r"/var/lib/curve[\w.-]*", text)) == {directory}
+
+
+def test_the_example_of_a_second_cluster_shares_no_global_name_with_the_first() -> None:
+    example = ROOT / "examples" / "second-cluster"
+    first, second = [], []
+    for chart in ("curve-cluster", "curve-csi"):
+        first += render(chart)
+        second += render(chart, given=yaml.safe_load((example / f"{chart}.yaml").read_text()))
+
+    def names(documents: list[dict[str, Any]], kind: str) -> set[str]:
+        return {each["metadata"]["name"] for each in documents if each["kind"] == kind}
+
+    for kind in ("StorageClass", "CSIDriver"):
+        assert names(second, kind) and names(first, kind).isdisjoint(names(second, kind))
+    assert {each["provisioner"] for each in second if each["kind"] == "StorageClass"} == names(second, "CSIDriver")
 
 
 def test_configuration_of_the_volume_host_is_one_it_reads() -> None:

@@ -13,6 +13,7 @@ import pytest
 from lease_client import DIRECTORY, FILE, Client, Mount
 
 from curve_storage.client.files import partitions
+from curve_storage.client.files.aside import Aside
 from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.lease_policy import BUSY, FIRST_REST, LeasePolicy
 from curve_storage.clock import SystemClock
@@ -25,6 +26,7 @@ from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
 from curve_storage.metadata import keys, sessions
 from curve_storage.metadata.partition import Partition
+from curve_storage.volumehost import kept_writes
 
 
 async def test_changes_wait_for_nobody_and_another_mount_sees_them_all(mount: Mount) -> None:
@@ -80,6 +82,24 @@ async def test_a_late_journal_is_taken_when_others_have_only_read(mount: Mount, 
     one.link.up.set()
     await one.behind.sync(node)
     assert await other.names(work) == [b"late"]
+
+
+async def test_a_journal_beyond_the_time_limit_is_refused_and_kept_aside(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2)
+    one.behind.aside = Aside(kept := world.folder / "kept" / "mount1", "shared", "/mnt")
+    await one.behind.change(ROOT, r.Renew(limit=60_000))
+    work = await one.busy_in(b"a")
+    one.link.up.clear()
+    node = await one.make(work, b"late")
+    world.wait(61)
+    one.link.up.set()
+    with pytest.raises(OSError) as raised:
+        await one.behind.sync(node)
+    assert raised.value.errno == errno.EIO
+    assert await other.names(work) == []
+    assert kept_writes.export(kept, world.folder / "exported") == []
+    (journal,) = (world.folder / "exported").glob("journal-*")
+    assert '"name":"bGF0ZQ=="' in journal.read_text()
 
 
 @pytest.mark.parametrize("killed", [False, True])

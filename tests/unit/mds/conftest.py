@@ -101,7 +101,7 @@ class Disk:
                 if self.id in order.members:
                     groups.setdefault(order.copyset, (1, tuple(sorted(order.members)), order.members[0]))
                 self.cluster.holders.setdefault(order.copyset, set()).add(self.id)
-            case OrderKind.REMOVE_REPLICA:
+            case OrderKind.REMOVE_REPLICA | OrderKind.DELETE_COPYSET:
                 self.cluster.holders[order.copyset].discard(self.id)
             case OrderKind.TRANSFER_LEADER:
                 epoch, members, _ = groups[order.copyset]

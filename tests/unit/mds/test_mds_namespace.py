@@ -84,6 +84,16 @@ async def test_space_is_promised_once(pooled: Cluster) -> None:
     assert (await namespace.extend("/v0", 0, 10 * GiB)).size == 40 * GiB  # smaller: success without change
 
 
+@pytest.mark.parametrize("replicas", [3, 1])
+async def test_disks_that_two_pools_share_are_counted_once(pooled: Cluster, replicas: int) -> None:
+    await pooled.term.topology.create_pool("second", copysets=6, replicas=replicas)
+    await pooled.beats(3)
+    assert pooled.term.core.left("default") == 100 * GiB
+    await pooled.term.namespace.create_volume("/fits", 100 * GiB)
+    with pytest.raises(NoSpace):
+        await pooled.term.namespace.create_volume("/over", GiB)
+
+
 async def test_recycle_bin_round_trip(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     made = await namespace.create_volume("/d/a", GiB, create_parents=True)

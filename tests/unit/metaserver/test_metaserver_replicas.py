@@ -156,7 +156,7 @@ def test_no_request_that_a_leader_takes_ends_a_replica(replica: Any, seed: int) 
     replica.make(b"a")
     replica.make(b"b", 0o40755)
     kinds = [msgspec.inspect.type_info(one) for one in (*get_args(r.Command), *get_args(r.Query))]
-    kinds = [kind for kind in kinds if kind.cls not in (r.Drop, r.Leave, r.SetQuota)]
+    kinds = [kind for kind in kinds if kind.cls not in (r.Drop, r.Leave, r.Evict, r.SetQuota)]
     for _ in range(3000):
         kind = rng.choice(kinds)
         try:

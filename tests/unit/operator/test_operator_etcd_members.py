@@ -13,7 +13,9 @@ from curve_operator import names
 from curve_operator.actions import Delete
 from curve_operator.cluster.deletion import wipe_jobs
 from curve_operator.cluster.plan import place
+from curve_operator.cluster.report import _health
 from curve_operator.etcd.view import CORRUPT, NOSPACE
+from curve_operator.observed import NO_MDS
 from curve_operator.placement import Node
 from curve_operator.roles import etcd as role
 from curve_operator.roles.base import Situation
@@ -69,6 +71,9 @@ def test_members_that_are_all_emptied_found_nothing(start: Any) -> None:
         etcd.empty(name)
     etcd.run(10, 600)
     assert not etcd.data and not etcd.changes and "etcd has no majority" in said(etcd)
+    etcd.world.mds = NO_MDS
+    health, reasons = _health(etcd.world.observed(), etcd.plan, pool_created=True)
+    assert health == "Unavailable" and "kubectl annotate" in reasons[0], "the first reason becomes the message"
 
 
 @pytest.mark.parametrize(("nodes", "meanwhile"), [(4, ["n0", "n1", "n3"]), (3, ["n0", "n0", "n1"])])

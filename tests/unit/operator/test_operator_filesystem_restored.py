@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from filesystem_place import CLAIM, EMPTY, ON_CLAIM, RECORD, Place
 
-from curve_operator.filesystem import observe
+from curve_operator.filesystem import observe, restored
 from curve_operator.filesystem.calls import Create, MakeVolume
 from curve_operator.filesystem.seen import Answers, Seen, Volume
 from curve_operator.filesystem.settings import read
@@ -66,6 +67,15 @@ def test_one_that_the_mds_knows_goes_on_and_one_that_it_has_lost_is_to_be_adopte
     assert place.status.phase == "Ready"
     place.answers = FOUND
     assert not place.step().calls and "adopt-fs 5 shared --store s3://data" in place.status.message
+
+
+@pytest.mark.parametrize(("found", "number"), [((5,), "5"), ((5, 6), "ID")])
+def test_a_dedicated_claim_gets_its_adopt_command(found: tuple[int, ...], number: str) -> None:
+    wanted: Any = SimpleNamespace(name="shared", store="curve://objects:6900", spec=SimpleNamespace(s3=None))
+    seen = Seen({}, None, None, replace(NOTHING, found_filesystems=found), {}, [], dedicated=("csi.pvc-1",))
+    advice = restored.dedicated_claims(wanted, seen)
+    assert advice.endswith(f"curve metadata adopt-fs {number} csi.pvc-1 --store curve://objects:6900")
+    assert not restored.dedicated_claims(wanted, replace(seen, dedicated=()))
 
 
 class Mds:

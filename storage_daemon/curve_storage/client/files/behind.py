@@ -90,7 +90,7 @@ class WriteBehind(Partitions):
             ask=lambda query: Partitions.ask(self, first, query),
             stopped=lambda: self.calls.dead is not None,
             on_wanted=lambda directory: self._policy.wanted(directory, self.clock.monotonic()),
-            on_lost=self._lose,
+            on_lost=self._lose, on_refused=self.keep_aside,
         )  # fmt: skip
 
     def _lease(self, home: Home, number: int) -> Lease:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import itertools
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -12,7 +13,7 @@ from curve_storage.client.files.filesystem import Filesystem
 from curve_storage.client.files.garbage import delete_batch
 from curve_storage.errors import CurveError
 from curve_storage.files.model import NODE_BITS
-from curve_storage.files.requests import PAGE, SESSION_TTL, GetChores, Renew
+from curve_storage.files.requests import LATE_LIMIT, PAGE, SESSION_TTL, GetChores, Renew
 from curve_storage.telemetry import logs
 
 STAGED_FOR: Final = 5.0
@@ -24,14 +25,16 @@ _log = logs.get("files")
 
 
 class Chores:
-    def __init__(self, filesystem: Filesystem) -> None:
+    def __init__(self, filesystem: Filesystem, late_limit: float = LATE_LIMIT) -> None:
+        """`late_limit` is the silence, in seconds, after which the mount's unsynced writes are set aside."""
+        self._limit = int(late_limit * 1000)
         self._filesystem = filesystem
         self._partitions = filesystem.partitions
 
     async def begin(self) -> None:
         """From here on nothing takes effect that an earlier process has sent. Raises CurveError."""
         for first in self._partitions.firsts:
-            await self._partitions.change(first, Renew())
+            await self._partitions.change(first, Renew(limit=self._limit))
 
     def start(self, *, read_only: bool) -> None:
         self._filesystem.start(self._rounds(RENEW_EVERY, self._renew))
@@ -64,7 +67,17 @@ class Chores:
         nodes = sorted(self._filesystem.handles.of)
         for _, group in itertools.groupby(nodes, lambda node: node >> NODE_BITS):
             await self._hold(list(group))
-        await self.begin()
+        for first in self._partitions.firsts:
+            if (await self._partitions.change(first, Renew(limit=self._limit))).more:
+                await self._set_aside(first >> NODE_BITS)
+                await self._partitions.change(first, Renew(resume=True))
+
+    async def _set_aside(self, partition: int) -> None:
+        for node in [node for node in self._filesystem.files if node >> NODE_BITS == partition]:
+            with self._filesystem.using(node) as file:
+                async with file.flushing:
+                    if file.stages:
+                        await file.drop(OSError(errno.ETIME, "the mount was silent beyond the time limit"))
 
     async def _hold(self, nodes: list[int]) -> None:
         for first in range(0, len(nodes), PAGE):

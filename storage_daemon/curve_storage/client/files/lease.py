@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
@@ -88,6 +89,8 @@ class Home:
     on_wanted: Callable[[int], None]
     """With the directory."""
     on_lost: Callable[[list[int]], None]
+    on_refused: Callable[[Path], None]
+    """Called with the path of a journal that was refused."""
     numbers: Numbers = field(default_factory=Numbers)
     newest: int = 0
     """Lease."""
@@ -323,10 +326,12 @@ class Lease:
         lines = [each.line for each in self._unsent]
         nodes = sorted({node for line in lines for node in line.nodes})
         _log.error(
-            "changes that were not synced are lost: this mount was cut off, and another has changed the same",
+            "changes that were not synced are lost: this mount was cut off, and another has changed the same "
+            "or the time limit has passed",
             changes=len(self._unsent), nodes=nodes[:100], names=_names(lines)[:100],
         )  # fmt: skip
         self._home.on_lost(nodes)
+        self._home.on_refused(self.journal.path)
         for first in range(0, len(nodes), PAGE):
             await self._home.send(r.Disown(nodes[first : first + PAGE]))
         await self._home.send(r.Replay(self.number, self._reached, [], last=True))

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
+import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -199,6 +200,11 @@ class OpenFile:
             return
         except Exception as error:
             failure = error
+        await self.drop(failure)
+        raise _for_programs(failure)
+
+    async def drop(self, failure: Exception) -> None:
+        """Drop the staged writes and record a write error. With ETIME they are kept aside. Hold `flushing`."""
         with suppress(CurveError):  # before anything is dropped, so that a crash cannot lose both data and error
             await self.set_write_error(errno_of(failure))
         while self._uploads:
@@ -206,8 +212,10 @@ class OpenFile:
                 await self._undo(await self._uploaded(next(iter(self._uploads))))
         if self._partitions.calls.dead is None:  # otherwise the stages belong to the next data process
             self._on_dropped(self, failure)
+            if _overdue(failure):
+                for stage in self.stages:
+                    self._partitions.keep_aside(stage.path)
             self._discard()
-        raise failure
 
     async def set_write_error(self, number: int) -> None:
         """Record at the metaserver that writes were dropped with this errno, or with 0 that fsync has reported it."""
@@ -294,7 +302,10 @@ class OpenFile:
         read = partial(_part, data, offset)
         await self.flush()
         parts = (self._record(low, high - low, read) for low, high in _by_chunks(offset, offset + len(data)))
-        await self._commit(Write(self.node, await all_or_undone(parts, self._undo), time), unique, read)
+        try:
+            await self._commit(Write(self.node, await all_or_undone(parts, self._undo), time), unique, read)
+        except OSError as error:
+            raise _for_programs(error) from None
 
     async def append(self, unique: int, data: bytes, time: int) -> None:
         """At the end that the file has for all mounts; durable when it returns."""
@@ -335,6 +346,15 @@ class OpenFile:
         while self.stages:
             self.stages.pop().remove()
         forget_for_good(self._folder)
+
+
+def _overdue(error: Exception) -> bool:
+    """Return whether a write was refused because the mount had been silent beyond its time limit."""
+    return isinstance(error, OSError) and error.errno == errno.ETIME
+
+
+def _for_programs(error: Exception) -> Exception:
+    return OSError(errno.EIO, os.strerror(errno.EIO)) if _overdue(error) else error
 
 
 def errno_of(error: Exception) -> int:

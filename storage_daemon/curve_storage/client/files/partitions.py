@@ -6,10 +6,12 @@ import asyncio
 import errno
 import os
 from collections.abc import Callable, Container
+from pathlib import Path
 from typing import Final
 
 from curve_storage import errand
 from curve_storage.client.cluster import Cluster
+from curve_storage.client.files.aside import Aside
 from curve_storage.client.files.grant import FileGrant
 from curve_storage.client.group_caller import ANY_LENGTH, GroupCaller
 from curve_storage.client.sequence import Attempts, Sequence
@@ -43,6 +45,9 @@ _WORDS: Final = {META_OP: "change", META_READ: "question"}
 class Partitions:
     """session: the mount's id, 0 for an administrator. patience: seconds for a request, None without end. settled: see
     `Head`. Requests raise OSError for an errno that is not `expected`, and what `GroupCaller.call` raises."""
+
+    aside: Aside | None = None
+    """Where refused writes are kept. Without it they are dropped."""
 
     def __init__(
         self, cluster: Cluster, grant: FileGrant, stall: StallMonitor, *, session: int = 0, patience: float | None
@@ -140,6 +145,11 @@ class Partitions:
 
     async def sync(self, node: int) -> None:
         """All changes so far are durable. EIO: some of this node are lost."""
+
+    def keep_aside(self, path: Path) -> None:
+        """Keeps a refused journal or stage for the administrator."""
+        if self.aside is not None:
+            self.aside.keep(path)
 
     def tell_loss(self, node: int) -> None:
         """EIO, once, when changes of this node were lost."""

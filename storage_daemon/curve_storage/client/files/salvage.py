@@ -3,7 +3,7 @@
 Nothing of them was synced: a stage may be cut short, have holes, be missing, or be back although it was stored or
 given up. So of each only the beginning counts that its checksums prove, and that is committed only on top of exactly
 the content that it was written on (`basis`, `LateWrite`). That one rule keeps a write from landing twice, behind a gap
-in the file's stages or in a journal, or on what another mount has written. Nobody can be told of a refusal but the log.
+in the file's stages or in a journal, or on what another mount has written. What is refused is logged and kept aside.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ _NAME: Final = re.compile(r"(\d+)\.(\d+)", re.ASCII)
 _REASONS: Final = {
     errno.ESTALE: "the file is not as they were written on: it was changed or removed since, or has them already",
     errno.EIO: "the mount has lost its lock of the file",
+    errno.ETIME: "the mount was silent beyond the time limit",
     errno.EBUSY: "another mount has a lock of the file",
 }
 _OF_THE_DISK: Final = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)
@@ -104,7 +105,9 @@ class _File:
         """By the tag of each stage that was stored: the content then."""
         for stage in stages:
             try:
-                basis = stage.basis
+                basis, aside = stage.basis, self._partitions.aside
+                if aside is not None and aside.has(stage.path):
+                    raise _Refused("they were refused before")
                 if basis is None or basis[:3] != (self._partitions.session, self._node, stage.number):
                     raise _Refused("it is not known what they were written on")
                 if stage.stored_in_part:
@@ -115,6 +118,7 @@ class _File:
                 _log.error(
                     "staged writes of a lost mount are refused", node=self._node, bytes=stage.written, reason=str(error)
                 )
+                self._partitions.keep_aside(stage.path)
         for stage in reversed(stages):
             stage.remove()
 

@@ -64,6 +64,10 @@ class Stage:
         if self.size != there:
             os.ftruncate(self._file, self.size)
 
+    @property
+    def path(self) -> Path:
+        return self._path
+
     def _fields(self, at: int) -> tuple[int, ...] | None:
         """None: damaged."""
         return self._unsealed(os.pread(self._file, _HEAD, at), at)

@@ -14,7 +14,8 @@ from curve_storage.mds.state import CopysetKey, Tables
 
 def unrecorded(tables: Tables, monitor: Monitor) -> list[CopysetKey]:
     """Copysets that somebody holds, and the records lack."""
-    return sorted(key for key, holders in monitor.holders.items() if holders and key not in tables.copysets)
+    held = (key for key, holders in monitor.holders.items() if holders and key[0] not in tables.deleted_pools)
+    return sorted(key for key in held if key not in tables.copysets)
 
 
 def found(tables: Tables, monitor: Monitor) -> list[Record]:

@@ -1,0 +1,13 @@
+# Values of the chart curve-cluster for a second cluster on the same nodes. See docs/install.md.
+driverName: block.team-a.curve.io
+spec:
+  storage:
+    # The directory's default path contains the namespace, so it differs from that of the first cluster.
+    useAllNodes: true
+    directories:
+    - percentage: 20
+# The chart also creates the classes team-a-block-xfs and team-a-block-fs.
+storageClasses:
+- name: team-a-block
+  parameters:
+    csi.storage.k8s.io/fstype: ext4

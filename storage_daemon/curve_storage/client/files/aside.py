@@ -1,0 +1,66 @@
+"""Keeps a mount's refused journals and staged writes on the node, where an administrator can export them.
+
+The files are hard links, so keeping them takes no copy, and the mount removes its own names as usual. Nothing ever
+applies them. See `volumehost.kept_writes` for listing, exporting and deleting.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from curve_storage.telemetry import logs
+
+ORIGIN: Final = "origin.json"
+"""The file that names the file system and the mount point."""
+
+_log = logs.get("files")
+
+
+class Aside:
+    """One mount's kept writes. The directory must be named after the mount, because journal checksums cover that."""
+
+    def __init__(self, folder: Path, filesystem: str, mount_point: str) -> None:
+        self._folder = folder
+        self._origin = json.dumps({"filesystem": filesystem, "path": mount_point})
+
+    def has(self, path: Path) -> bool:
+        """Returns whether this journal or stage has been kept. Raises OSError."""
+        with suppress(FileNotFoundError):
+            return any(path.samefile(each) for each in self._candidates(path))
+        return False
+
+    def keep(self, path: Path) -> None:
+        """Keeps a journal or a stage. A failure is only logged, because a full disk must not block the mount."""
+        try:
+            if not path.exists() or not path.stat().st_size or self.has(path):
+                return
+            target = self._folder / path.parent.name / path.name
+            self._folder.parent.mkdir(mode=0o700, exist_ok=True)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            if path.parent.name == "staged":
+                # The numbers of a file's stages start again at 1, so the name may be taken.
+                numbers = [int(each.suffix[1:]) for each in self._candidates(path)]
+                target = target.with_suffix(f".{max(numbers, default=0) + 1}")
+            os.link(path, target)
+            os.utime(self._folder)
+            _log.error("unsynced writes are not applied but kept aside; see `curve fs kept`", path=str(target))
+            with suppress(OSError):
+                (self._folder / ORIGIN).write_text(self._origin)
+        except OSError as error:
+            _log.error("cannot keep refused writes aside; they are lost", path=str(path), reason=str(error))
+
+    def keep_all(self, mount_folder: Path) -> None:
+        """Keeps all journals and stages in a mount's folder."""
+        for part in ("journals", "staged"):
+            # Sorting by length first puts the stages of each file in numerical order.
+            for path in sorted(
+                mount_folder.glob(f"{part}/[0-9]*.[0-9]*"), key=lambda each: (len(each.name), each.name)
+            ):
+                self.keep(path)
+
+    def _candidates(self, path: Path) -> list[Path]:
+        return list(self._folder.glob(f"{path.parent.name}/{path.stem}.[0-9]*"))

@@ -1,0 +1,85 @@
+"""Records which cluster a volume host's root directory belongs to, and keeps other clusters out of it.
+
+A cluster is identified by the addresses of its MDS. On Kubernetes they contain the cluster's namespace and name. Unlike
+the cluster ID, they are known while the MDS is unreachable. One common address is enough, so members can be added and
+replaced.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from curve_storage.errors import InUse
+from curve_storage.replica.atomic_file import write_atomic
+from curve_storage.telemetry import logs
+from curve_storage.volumehost.config import VolumeHostConfig
+
+FILE_NAME: Final = "cluster"
+
+_log = logs.get("volumehost")
+
+
+def claim(config: VolumeHostConfig, mds: Sequence[str]) -> int:
+    """Claims the root directory for the cluster with these MDS addresses.
+
+    Returns a descriptor that holds the claim until it is closed. A directory without a record (a new one, or one of
+    version 0.1.0) is adopted, and so is a directory that another cluster no longer uses. Raises InUse and OSError.
+    """
+    config.root.mkdir(parents=True, exist_ok=True, mode=0o700)
+    descriptor = os.open(config.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        # Every running host holds a shared lock, so the exclusive lock proves that no other host is running.
+        with suppress(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _record(config, mds)
+        # Converting a lock is not atomic, so the record is read again under the shared lock.
+        fcntl.flock(descriptor, fcntl.LOCK_SH)
+        recorded = _recorded(config)
+        if recorded and set(recorded).isdisjoint(mds):
+            raise _refusal(config, recorded, "whose volume host is running")
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _recorded(config: VolumeHostConfig) -> list[str]:
+    try:
+        return (config.root / FILE_NAME).read_text(errors="replace").split()
+    except FileNotFoundError:
+        return []
+
+
+def _record(config: VolumeHostConfig, mds: Sequence[str]) -> None:
+    recorded = _recorded(config)
+    if recorded == list(mds):
+        return
+    data = "".join(f"{address}\n" for address in mds).encode()
+    if not recorded or not set(recorded).isdisjoint(mds):
+        # A full disk must not keep a host from resuming the volumes that it already has.
+        try:
+            write_atomic(config.root / FILE_NAME, data)
+        except OSError as error:
+            _log.warning("cannot record the cluster in the root directory", root=str(config.root), reason=str(error))
+        return
+    for folder in (config.volumes, config.mounts, config.salvage):
+        if folder.is_dir() and os.listdir(folder):
+            raise _refusal(config, recorded, f"which still has state in {folder}")
+    # The other cluster's cached files could be mistaken for files of this one.
+    with suppress(FileNotFoundError):
+        shutil.rmtree(config.caches)
+    write_atomic(config.root / FILE_NAME, data)
+
+
+def _refusal(config: VolumeHostConfig, recorded: Sequence[str], reason: str) -> InUse:
+    return InUse(
+        f"cannot start: the directory belongs to another cluster (MDS {', '.join(recorded)}), {reason}",
+        where=str(config.root),
+        todo="Give each cluster its own directory (`dataDir` of the chart curve-csi, or `root` of the volume host). "
+        f"If it is the same cluster and all its MDS addresses have changed, delete {config.root / FILE_NAME}",
+    )

@@ -1,0 +1,37 @@
+"""Writes that were kept aside are reported and bounded."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from curve_storage.cli.filesystem import kept
+from curve_storage.errors import NotFound
+from curve_storage.volumehost import kept_writes
+
+
+def keep(root: Path, number: int, since: float) -> str:
+    folder = root / "kept" / f"{number:016x}"
+    (folder / "staged").mkdir(parents=True)
+    (folder / "staged" / "5.1").write_bytes(bytes(100))
+    os.utime(folder, (since, since))
+    return folder.name
+
+
+@pytest.mark.parametrize(("max_age", "max_size", "left"), [(99, 300, 3), (15, 300, 2), (99, 250, 2), (99, 100, 1)])
+def test_the_oldest_are_deleted_first(tmp_path: Path, max_age: float, max_size: int, left: int) -> None:
+    names = [keep(tmp_path, number, 10 * number) for number in (1, 2, 3)]
+    kept_writes.trim(tmp_path / "kept", 30, max_age=max_age, max_size=max_size)
+    assert [each.mount for each in kept_writes.find(tmp_path / "kept")] == names[-left:]
+
+
+def test_the_command_lists_and_discards(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    name, socket = keep(tmp_path, 1, 10), tmp_path / "host.sock"
+    kept(host_socket=socket)
+    assert name in capsys.readouterr().out
+    with pytest.raises(NotFound):
+        kept("..", discard=True, host_socket=socket)
+    kept(name, discard=True, host_socket=socket)
+    assert not os.listdir(tmp_path / "kept")
