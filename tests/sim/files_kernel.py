@@ -237,6 +237,13 @@ class Kernel:
         seen = _seen(reply, abi.ENTRY_OUT_HEAD.size)
         return seen, self._opened(seen.node, flags, reply[abi.ENTRY_OUT_HEAD.size + abi.ATTR.size :])
 
+    async def create_temporary(self, parent: int) -> Handle:
+        """Open a new file with O_TMPFILE."""
+        body = abi.CREATE_IN.pack(os.O_RDWR, stat.S_IFREG | 0o644, 0, 0) + b"/"
+        reply = await self._change(Opcode.TMPFILE, parent, body)
+        node = _seen(reply, abi.ENTRY_OUT_HEAD.size).node
+        return self._opened(node, os.O_RDWR, reply[abi.ENTRY_OUT_HEAD.size + abi.ATTR.size :])
+
     async def link(self, node: int, parent: int, name: bytes) -> None:
         await self._change(Opcode.LINK, parent, abi.LINK_IN.pack(node) + name, node)
 
@@ -269,6 +276,11 @@ class Kernel:
             except OSError as error:  # a file without a name has got the mode, although the kernel is to look again
                 if error.errno != errno.ESTALE or (await self.stat(seen.node)).mode & 0o777 != mode:
                     raise
+
+    async def set_xattr(self, node: int, name: bytes, value: bytes) -> None:
+        body = abi.SETXATTR_IN.pack(len(value), 0) + abi.SETXATTR_IN_EXT.pack(0, 0) + name + b"\0" + value
+        async with self._locked(node):
+            await self._request(Opcode.SETXATTR, node, body)
 
     async def truncate(self, node: int, size: int) -> None:
         async with self._locked(node):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -28,6 +29,8 @@ class Ledger:
         self.history = history
         self.filesystem = 0
         self.named: set[str] = set()
+        self.after_command: Callable[[Partition], None] = lambda _: None
+        """Is called with the state after each new command."""
         self._results: dict[int, Any] = {}
         self._heard: dict[int, tuple[int, float]] = {}
         """By mount: the partition's clock and the world's at its last command."""
@@ -56,6 +59,7 @@ class Ledger:
                 self.world.counts["journals refused"] += bool(decode_reply(result).errno)
             elif isinstance(command, LateWrite):
                 self.world.counts["late writes refused" if decode_reply(result).errno else "late writes"] += 1
+        self.after_command(partition)
         if (records := partition.below(keys.RECORD)) != self._records:
             self._records = records
             self.named = {name for key, value in records for name in _objects(key, contents.decode_record(value))}

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import random
 import zlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import cluster_simulation
@@ -17,8 +17,10 @@ from cluster_loop import Process
 from cluster_simulation import Life
 from cluster_workload import Director
 from cluster_world import StorageMachine
+from files_hostile import HostileClient
 from files_ledger import everything, inconsistency
 from files_patches import simulated_files
+from files_quotas import QuotaWorkload
 from files_workload import KEEP, Workload
 from files_world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
 from object_servers import SERVICE, ObjectServers
@@ -55,6 +57,8 @@ class Administrator(Director):
         super().__init__(world, history, floods=0.0)
         self.made = False
         self._object_servers = world.object_servers
+        self.also: Callable[[Cluster], Awaitable[None]] | None = None
+        """What the administrator does in a simulation without volumes."""
         if not volumes:
             self.nodes.clear()
 
@@ -72,6 +76,8 @@ class Administrator(Director):
             await super().work(cluster)
         else:
             self.ready = self.idle = self.verified = True
+            if self.also is not None:
+                await self.also(cluster)
 
 
 class FileFaults(Faults):
@@ -244,8 +250,9 @@ class FilesLife(Life):
         self.world = world = FilesWorld(seed)
         rng = random.Random(f"files {seed}")
         patient = focus == "open files" or (seed % 3 == 2 and not focus)
-        focus = "" if patient else focus
-        busy = rng.random() < 0.5 or focus in _OF_NODES  # with leases, which need a cluster that mostly works
+        quotas = focus == "quotas"
+        focus = "" if patient or quotas else focus
+        busy = rng.random() < 0.5 or quotas or focus in _OF_NODES  # with leases, which need a cluster that mostly works
         volumes, nodes = rng.random() < 0.3 and not busy, rng.choice((2, 3))
         world.lease_settings = {
             "BUSY": rng.choice((1, 1, 3)),
@@ -267,10 +274,12 @@ class FilesLife(Life):
         if focus == OBJECT_SERVERS:
             world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if not volumes]
             world.object_servers, volumes = ObjectServers(world), False
-        self.load = Workload(world, nodes, patient=patient, busy=busy)
+        self.load = (QuotaWorkload if quotas else Workload)(world, nodes, patient=patient, busy=busy)
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
         self.history = History(world)
         self.director = Administrator(world, self.history, volumes)
+        if quotas:
+            self.director.also = HostileClient(world, self.director.persist).run
         if focus == "locks":
             self.load.crowd_locks()
         self.faults = FileFaults(world, self.director, "" if focus == "locks" else focus, busy)
@@ -355,6 +364,6 @@ class FilesLife(Life):
 
 
 def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
-    """focus: a kind of fault that comes most, "locks", or "open files" (some are held for long). Raises Violation
-    with the seed and the last 100 events."""
+    """focus: a kind of fault that comes most, "locks", "open files" (some are held for long), or "quotas" (a full
+    tree and a hostile client). Raises Violation with the seed and the last 100 events."""
     return cluster_simulation.lived(lambda: FilesLife(seed, events, focus), simulated_files)

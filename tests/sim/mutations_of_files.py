@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from mutations import FILES, mutation
 
 from curve_storage import errand
-from curve_storage.client.files import staging
+from curve_storage.client.files import eviction, staging
 from curve_storage.client.files.behind import WriteBehind
 from curve_storage.client.files.chores import Chores
 from curve_storage.client.files.filesystem import Filesystem
@@ -18,7 +19,8 @@ from curve_storage.client.files.locking import Locking
 from curve_storage.client.files.objects import RecordObjects, checksums_of
 from curve_storage.errors import Unavailable
 from curve_storage.files.model import Objects, Record
-from curve_storage.metadata import keys, locks, partition, sessions
+from curve_storage.files.requests import HEAD, Evict, Head
+from curve_storage.metadata import attributes, contents, keys, leases, locks, partition, queries, sessions
 from curve_storage.metadata.partition import NOBODY, Occupied, Partition
 from curve_storage.metaserver.engine import Frozen
 from curve_storage.metaserver.machine import Machine
@@ -220,3 +222,62 @@ def cargo_is_unloaded_on_trust(patch: pytest.MonkeyPatch) -> None:
 @mutation("A journal that was refused is lost without a word", FILES, "node cut off")
 def lost_journals_are_not_told(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WriteBehind, "_lose", lambda self, nodes: None)
+
+
+# --- quotas and hostile clients ---------------------------------------------------------------------------------------
+
+
+@mutation("Extended attributes do not count towards the quota", FILES, "quotas")
+def xattrs_are_not_charged(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(attributes, "xattr_size", lambda name, value: 0)
+
+
+@mutation("Removing an open file frees its quota", FILES, "quotas")
+def open_unlinked_files_are_not_charged(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Filesystem, "charge_if_open", _nothing)
+
+
+@mutation("A lease gets a share that the quota does not have", FILES, "quotas")
+def leases_exceed_the_quota(patch: pytest.MonkeyPatch) -> None:
+    original = leases._renew
+
+    def renew(*given: Any) -> Any:
+        grant = original(*given)
+        grant.bytes = grant.files = 1 << 30
+        return grant
+
+    patch.setattr(leases, "_renew", renew)
+
+
+@mutation("A write that the quota refuses is reported as stored", FILES, "quotas")
+def fsync_hides_a_full_quota(patch: pytest.MonkeyPatch) -> None:
+    original = contents.write
+
+    def write(state: Any, wanted: Any) -> Any:
+        tree = state.tree(state.inode(wanted.node).tree) if type(state) is Partition else None
+        if tree and tree.usage.bytes + sum(record.length for record in wanted.records) > tree.usage.most_bytes:
+            wanted = replace(wanted, records=[])
+        return original(state, wanted)
+
+    patch.setattr(contents, "write", write)
+
+
+@mutation("The release of a mount does not end its session at the metaservers", FILES, "quotas")
+def released_mounts_are_not_evicted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(eviction, "Evict", lambda mount: Evict(mount + 1_000_000))
+
+
+@mutation("A metaserver answers the queries of a released mount", FILES, "quotas")
+def ended_sessions_may_read(patch: pytest.MonkeyPatch) -> None:
+    original = queries.answer
+
+    def answer(stored: Any, head: Any, query: Any) -> Any:
+        ended = sessions.load(Partition(stored, head.filesystem, head.partition), head.session).left
+        return original(stored, head._replace(session=0) if ended else head, query)
+
+    patch.setattr(queries, "answer", answer)
+
+
+@mutation("A metaserver accepts a token for another file system or mount", FILES, "quotas")
+def metaservers_ignore_what_a_token_is_for(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(MetaService, "_head", lambda self, request, write: Head._make(HEAD.unpack(request.meta)))

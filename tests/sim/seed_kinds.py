@@ -23,7 +23,8 @@ def _cluster(seed: int) -> None:
 def _files(seed: int) -> None:
     import files_simulation
 
-    files_simulation.run(seed, focus={0: "takeover", 1: "node lost", 2: "node cut off"}.get(seed % 10, ""))
+    focus = {0: "takeover", 1: "node lost", 2: "node cut off", 3: "quotas"}.get(seed % 10, "")
+    files_simulation.run(seed, focus=focus)
 
 
 def _log(seed: int) -> None:

@@ -41,6 +41,17 @@ def test_lives_are_eventful() -> None:
 
 
 @pytest.mark.timeout(900)
+def test_a_full_tree_and_a_hostile_client_are_exercised() -> None:
+    kinds = ("refused for space", "synced writes", "open unlinked files", "changes behind", "hostile requests refused")
+    total: Counter[str] = Counter()
+    for seed in range(1, 5):
+        total += files_simulation.run(seed, focus="quotas").world.counts
+        if all(total[kind] for kind in kinds):
+            break
+    assert all(total[kind] for kind in kinds), total
+
+
+@pytest.mark.timeout(900)
 def test_the_same_seed_lives_the_same_life() -> None:
     assert files_simulation.run(4, 150).digest == files_simulation.run(4, 150).digest
 

@@ -213,8 +213,9 @@ class FileRequests(Operations):
 
     async def _unlink(self, request: Request, node: int, body: memoryview, directory: bool = False) -> bytes:
         command = r.Remove(node, _names(body)[0], directory, self._files.now())
-        await self._partitions.change(node, command, request.unique)
+        reply = await self._partitions.change(node, command, request.unique)
         self._cache.forget((node, command.name))
+        await self._files.charge_if_open(reply.nodes)
         return b""
 
     async def _rmdir(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -233,8 +234,9 @@ class FileRequests(Operations):
         how = bool(flags & abi.RENAME_NOREPLACE), bool(flags & abi.RENAME_EXCHANGE)
         command = r.Rename(source, names[0], target, names[1], self._files.now(), *how)
         self._cache.renaming((source, names[0]), (target, names[1]))
-        await self._partitions.change(source, command, request.unique)
+        reply = await self._partitions.change(source, command, request.unique)
         self._cache.renamed((source, names[0]), (target, names[1]), exchange=how[1])
+        await self._files.charge_if_open(reply.nodes)
         return b""
 
     async def _readlink(self, request: Request, node: int, body: memoryview) -> bytes:

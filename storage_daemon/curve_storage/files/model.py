@@ -191,3 +191,5 @@ class Tree(msgspec.Struct, array_like=True):
     node: int
     name: bytes
     usage: Usage
+    extra_locks: int = 0
+    """The locks on its files beyond `locks.FREE_LOCKS` for each file."""

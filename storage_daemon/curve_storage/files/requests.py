@@ -111,6 +111,12 @@ class Evict(Request, tag=34):
     session: Number
 
 
+class OpenUnlinked(Request, tag=36):
+    """The mount has this unlinked file open, so it counts towards the quotas."""
+
+    node: Number
+
+
 class CloseUnlinked(Request, tag=35):
     """The mount has closed this unlinked file, so it no longer counts towards a quota. See `Inode.open_unlinked`."""
 
@@ -525,7 +531,7 @@ Administration = Format | Drop | SetQuota | MakeTree | DeleteTree | Load | Evict
 Command = (
     Administration | Renew | Leave | Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | Append
     | Allocate | SetLock | CloseLocks | Sweep | Acquire | Replay | Disown | GiveBack | LateWrite
-    | Reserve | RecallReservations | SetWriteError | CloseUnlinked
+    | Reserve | RecallReservations | SetWriteError | OpenUnlinked | CloseUnlinked
 )  # fmt: skip
 Query = (
     Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores | GetTree | ListTrees

@@ -154,6 +154,10 @@ def _change(stored: Keys, partition: Partition, session: sessions.Session, numbe
                 if (inode := partition.peek(node)) is not None and not inode.links:
                     sweep.hold_open(partition, partition.inode(node))
             return Reply(more=session.overdue)
+        case r.OpenUnlinked():
+            if (inode := partition.peek(command.node)) is not None and not inode.links:
+                sweep.hold_open(partition, partition.inode(command.node))
+            return Reply()
         case r.CloseUnlinked():
             if (inode := partition.peek(command.node)) is not None and inode.open_unlinked:
                 contents.uncharge_unlinked(partition, partition.inode(command.node))

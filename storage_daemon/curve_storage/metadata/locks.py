@@ -19,6 +19,10 @@ from curve_storage.metadata.partition import Partition, refuse
 
 MOST_LOCKS: Final = 4096
 """Of one file."""
+FREE_LOCKS: Final = 16
+"""Each file may have this many locks even when its tree has reached MAX_EXTRA_LOCKS."""
+MAX_EXTRA_LOCKS: Final = 65536
+"""The limit of `Tree.extra_locks`."""
 
 
 class Locks(msgspec.Struct, array_like=True):
@@ -37,10 +41,21 @@ def _load(partition: Partition, node: int) -> Locks:
 
 
 def _store(partition: Partition, node: int, locks: Locks) -> None:
+    more = max(FREE_LOCKS, len(locks.held)) - max(FREE_LOCKS, len(_load(partition, node).held))
+    if more and (inode := partition.peek(node)) is not None and (tree := partition.tree(inode.tree)) is not None:
+        tree.extra_locks += more
+        if more > 0 and tree.extra_locks > MAX_EXTRA_LOCKS:
+            refuse(errno.ENOLCK)
+        partition.store_tree(tree)
     if locks.held or locks.losers:
         partition.put(keys.key(keys.LOCKS, node), encode(locks))
     else:
         partition.delete(keys.key(keys.LOCKS, node))
+
+
+def remove_all(partition: Partition, node: int) -> None:
+    """Remove the locks of an inode that is about to be deleted."""
+    _store(partition, node, Locks())
 
 
 def _same_owner(one: Lock, other: Lock) -> bool:

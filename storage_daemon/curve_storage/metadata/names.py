@@ -101,8 +101,7 @@ def remove(partition: Partition, wanted: Remove) -> Reply:
     _check_removal(inode, wanted.directory)
     _refuse_tree(inode)
     _leave(partition, parent, wanted.name, entry, wanted.time)
-    _unlink(partition, inode)
-    return Reply()
+    return _unlink(partition, inode)
 
 
 def rename(partition: Partition, wanted: Rename) -> Reply:
@@ -137,9 +136,8 @@ def rename(partition: Partition, wanted: Rename) -> Reply:
     _enter(partition, target, wanted.new_name, inode, time, there.position)
     if wanted.exchange:
         _enter(partition, source, wanted.name, other, time, entry.position)
-    else:
-        _unlink(partition, other)
-    return Reply()
+        return Reply()
+    return _unlink(partition, other)
 
 
 def unhook(partition: Partition, name: bytes, time: int) -> None:
@@ -195,8 +193,11 @@ def _count(partition: Partition, parent: Inode, inode: Inode, more: int, time: i
     partition.changed(inode, time)
 
 
-def _unlink(partition: Partition, inode: Inode) -> None:
+def _unlink(partition: Partition, inode: Inode) -> Reply:
+    """The reply names the inode if this was its last link, so that a mount that has it open can report that."""
     inode.links = 0 if inode.is_directory else inode.links - 1
     partition.count(inode, 0 if inode.links else -inode.charged_bytes, -1)
-    if not inode.links:
-        sweep.hold(partition, inode)
+    if inode.links:
+        return Reply()
+    sweep.hold(partition, inode)
+    return Reply(nodes=[inode.node])

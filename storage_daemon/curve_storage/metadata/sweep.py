@@ -14,7 +14,7 @@ from typing import Final
 
 from curve_storage.files.model import BLOCK, Inode
 from curve_storage.files.requests import Backlog, Garbage, Reply, Sweep
-from curve_storage.metadata import contents, keys
+from curve_storage.metadata import contents, keys, locks
 from curve_storage.metadata.partition import Partition, refuse
 
 _NODES: Final = 128
@@ -132,7 +132,7 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
     if inode.xattr_names:
         for name, _ in partition.below(keys.key(keys.XATTR, inode.node)):
             partition.delete(name)
-    partition.delete(keys.key(keys.LOCKS, inode.node))
+    locks.remove_all(partition, inode.node)
     partition.forget(inode)
     return True
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from curve_storage.files import requests as r
-from curve_storage.files.model import CHUNK, ROOT, XATTR_OVERHEAD, Objects, Record, Usage
-from curve_storage.metadata import check
+from curve_storage.files.model import CHUNK, ROOT, XATTR_OVERHEAD, Lock, Objects, Record, Usage
+from curve_storage.metadata import check, locks
 from curve_storage.metadata.partition import Partition
 
 DIRECTORY = stat.S_IFDIR | 0o755
@@ -114,6 +114,25 @@ def test_the_extended_attributes_of_an_inode_are_limited_without_a_quota(replica
     node = replica.make(b"file")
     results = [replica.do(r.SetXattr(node, b"user.%d" % number, bytes(60_000), 1)).errno for number in range(3)]
     assert results == [0, 0, errno.ENOSPC]
+
+
+def test_the_locks_of_a_tree_are_limited(replica: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "MAX_EXTRA_LOCKS", 5)
+    top = tree(replica, b"a")
+
+    def granted(name: bytes) -> tuple[int, int]:
+        node = replica.make(name, parent=top)
+        wanted = [Lock(session=1, owner=1, whole=False, exclusive=True, start=at, last=at) for at in range(0, 60, 2)]
+        return node, [replica.do(r.SetLock(node, lock)).errno for lock in wanted].index(errno.ENOLCK)
+
+    first, count = granted(b"first")
+    assert (count, granted(b"second")[1]) == (locks.FREE_LOCKS + 5, locks.FREE_LOCKS)
+    replica.do(r.CloseLocks(first, owners=[1], last=True))
+    assert granted(b"third")[1] == locks.FREE_LOCKS + 5
+    replica.do(r.Remove(top, b"third", False, 1))
+    replica.wait(62)
+    replica.do(r.Sweep())
+    assert granted(b"fourth")[1] == locks.FREE_LOCKS + 5
 
 
 def test_nothing_moves_between_trees_and_their_roots_stay(replica: Any) -> None:

@@ -380,6 +380,14 @@ class Filesystem:
                 _remember(self._cached, node, version)
         await self.uncharge_if_closed(node)
 
+    async def charge_if_open(self, unlinked: list[int]) -> None:
+        """Keep the files that have just lost their last name in the quota, if they are open here."""
+        for node in unlinked:
+            if node in self.handles.of:
+                await self.partitions.change(node, r.OpenUnlinked(node))
+                self.open_unlinked.add(node)
+                await self.uncharge_if_closed(node)
+
     async def uncharge_if_closed(self, node: int) -> None:
         """Free the quota of an unlinked file that is no longer open here. If this fails, the sweep frees it later."""
         if node in self.open_unlinked and node not in self.handles.of:
