@@ -42,6 +42,8 @@ def claim(config: VolumeHostConfig, mds: Sequence[str]) -> int:
         recorded = _recorded(config)
         if recorded and set(recorded).isdisjoint(mds):
             raise _refusal(config, recorded, "whose volume host is running")
+        if recorded:  # during a handover, the record must follow members that are replaced one at a time
+            _record(config, mds)
     except BaseException:
         os.close(descriptor)
         raise

@@ -44,6 +44,15 @@ def test_a_successor_may_know_more_members_of_the_mds(config: VolumeHostConfig) 
     os.close(running)
 
 
+def test_record_follows_members_that_are_replaced_across_handovers(config: VolumeHostConfig) -> None:
+    running = owner.claim(config, ["a", "b"])
+    for members in (["b", "c"], ["c", "d"]):
+        successor = owner.claim(config, members)
+        os.close(running)
+        running = successor
+    os.close(running)
+
+
 @pytest.mark.parametrize("state", ["volumes", "mounts", "salvage"])
 def test_state_without_a_record_is_adopted_and_then_protected(config: VolumeHostConfig, state: str) -> None:
     (config.root / state / "0000000000000001").mkdir(parents=True)

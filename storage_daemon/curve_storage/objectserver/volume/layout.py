@@ -20,7 +20,7 @@ from curve_storage.errors import Corruption, FailedPrecondition, NewerVersion
 from curve_storage.objectserver.volume.extents import Extent
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, MiB
 
-VERSION: Final = 1
+VERSION: Final = 2
 REBUILD_HINT: Final = "See `curve status`. If the cluster is healthy, run `curve fs rebuild-store VOLUME`"
 _MAGIC: Final = b"CURVEOBJ"
 _SUPERBLOCK: Final = struct.Struct("<8sI5I16sQ16s?")
@@ -109,4 +109,10 @@ class Superblock:
             )
         if crc32c(block[:-4]) != int.from_bytes(block[-4:], "little"):
             raise Corruption("the superblock is damaged", where=where, todo=REBUILD_HINT)
+        if version < VERSION:
+            raise FailedPrecondition(
+                f"cannot open the object store: a development build wrote it in format {version}",
+                where=where,
+                todo="Copy the files out with that build, and create the store on a new volume",
+            )
         return cls(Layout(*layout), lap, pages, key, rebuilding)
