@@ -317,7 +317,7 @@ async def test_a_volume_that_is_not_blank_or_ours_is_not_touched(damage: str, er
         "foreign further on": {16: b"x" * B},
         "superblock lost": rest,
         "first stripe lost": {n: block for n, block in rest.items() if n >= SMALL.stripe},
-        "later format": rest | {0: first[:8] + b"\2" + first[9:]},
+        "later format": rest | {0: first[:8] + b"\3" + first[9:]},
         "superblock damaged": rest | {0: first[:40] + bytes([first[40] ^ 1]) + first[41:]},
         "shrunk": blocks.content,
     }.get(damage, {})
