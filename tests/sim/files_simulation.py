@@ -21,6 +21,7 @@ from files_hostile import HostileClient
 from files_ledger import everything, inconsistency
 from files_patches import simulated_files
 from files_quotas import QuotaWorkload
+from files_stale_lease import StaleLeaseWorkload
 from files_workload import KEEP, Workload
 from files_world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
 from object_servers import SERVICE, ObjectServers
@@ -251,8 +252,10 @@ class FilesLife(Life):
         rng = random.Random(f"files {seed}")
         patient = focus == "open files" or (seed % 3 == 2 and not focus)
         quotas = focus == "quotas"
-        focus = "" if patient or quotas else focus
-        busy = rng.random() < 0.5 or quotas or focus in _OF_NODES  # with leases, which need a cluster that mostly works
+        workload = {"quotas": QuotaWorkload, "stale lease": StaleLeaseWorkload}.get(focus, Workload)
+        focus = "" if patient or workload is not Workload else focus
+        # A busy run has leases, which need a cluster that mostly works.
+        busy = rng.random() < 0.5 or workload is not Workload or focus in _OF_NODES
         volumes, nodes = rng.random() < 0.3 and not busy, rng.choice((2, 3))
         world.lease_settings = {
             "BUSY": rng.choice((1, 1, 3)),
@@ -274,7 +277,7 @@ class FilesLife(Life):
         if focus == OBJECT_SERVERS:
             world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if not volumes]
             world.object_servers, volumes = ObjectServers(world), False
-        self.load = (QuotaWorkload if quotas else Workload)(world, nodes, patient=patient, busy=busy)
+        self.load = workload(world, nodes, patient=patient, busy=busy)
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
         self.history = History(world)
         self.director = Administrator(world, self.history, volumes)
@@ -364,6 +367,7 @@ class FilesLife(Life):
 
 
 def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
-    """focus: a kind of fault that comes most, "locks", "open files" (some are held for long), or "quotas" (a full
-    tree and a hostile client). Raises Violation with the seed and the last 100 events."""
+    """focus: a kind of fault that comes most, "locks", "open files" (some are held for long), "quotas" (a full
+    tree and a hostile client) or "stale lease" (see `files_stale_lease`).
+    Raises Violation with the seed and the last 100 events."""
     return cluster_simulation.lived(lambda: FilesLife(seed, events, focus), simulated_files)

@@ -197,7 +197,7 @@ def recalled_journals_are_dropped(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Lease, "end", end)
 
 
-@mutation("A mount that is cut off trusts its lease for ever", FILES, "node cut off")
+@mutation("A mount that is cut off trusts its lease for ever", FILES, "stale lease")
 def leases_are_trusted_for_ever(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Lease, "trusted", property(lambda self: not self.ending))
 

@@ -164,3 +164,7 @@ def test_old_data_are_right_only_for_who_has_opened_before_the_close(opened_afte
             file.check()
     else:
         file.check()
+
+
+def test_mount_that_is_cut_off_does_not_answer_from_an_expired_lease() -> None:
+    files_simulation.run(1, focus="stale lease")

@@ -1,0 +1,39 @@
+"""A scripted start of a simulation: a mount that is cut off must stop answering from its lease."""
+
+from __future__ import annotations
+
+import asyncio
+
+from files_kernel import Seen
+from files_workload import Program, Workload
+from files_world import FileNode
+
+from curve_storage.files.model import ROOT
+
+_NEW_MODE = 0o711
+
+
+class StaleLeaseWorkload(Workload):
+    """Before the random faults begin, a second mount changes a directory that the first one, cut off, has leased."""
+
+    async def work(self, node: FileNode) -> None:
+        if node is self.world.nodes[0] and 0 not in self.prepared:
+            await self._script(node, self.world.nodes[1])
+        await super().work(node)
+
+    async def _script(self, holder: FileNode, other: FileNode) -> None:
+        world, program = self.world, Program(self, holder, 0)
+        while len(self.prepared) < len(self.homes) - 1:
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(1.0)
+        directory = await holder.kernel.mkdir(ROOT, b"leased", program._tag("directory"))
+        for name in (b"a", b"b", b"c"):
+            leased: Seen = await holder.kernel.mkdir(directory.node, name, program._tag("directory"))
+        await holder.kernel.sync_directory(directory.node)
+        links = {(holder.process.name, machine.process.name) for machine in world.metaservers}
+        links |= {(target, source) for source, target in links}
+        world.network.set_cut(world.network.cut | links)
+        await other.kernel.chmod(leased, _NEW_MODE)  # this waits until the lease has expired
+        world.scheduler.later(1.0, lambda: world.network.set_cut(world.network.cut - links))
+        if (await holder.kernel.stat(leased.node)).mode & 0o777 != _NEW_MODE:
+            world.fail("a mount that is cut off has answered from a lease that had expired")
