@@ -1,8 +1,9 @@
-"""A scripted start of a simulation: a mount that is cut off must stop answering from its lease."""
+"""Scripted scenario: a mount that is cut off must stop answering from its lease, and report its refused journal."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from files_kernel import Seen
 from files_workload import Program, Workload
@@ -33,7 +34,11 @@ class StaleLeaseWorkload(Workload):
         links = {(holder.process.name, machine.process.name) for machine in world.metaservers}
         links |= {(target, source) for source, target in links}
         world.network.set_cut(world.network.cut | links)
+        await holder.kernel.mkdir(leased.node, b"lost", program._tag("directory"))
         await other.kernel.chmod(leased, _NEW_MODE)  # this waits until the lease has expired
         world.scheduler.later(1.0, lambda: world.network.set_cut(world.network.cut - links))
         if (await holder.kernel.stat(leased.node)).mode & 0o777 != _NEW_MODE:
             world.fail("a mount that is cut off has answered from a lease that had expired")
+        with suppress(OSError):
+            await holder.kernel.sync_directory(leased.node)
+            world.fail("fsync has succeeded although the journal was refused")

@@ -219,7 +219,7 @@ def cargo_is_unloaded_on_trust(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RecordObjects, "store_data", store_data)
 
 
-@mutation("A journal that was refused is lost without a word", FILES, "node cut off")
+@mutation("A journal that was refused is lost without a word", FILES, "stale lease")
 def lost_journals_are_not_told(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WriteBehind, "_lose", lambda self, nodes: None)
 
