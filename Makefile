@@ -11,7 +11,7 @@ unexport PYTHONDONTWRITEBYTECODE
 BIN := $(CURDIR)/.venv/bin
 export PATH := $(BIN):$(PATH)
 # `make test ALL=1`: also the slow tests whose turn it is not; so with unit, sim, real and box.
-SUITE := python tests/suite.py $(if $(ALL),--all)
+SUITE := python -m tests.runner.suite $(if $(ALL),--all)
 
 .PHONY: help setup proto crds docs check unit compiled sim real box test packages tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos year conformance playground lock
 
@@ -36,7 +36,7 @@ proto: setup ## Regenerate the protobuf modules
 	python storage_daemon/curve_storage/proto/generate.py
 
 crds: setup ## Regenerate the CRD and what follows from the operator's models
-	python -m curve_operator.crd
+	python -m curve_operator.codegen.crd
 
 docs: setup ## Regenerate docs/cli.md and docs/configuration.md
 	python docs/generate.py
@@ -51,21 +51,21 @@ unit: setup ## The fast tests
 	$(SUITE) unit
 
 packages: setup ## Debian packages of the box and of tests on real devices, where they are missing
-	python -m e2e.box packages
+	python -m e2e.testcluster packages
 
 tools: setup packages ## Go programs of the test cluster (etcd, containerd, Kubernetes …), cached
-	python -m e2e.box tools
+	python -m e2e.testcluster tools
 
 compiled: build/compiled/ready ## The data path's modules compiled by mypyc, in build/compiled (for PYTHONPATH)
 
 build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator csi -name '*.py')
 	@echo "compiled: C extensions of the hot modules (2 to 5 minutes the first time, then only what has changed)"
-	@python -m e2e.box.wheel build/compiled
+	@python -m e2e.testcluster.images.wheel build/compiled
 	@touch $@
 
 CLUSTERS := $(and $(SEEDS),$(filter cluster,$(KIND)))
 sim: setup $(if $(CLUSTERS),compiled) ## Simulations and crash sweeps as in CI; SEEDS=100000 [KIND=consensus]: so many seeds, resumable
-	$(if $(SEEDS),python tests/sim/run_seeds.py --seeds $(SEEDS) $(if $(KIND),--kind $(KIND)) $(if $(CLUSTERS),--compiled),$(SUITE) sim)
+	$(if $(SEEDS),python -m tests.simulation.run_seeds --seeds $(SEEDS) $(if $(KIND),--kind $(KIND)) $(if $(CLUSTERS),--compiled),$(SUITE) sim)
 
 real: tools ## Tests with real processes: etcd, FUSE, loop devices, playgrounds, the file system, csi-sanity
 	$(SUITE) services real files
@@ -77,13 +77,13 @@ test: check tools compiled ## What CI runs; ALL=1: also the slow tests whose tur
 	$(SUITE)
 
 up: setup ## The main job: Curve on a real Kubernetes on this machine, from nothing to data read back
-	python -m e2e.mainjob up
+	python -m e2e.smoke up
 
 down: setup ## Take it down and leave nothing behind
-	python -m e2e.mainjob down
+	python -m e2e.smoke down
 
 year: setup ## A year of administration on a loaded cluster, with the longest stall per event; EVENTS="upgrade drain-2"
-	python -m e2e.year $(EVENTS)
+	python -m e2e.lifecycle $(EVENTS)
 
 chaos: tools ## Real processes, verified load and faults for MINUTES (60); SEED repeats a schedule
 	python -m e2e.chaos --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED))
@@ -96,17 +96,17 @@ bench-peers: tools compiled ## The same beside Ceph and GlusterFS on the same di
 
 bench-compare: tools ## Two commits alternately: make bench-compare A=main~1 B=main JOBS=write_4k_qd32
 	@test -n "$(A)" -a -n "$(B)" || { echo "bench-compare: say which commits: make bench-compare A=main~1 B=main"; exit 2; }
-	python -m bench.compare $(A) $(B) $(if $(JOBS),--jobs $(JOBS)) $(if $(ROUNDS),--rounds $(ROUNDS))
+	python -m bench.block.compare $(A) $(B) $(if $(JOBS),--jobs $(JOBS)) $(if $(ROUNDS),--rounds $(ROUNDS))
 
 conformance: tools ## pjdfstest and fsx in the shared file system; needs cargo, and builds them once
 	cargo install -q --locked --root $(CURVE_CACHE)/suites pjdfstest@0.2.2 fsx@0.3.2
-	PATH=$(CURVE_CACHE)/suites/bin:$$PATH pytest -q -rP --show-capture=stdout tests/real/files/conformance.py
+	PATH=$(CURVE_CACHE)/suites/bin:$$PATH pytest -q -rP --show-capture=stdout tests/integration/fs/conformance.py
 
 bench-stalls: tools ## Longest wait of I/O when a chunkserver, an MDS or a data process dies
-	python -m bench.stalls
+	python -m bench.block.stalls
 
 bench-footprint: tools ## Memory per chunkserver, idle CPU of a cluster
-	python -m bench.footprint
+	python -m bench.block.footprint
 
 bench-kubernetes: setup ## PVC to Bound, pod to Ready, 100 PVCs at once, on what `make up` has started
 	python -m bench.kubernetes

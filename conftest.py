@@ -8,7 +8,7 @@ import re
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["second_try", "turns"]
+pytest_plugins = ["tests.runner.retry", "tests.runner.sharding"]
 
 # A busy machine is no mistake of the code: nothing here judges time.
 settings.register_profile("curve", deadline=None, suppress_health_check=[HealthCheck.too_slow])

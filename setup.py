@@ -14,21 +14,30 @@ import sys
 from setuptools import setup
 
 HOT = {
-    "": "errand",
-    "attach": "device nbd_protocol nbd_server volume_file",
-    "chunkserver": "chunk_directory chunk_file commands copyset joined_checksum reading service statistics writers",
-    "client": "datapath group_caller health ordering pieces segments sequence throttle vectors volume",
-    "client.files": "admission behind cargo content extents filesystem handles held lease lease_policy locking"
-    " open_file partitions staging",
-    "consensus": "api codec disk disk_wait engine entry group host host_state log log_copies log_end log_group"
-    " log_record log_scan log_segment log_sync peers raft raft_clock raft_election raft_follower raft_hibernation"
-    " raft_leadership raft_log raft_membership raft_messages raft_outbox raft_output raft_pace raft_progress"
-    " raft_quorum raft_reads raft_replication raft_transfer",
-    "filemount": "listed passthrough privileges replies requests sizes",
+    "aio": "eager",
+    "block.attach": "device nbd_protocol nbd_server volume_file",
+    "block.chunkserver": "service statistics",
+    "block.chunkserver.copyset": "chunk_directory commands state_machine writer_table",
+    "block.chunkserver.disk": "chunk_file crc_combine",
+    "block.chunkserver.integrity": "verified_read",
+    "block.client": "batching data_path range_lock segment_map split throttle volume",
+    "client": "copyset_client peer_health sequence",
+    "consensus": "api entry",
+    "consensus.host": "codec context disk_watchdog peers raft_host",
+    "consensus.multiraft": "engine group",
+    "consensus.raft": "clock core election follower hibernation leader leader_transfer log membership messages"
+    " outbox output progress quorum reads replication slow_disk",
+    "consensus.wal": "appender disk group_index record recovery relocation segment shared_log writer",
+    "fs.client": "admission filesystem handles locks open_file",
+    "fs.client.data": "extents reader staging",
+    "fs.client.meta": "client",
+    "fs.client.write_behind": "client lease lease_policy leased_inodes small_files",
+    "fs.metadata": "keys partition queries",
+    "fs.metadata.ops": "attributes directories journaled leases slices",
+    "fs.mount": "fuse_ops passthrough privileges replies size_cache xattr_cache",
     "fuse": "abi buffers dispatch request session statistics",
-    "metadata": "attributes contents journaled keys leases names partition queries",
     "telemetry": "latencies",
-    "wire": "channel frame messages receiver server",
+    "wire": "channel connection frame messages server",
 }
 
 arguments = {}

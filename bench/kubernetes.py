@@ -26,13 +26,13 @@ from typing import Any
 
 from rich.table import Table
 
-from bench import output
-from bench.goals import Goal, word_at_most
-from bench.probe import middle_and_worst
-from bench.rig import Say, progress
+from bench.harness import output
+from bench.harness.cluster import Say, progress
+from bench.harness.goals import Goal, word_at_most
+from bench.harness.latency_probe import middle_and_worst
 from curve_storage.errors import CurveError
-from e2e.box.box import Box
-from e2e.mainjob.workload import DEFAULT, claim, pod
+from e2e.smoke.workload import DEFAULT, claim, pod
+from e2e.testcluster.cluster import Box
 
 LABEL = "curve-bench"
 GOALS = {"bound": Goal(1.0, 1.0), "ready": Goal(5.0, 5.0), "burst": Goal(30.0, 30.0)}

@@ -15,12 +15,12 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from curve_storage.chunkserver.config import ChunkServerConfig
+from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.cli import main as cli
 from curve_storage.client.config import ClientConfig
+from curve_storage.fs.metaserver.config import MetaServerConfig
+from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.mds.config import MdsConfig
-from curve_storage.metaserver.config import MetaServerConfig
-from curve_storage.objectserver.config import ObjectServerConfig
 from curve_storage.units import format_size
 from curve_storage.volumehost.config import VolumeHostConfig
 

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 import structlog
-from etcd_cluster import EtcdCluster, EtcdMissing
+
+from tests.support.etcd_cluster import EtcdCluster, EtcdMissing
 
 
 @pytest.fixture(scope="session")

@@ -1,7 +1,7 @@
 """This system and others with three replicas, same jobs, same disk, one run: `python -m bench.peers`. Needs root.
 
 Installs the Debian packages of Ceph and GlusterFS where they are missing (no daemon of theirs is started by that),
-sets each up in a sandbox (`bench.peers.sandbox`), runs the jobs of `bench.block_jobs`, and takes it down again. Prints
+sets each up in a sandbox (`bench.peers.sandbox`), runs the jobs of `bench.harness.block_jobs`, and takes it down again. Prints
 one table with ratios and writes `build/peers.json`. A run that was killed leaves no process; its data is removed by the
 next run.
 """
@@ -16,13 +16,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from bench import block, output
-from bench.block_jobs import JOBS, KEYS
-from bench.history import ROOT
+from bench.block import __main__ as block
+from bench.harness import output
+from bench.harness.block_jobs import JOBS, KEYS
+from bench.harness.cluster import Say, mark_of, progress, require, workspace
+from bench.harness.history import ROOT
 from bench.peers import ceph, gluster, sandbox
 from bench.peers.installation import install
 from bench.peers.report import SYSTEMS, durability, table
-from bench.rig import Say, mark_of, progress, require, workspace
 from curve_storage.units import MiB, parse_size
 
 PACKAGES = {"ceph": ceph.PACKAGES, "gluster": gluster.PACKAGES, "gluster-strict": gluster.PACKAGES}

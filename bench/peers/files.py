@@ -1,4 +1,4 @@
-"""Programs in another shared file system with three replicas, for `bench.files`. Each peer runs in a sandbox."""
+"""Programs in another shared file system with three replicas, for `bench.fs`. Each peer runs in a sandbox."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import json
 import sys
 from pathlib import Path
 
-from bench import files_jobs as jobs
+from bench.harness import fs_jobs as jobs
+from bench.harness.cluster import mark_of
 from bench.peers import ceph, gluster, sandbox
 from bench.peers.installation import install
-from bench.rig import mark_of
 
 PACKAGES = {"gluster": gluster.PACKAGES, "cephfs": ceph.PACKAGES | ceph.FILE_PACKAGES}
 _TIMEOUT = 1800.0

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from bench.files_jobs import run
+from bench.harness.fs_jobs import run
 from bench.peers.installation import install
 from bench.peers.sandbox import die_with_parent
 

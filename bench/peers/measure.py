@@ -8,12 +8,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from bench import block_jobs
-from bench.output import some_of
+from bench.harness import block_jobs
+from bench.harness.cluster import progress
+from bench.harness.output import some_of
 from bench.peers import sandbox
 from bench.peers.ceph import Ceph
 from bench.peers.gluster import Gluster
-from bench.rig import progress
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:

@@ -7,8 +7,8 @@ from typing import Any
 
 from rich.table import Table
 
-from bench.block_jobs import Job
-from bench.output import columns
+from bench.harness.block_jobs import Job
+from bench.harness.output import columns
 
 SYSTEMS = ("curve", "ceph", "gluster", "gluster-strict")
 MEANING = {

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from curve_storage.cli.playground.processes import MARK
+from curve_storage.playground.processes import MARK
 
 _PR_SET_PDEATHSIG = 1
 _INSIDE = "CURVE_BENCH_SANDBOX"

@@ -10,18 +10,19 @@ import sys
 import uvloop
 from grpc import aio
 
-from curve_csi import kubernetes_access, kubernetes_api, topology
-from curve_csi.block import services as block
-from curve_csi.certificate import NodeCertificate
-from curve_csi.fs import services as fs
-from curve_csi.hostclient import VolumeHost
-from curve_csi.identity import IdentityService
-from curve_csi.nodes import directory
+from curve_csi.block import driver as block
+from curve_csi.fs import driver as fs
+from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.kube import client, credentials
+from curve_csi.kube.node_certificate import NodeCertificate
+from curve_csi.kube.nodes import directory
 from curve_csi.options import Options, parse
 from curve_csi.proto import csi_pb2_grpc
-from curve_csi.recovery import rounds
-from curve_csi.registration import Registration, complain_until_noticed
-from curve_csi.requestlog import RequestLog
+from curve_csi.recovery import controller as rounds
+from curve_csi.server.identity import IdentityService
+from curve_csi.server.interceptor import RequestLog
+from curve_csi.server.registration import Registration, complain_until_noticed
+from curve_csi.spec import topology
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.config import load
@@ -76,7 +77,7 @@ class Driver:
         if options.signer:
             assert options.client is not None
             self._certificate = NodeCertificate(
-                kubernetes_api.Api(kubernetes_access.in_pod(), seldom=True),
+                client.Api(credentials.in_pod(), seldom=True),
                 options.node,
                 options.signer,
                 options.client,

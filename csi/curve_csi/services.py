@@ -6,8 +6,8 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from curve_csi.hostclient import VolumeHost
-from curve_csi.nodes import NodeDirectory
+from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
 from curve_csi.proto import csi_pb2_grpc
 from curve_storage.client.cluster import Cluster

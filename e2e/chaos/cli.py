@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TextIO
 
 from curve_storage.errors import CurveError, FailedPrecondition, InUse
-from e2e.chaos import leftovers
+from e2e.chaos import cleanup
 from e2e.chaos.report import Report
 from e2e.chaos.run import Options, Run, passed, summary
 
@@ -92,13 +92,13 @@ def _main() -> int:
     directory = arguments.dir.absolute()
     _check()
     lock = _exclusive(directory)
-    problems = leftovers.clean(directory, delete=True)
+    problems = cleanup.clean(directory, delete=True)
     if problems or arguments.clean:
         for problem in problems:
             print(problem, file=sys.stderr)
         return 1 if problems else 0
     # Children are known by this in their environment.
-    os.environ[leftovers.MARK] = str(directory)
+    os.environ[cleanup.MARK] = str(directory)
     _isolate()
     seed = random.SystemRandom().randrange(2**32) if arguments.seed is None else arguments.seed
     print(f"seed {seed}: python -m e2e.chaos --minutes {arguments.minutes:g} --seed {seed}", flush=True)
@@ -109,7 +109,7 @@ def _main() -> int:
     finally:
         report.close()
     if code == 0 and not arguments.keep:
-        leftovers.clean(directory, delete=True)
+        cleanup.clean(directory, delete=True)
     else:
         print(f"logs and events stay in {directory} until the next run", flush=True)
         for disk in directory.glob("disks/*/backing"):

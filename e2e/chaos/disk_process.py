@@ -14,8 +14,8 @@ import os
 import random
 from pathlib import Path
 
-from curve_storage.attach.file_device import FileDevice
-from curve_storage.attach.volume_file import VolumeFile
+from curve_storage.block.attach.file_device import FileDevice
+from curve_storage.block.attach.volume_file import VolumeFile
 from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError
 from curve_storage.fuse import mount

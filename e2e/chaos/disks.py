@@ -17,12 +17,12 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from curve_storage.attach import loop
-from curve_storage.attach.volume_file import FILE_NAME
+from curve_storage.block.attach import loop
+from curve_storage.block.attach.volume_file import FILE_NAME
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.fuse import mount
 from curve_storage.units import GiB
-from e2e.box.command import run
+from e2e.testcluster.command import run
 
 SIZE = 20 * GiB  # more than a chunkserver's pool and log; sparse
 _START = 60.0

@@ -7,12 +7,12 @@ import signal
 import time
 from dataclasses import dataclass, field
 
-from curve_storage.cli.playground.processes import Identity, alive, send
 from curve_storage.errors import CurveError, Unavailable
+from curve_storage.playground.processes import Identity, alive, send
 from curve_storage.units import parse_size
 from e2e.chaos import network
+from e2e.chaos.environment import CHUNKSERVERS, METADATA, World
 from e2e.chaos.plan import Action, Domain, Fault
-from e2e.chaos.world import CHUNKSERVERS, METADATA, World
 
 # Seconds. Far above what a quiet machine needs: on one that is busy with other things all of it takes its time.
 _GATE = 300.0  # for what an earlier fault left to recover

@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from curve_storage.attach.device import BlockDevice, Buffer
+from curve_storage.block.attach.device import BlockDevice, Buffer
 from curve_storage.errors import InvalidArgument
 from curve_storage.fuse.ops import Done
 

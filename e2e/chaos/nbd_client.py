@@ -10,7 +10,7 @@ import struct
 import threading
 from pathlib import Path
 
-from curve_storage.attach import nbd_protocol as nbd
+from curve_storage.block.attach import nbd_protocol as nbd
 from curve_storage.errors import Aborted
 
 _CONNECT = 5.0

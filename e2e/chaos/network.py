@@ -10,12 +10,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from e2e.box.command import run
+from e2e.testcluster.command import run
 
 BRIDGE = "chaos"
 NETWORK = "10.199.0"
 HUB_ADDRESS = f"{NETWORK}.1"
-_NFT = "nftables is not installed: run `python -m e2e.box packages`"
+_NFT = "nftables is not installed: run `python -m e2e.testcluster packages`"
 
 
 @dataclass(frozen=True)

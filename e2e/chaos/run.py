@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from curve_storage.errors import CurveError
-from e2e.chaos import plan, replicas, workloads
+from e2e.chaos import plan, replica_check, workloads
+from e2e.chaos.environment import CHUNKSERVERS, World
 from e2e.chaos.faults import Faults, Outcome
-from e2e.chaos.loads import Load
+from e2e.chaos.load_generators import Load
 from e2e.chaos.report import Report, table
 from e2e.chaos.workloads import RESILIENT, VOLUMES, Workloads
-from e2e.chaos.world import CHUNKSERVERS, World
 
 _HEALTHY = 240.0
 _QUIET = 400.0  # for what is under way when the loads are told to end
@@ -175,7 +175,9 @@ class Run:
         for problem_text in await asyncio.to_thread(work.finish):
             self._problem(problem_text)
         say("comparing replicas")
-        found = await replicas.compare(self.world.mds, self.world.layout.keyring, list(VOLUMES), patience=_PATIENCE)
+        found = await replica_check.compare(
+            self.world.mds, self.world.layout.keyring, list(VOLUMES), patience=_PATIENCE
+        )
         result.chunks = found.chunks
         for different in found.different:
             self._problem(f"replicas differ: {different}")

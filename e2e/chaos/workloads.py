@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
-from e2e.box.command import run
-from e2e.chaos.loads import FioJob, FioLoad, Load, ShadowLoad, direct_access, nbd_access
+from e2e.chaos.environment import World
+from e2e.chaos.load_generators import FioJob, FioLoad, Load, ShadowLoad, direct_access, nbd_access
 from e2e.chaos.shadow import Shadow
-from e2e.chaos.world import World
+from e2e.testcluster.command import run
 
 RAW, FILES, NBD, NBD_FIO = "/raw", "/files", "/nbd", "/nbd-fio"
 VOLUMES = (RAW, FILES, NBD, NBD_FIO)

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from e2e.box.box import Box
-from e2e.box.progress import Progress
-from e2e.mainjob.install import ROOM, Installation
-from e2e.mainjob.workload import Workload
+from e2e.smoke.install import ROOM, Installation
+from e2e.smoke.workload import Workload
+from e2e.testcluster.cluster import Box
+from e2e.testcluster.progress import Progress
 
 
 @pytest.fixture(scope="session")

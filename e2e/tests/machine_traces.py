@@ -8,9 +8,10 @@ import tempfile
 from dataclasses import dataclass, fields
 from pathlib import Path
 
-from curve_storage import mountinfo
-from e2e.box import loops, network
-from e2e.box.command import run
+from curve_storage.system import mountinfo
+from e2e.testcluster.command import run
+from e2e.testcluster.host import loop_devices as loops
+from e2e.testcluster.host import network
 
 SYSCTLS = (
     "vm/overcommit_memory",

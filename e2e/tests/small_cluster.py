@@ -8,10 +8,10 @@ import json
 from pathlib import Path
 from typing import Any
 
-from e2e.box import images
-from e2e.box.box import Box
-from e2e.box.command import CommandFailed
-from e2e.mainjob.install import NAMESPACE as OPERATOR_NAMESPACE
+from e2e.smoke.install import NAMESPACE as OPERATOR_NAMESPACE
+from e2e.testcluster.cluster import Box
+from e2e.testcluster.command import CommandFailed
+from e2e.testcluster.images import catalog
 
 NAMESPACE = "curve-check"
 """It must exist and be served: `Installation.install_operator(NAMESPACE)`."""
@@ -60,7 +60,7 @@ class SmallCluster:
 
     def create(self) -> None:
         """Returns at once."""
-        names = images.references()
+        names = catalog.references()
         inside = f"/var/lib/curve/{self.name}"
         spec = {
             "image": names["curve"],

@@ -18,7 +18,7 @@ DEFAULT_HTTP = "0.0.0.0:8080"
 def main() -> None:
     if sys.argv[1:2] == ["disk"]:
         # without kopf and the rest: an init container starts in a moment
-        from curve_operator.disk import main as disk_main
+        from curve_operator.disk_setup.main import main as disk_main
 
         sys.exit(disk_main(sys.argv[2:]))
     arguments = _parser().parse_args()
@@ -38,7 +38,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    from curve_operator.operator_process import OperatorProcess
+    from curve_operator.runtime.process import OperatorProcess
     from curve_storage.errors import CurveError
     from curve_storage.telemetry import logs
 

@@ -27,6 +27,17 @@ from typing import Any
 HERE = Path(__file__).parent
 PACKAGE = "curve_storage"
 SHARED = ("errors",)
+MOVED = {
+    "0.1.0": {
+        "block.chunkserver.config": "chunkserver.config",
+        "block.chunkserver.daemon": "chunkserver.daemon",
+        "block.chunkserver.disk.file_pool": "chunkserver.pool",
+        "block.chunkserver.disk.writeback": "chunkserver.write_back",
+        "consensus.host.raft_host": "consensus.host",
+        "rpc.mds_client": "rpc.leader",
+    }
+}
+"""For each release, the names that it uses for the modules that tests load by their present name."""
 _OWN = re.compile(rf"\b{PACKAGE}\b(?= import |\.)")
 _POOL = "_descriptor_pool.Default()"
 
@@ -64,6 +75,11 @@ def package(release: str, module: str = "") -> Any:
         sys.meta_path.insert(0, _Finder(alias, source(release)))
         sys.modules.update({f"{alias}.{name}": import_module(f"{PACKAGE}.{name}") for name in SHARED})
     return import_module(f"{alias}.{module}" if module else alias)
+
+
+def counterpart(release: str, module: str) -> Any:
+    """Return a module, given by its present name, as it is in a release. An empty release means the present code."""
+    return package(release, MOVED[release].get(module, module)) if release else import_module(f"{PACKAGE}.{module}")
 
 
 class _Finder(importlib.abc.MetaPathFinder):

@@ -8,7 +8,7 @@ from curve_csi.block import volume_id
 from curve_csi.block.volume_id import VolumeId
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound, Unavailable
 from curve_storage.proto import mds_pb2 as mds
-from curve_storage.rpc.leader import MdsClient
+from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size
 
 DEADLINE = 25.0

@@ -6,14 +6,15 @@ from typing import Any
 
 from google.protobuf.wrappers_pb2 import Int64Value
 
-from curve_csi import arguments, sizes, topology
 from curve_csi.block import capabilities, parameters, volume_id
 from curve_csi.block.backend import FILESYSTEM_LABEL, BlockBackend
-from curve_csi.health import Condition, volume_condition, volume_health
-from curve_csi.locks import OperationLocks
-from curve_csi.nodes import NodeDirectory
+from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
+from curve_csi.server.locks import OperationLocks
+from curve_csi.spec import capacity as sizes
+from curve_csi.spec import topology, validation
+from curve_csi.spec.health import Condition, volume_condition, volume_health
 from curve_storage.errors import AlreadyExists, InUse, InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2 as mds
 
@@ -32,10 +33,10 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
         volume_id.path_for(request.name)
         capabilities.check(request.volume_capabilities)
-        arguments.refuse_sources(request)
+        validation.refuse_sources(request)
         chosen = parameters.parse(request.parameters)
         size = sizes.choose(request.capacity_range)
-        arguments.refuse_other_cluster(request.parameters, await self._backend.cluster())
+        validation.refuse_other_cluster(request.parameters, await self._backend.cluster())
         labels = {parameters.PURGE_LABEL: chosen.on_delete}
         if chosen.filesystem:
             labels[FILESYSTEM_LABEL] = chosen.filesystem
@@ -149,8 +150,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return reply
 
     async def _page(self, limit: int, token: str) -> tuple[list[mds.Volume], str]:
-        volumes, last = await self._backend.page(limit, arguments.page_start(limit, token, f"{volume_id.FOLDER}/"))
-        return volumes, arguments.page_token(last)
+        volumes, last = await self._backend.page(limit, validation.page_start(limit, token, f"{volume_id.FOLDER}/"))
+        return volumes, validation.page_token(last)
 
     async def _condition_of_cluster(self) -> Condition:
         return volume_condition(await self._backend.health())

@@ -7,12 +7,12 @@ import struct
 import tempfile
 from collections.abc import Callable, Sequence
 
-from curve_csi import mounts
-from curve_csi.block import blank, mkfs
+from curve_csi.block import blank_check, mkfs
 from curve_csi.block.capabilities import FILESYSTEMS
 from curve_csi.block.parameters import mkfs_words
-from curve_csi.codes import GrowsOnlyUnmounted
-from curve_csi.commands import run
+from curve_csi.host import mounts
+from curve_csi.host.commands import run
+from curve_csi.server.status_codes import GrowsOnlyUnmounted
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Internal
 
 PROBE_DEADLINE = 30.0
@@ -40,16 +40,16 @@ async def probe(device: str, kind: str = "ext4", words: Sequence[str] = (), *, w
     space allocated when it was attached, so it is known to be blank where nobody looks. kind, words: what mkfs is
     called for, by which an interrupted one is known.
     """
-    if await blank.is_blank(device, everywhere=written):
+    if await blank_check.is_blank(device, everywhere=written):
         return ""
     facts = await _signature(device)
     if not facts:
-        await blank.read_edges(device)  # raises if this is why blkid has found nothing
+        await blank_check.read_edges(device)  # raises if this is why blkid has found nothing
         facts = await _signature(device)
     if facts.get("USAGE") == "filesystem" and "TYPE" in facts:
         # only xfs says of itself that it was never finished
-        unfinished = facts["TYPE"] == "xfs" and blank.xfs_in_progress(
-            await blank.read(device, 0, blank.FIRST_LOOK), marked=bool(await blank.marked(device))
+        unfinished = facts["TYPE"] == "xfs" and blank_check.xfs_in_progress(
+            await blank_check.read(device, 0, blank_check.FIRST_LOOK), marked=bool(await blank_check.marked(device))
         )
         return "" if unfinished else facts["TYPE"]
     if not facts and await _is_unfinished(device, kind, words, written):
@@ -60,11 +60,11 @@ async def probe(device: str, kind: str = "ext4", words: Sequence[str] = (), *, w
 
 async def _is_unfinished(device: str, kind: str, words: Sequence[str], written: bool) -> bool:
     """Whether what has no signature is all by an interrupted mkfs. Raises Unavailable."""
-    sizes = await blank.marked(device)
-    if not sizes or any((await blank.read(device, 0, blank.MARK_SIZE))[:SUPERBLOCK]):
+    sizes = await blank_check.marked(device)
+    if not sizes or any((await blank_check.read(device, 0, blank_check.MARK_SIZE))[:SUPERBLOCK]):
         return False
     parts = [part for size in sizes for part in await mkfs.written(kind, words, size)]
-    return await blank.is_blank(device, everywhere=written, but=parts)
+    return await blank_check.is_blank(device, everywhere=written, but=parts)
 
 
 async def _signature(device: str) -> dict[str, str]:
@@ -97,9 +97,9 @@ async def prepare(
                 "the volume is blank and attached read-only", where=device, todo="Write to it first, from one pod"
             )
         doing("making the file system")
-        await blank.begin(device)
+        await blank_check.begin(device)
         await run([*mkfs.command(kind, words), device], deadline=STANDSTILL, standstill=True)
-        await blank.end(device)
+        await blank_check.end(device)
         return kind
     if found != kind and (strict or found not in FILESYSTEMS):
         raise AlreadyExists(
@@ -107,7 +107,7 @@ async def prepare(
         )
     if read_only:
         return found
-    await blank.end(device)  # it was interrupted when all but this was done
+    await blank_check.end(device)  # it was interrupted when all but this was done
     if found == "ext4":
         doing("checking the file system")
         if await _replayed(device):
@@ -118,7 +118,7 @@ async def prepare(
 async def _replayed(device: str) -> bool:
     """Has the kernel replay fast commits; whether none are left. The mount is in this container's own TMPDIR, and ends
     with it."""
-    if not has_fast_commits(await blank.read(device, 0, 4096)):
+    if not has_fast_commits(await blank_check.read(device, 0, 4096)):
         return True
     folder = tempfile.mkdtemp(prefix="replay-")
     try:
@@ -126,7 +126,7 @@ async def _replayed(device: str) -> bool:
     finally:
         await mounts.unmount(folder)
         mounts.remove_folder(folder)
-    return not has_fast_commits(await blank.read(device, 0, 4096))
+    return not has_fast_commits(await blank_check.read(device, 0, 4096))
 
 
 def has_fast_commits(start: bytes) -> bool:
@@ -160,7 +160,7 @@ async def _check(device: str) -> None:
 
 async def growing(device: str) -> bool:
     """Whether ext4 began to grow unmounted and has not ended."""
-    return (await blank.read(device, 0, 4096))[LAST_MOUNTED].rstrip(b"\0") == GROWING.encode()
+    return (await blank_check.read(device, 0, 4096))[LAST_MOUNTED].rstrip(b"\0") == GROWING.encode()
 
 
 async def _note(device: str, text: str) -> None:
@@ -193,7 +193,7 @@ async def grow_unmounted(device: str) -> None:
     size = re.search(r"^Block size:\s+(\d+)$", listed.out, re.MULTILINE)
     if blocks is None or size is None:
         return
-    if blank.size_of(device) < (int(blocks.group(1)) + 1) * int(size.group(1)):
+    if blank_check.size_of(device) < (int(blocks.group(1)) + 1) * int(size.group(1)):
         return
     # resize2fs insists on a full check just before
     await run(["e2fsck", "-f", "-p", device], deadline=STANDSTILL, standstill=True, ok=(0, 1))

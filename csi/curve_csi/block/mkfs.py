@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from curve_csi.commands import run
+from curve_csi.host.commands import run
 from curve_storage.errors import Internal
 from curve_storage.units import format_size
 

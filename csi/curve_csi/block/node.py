@@ -8,18 +8,18 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from curve_csi import mounts, topology
-from curve_csi.arguments import refuse_unknown_attributes, require
-from curve_csi.block import blank, capabilities, filesystem, parameters, volume_id
+from curve_csi.block import blank_check, capabilities, filesystem, parameters, volume_id
 from curve_csi.block.controller import EPOCH, WRITTEN
-from curve_csi.health import HEALTHY, Condition, attachment_condition, volume_health
-from curve_csi.hostclient import VolumeHost
-from curve_csi.locks import OperationLocks
-from curve_csi.nodes import NodeDirectory
+from curve_csi.host import mounts
+from curve_csi.host.usage import usage_of
+from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
-from curve_csi.usage import usage_of
-from curve_storage import mountinfo
+from curve_csi.server.locks import OperationLocks
+from curve_csi.spec import topology
+from curve_csi.spec.health import HEALTHY, Condition, attachment_condition, volume_health
+from curve_csi.spec.validation import refuse_unknown_attributes, require
 from curve_storage.errors import (
     CurveError,
     DeadlineExceeded,
@@ -28,6 +28,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.proto import volumehost_pb2 as host
+from curve_storage.system import mountinfo
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_csi.block.node")
@@ -108,7 +109,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 raise
         elif not read_only:
             # whoever writes now, it is not mkfs; the mark matters only to a file system
-            await undo(blank.end(attachment.device), request.volume_id)
+            await undo(blank_check.end(attachment.device), request.volume_id)
         return attachment
 
     async def _give_back(self, number: int, reason: BaseException, where: str) -> None:

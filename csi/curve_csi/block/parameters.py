@@ -6,8 +6,8 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from curve_csi.arguments import RESERVED
 from curve_csi.block.capabilities import FILESYSTEMS
+from curve_csi.spec.validation import RESERVED
 from curve_storage.errors import InvalidArgument
 
 KNOWN = ("poolset", "owner", "user", "fsType", "fstype", "mkfsOptions", "onDelete", "accessibility", "clusterID")

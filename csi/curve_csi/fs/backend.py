@@ -9,8 +9,8 @@ from curve_csi.fs import volume_id
 from curve_csi.fs.parameters import Parameters, default_max_files
 from curve_csi.fs.volume_id import VolumeId
 from curve_storage.client.cluster import Cluster
-from curve_storage.client.files import administration, trees
 from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InUse, InvalidArgument, NotFound
+from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import logs
@@ -50,8 +50,8 @@ class FilesBackend:
         """Raises InvalidArgument (an empty id), NotFound."""
         volume = await self._here(text)
         if not volume.tree:
-            return (await administration.usage(self._cluster, volume.filesystem)).most_bytes
-        return (await trees.usage(self._cluster, volume.filesystem, volume.tree)).most_bytes
+            return (await lifecycle.usage(self._cluster, volume.filesystem)).most_bytes
+        return (await quotas.usage(self._cluster, volume.filesystem, volume.tree)).most_bytes
 
     async def create(self, volume: VolumeId, chosen: Parameters, size: int, limit: int) -> int:
         """Its size. Raises AlreadyExists when it is there with one outside the range; FailedPrecondition."""
@@ -65,12 +65,12 @@ class FilesBackend:
                 todo="See `kubectl get curvefilesystems -A`; the claim is bound when it is there",
             ) from error
         if chosen.dedicated:
-            await administration.create(
+            await lifecycle.create(
                 cluster, volume.filesystem, store=model.filesystem.store, options=model.store_options,
                 poolset=chosen.poolset,
             )  # fmt: skip
         files = default_max_files(size) if chosen.most_files is None else chosen.most_files
-        usage = await trees.create(cluster, volume.filesystem, volume.tree, most_bytes=size, most_files=files)
+        usage = await quotas.create(cluster, volume.filesystem, volume.tree, most_bytes=size, most_files=files)
         if usage.most_bytes < size or 0 < limit < usage.most_bytes:
             raise AlreadyExists(
                 f"a volume of this name exists with {format_size(usage.most_bytes)}",
@@ -86,9 +86,9 @@ class FilesBackend:
             raise InvalidArgument("the volume is a whole file system", where=text, todo="Use `curve fs quota`")
         if 0 < present < size:
             # The request has no StorageClass parameters, so a default limit is recognized by its value.
-            usage = await trees.usage(self._cluster, volume.filesystem, volume.tree)
+            usage = await quotas.usage(self._cluster, volume.filesystem, volume.tree)
             files = default_max_files(size) if usage.most_files == default_max_files(present) else None
-            await trees.set_quota(self._cluster, volume.filesystem, volume.tree, most_bytes=size, most_files=files)
+            await quotas.set_quota(self._cluster, volume.filesystem, volume.tree, most_bytes=size, most_files=files)
         return max(present, size)
 
     async def delete(self, text: str) -> None:
@@ -103,14 +103,14 @@ class FilesBackend:
             if volume.dedicated:
                 await self._delete_filesystem(volume.filesystem)
             else:
-                await trees.delete(self._cluster, volume.filesystem, volume.tree)
+                await quotas.delete(self._cluster, volume.filesystem, volume.tree)
 
     async def _delete_filesystem(self, name: str) -> None:
         clock = self._cluster.clock
         end = clock.monotonic() + _LAST_MOUNT
         while True:
             try:
-                return await administration.delete(self._cluster, name)
+                return await lifecycle.delete(self._cluster, name)
             except InUse:
                 if clock.monotonic() > end:
                     raise
@@ -122,7 +122,7 @@ class FilesBackend:
         cluster, sizes = await self.cluster_id(), {}
         for filesystem in await self._ready():
             with suppress(NotFound):  # deleted since
-                for name, usage in (await trees.usages(self._cluster, filesystem)).items():
+                for name, usage in (await quotas.usages(self._cluster, filesystem)).items():
                     sizes[str(VolumeId(cluster, filesystem, name))] = usage.most_bytes
         ids = sorted(text for text in sizes if text > after)
         return {text: sizes[text] for text in ids[: limit or None]}, ids[limit - 1] if 0 < limit < len(ids) else ""
@@ -142,6 +142,6 @@ class FilesBackend:
                 continue
             for name in names:
                 try:
-                    await administration.collect(self._cluster, name)
+                    await lifecycle.collect(self._cluster, name)
                 except CurveError as error:
                     log.warning("space cannot be given back yet", filesystem=name, reason=str(error))

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
-from curve_csi import arguments, sizes
-from curve_csi.arguments import require
 from curve_csi.fs import capabilities, parameters, volume_id
 from curve_csi.fs.backend import FilesBackend
-from curve_csi.health import Condition, volume_condition, volume_health
-from curve_csi.locks import OperationLocks
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
+from curve_csi.server.locks import OperationLocks
+from curve_csi.spec import capacity, validation
+from curve_csi.spec.health import Condition, volume_condition, volume_health
+from curve_csi.spec.validation import require
 from curve_storage.errors import InvalidArgument, Unimplemented
 
 
@@ -23,11 +23,11 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
         require(request.name, "name")
         capabilities.check(request.volume_capabilities)
-        arguments.refuse_sources(request)
+        validation.refuse_sources(request)
         chosen = parameters.parse(request.parameters)
-        size = sizes.choose(request.capacity_range, "MiB")
+        size = capacity.choose(request.capacity_range, "MiB")
         cluster = await self._backend.cluster_id()
-        arguments.refuse_other_cluster(request.parameters, cluster)
+        validation.refuse_other_cluster(request.parameters, cluster)
         volume = volume_id.make(cluster, chosen.filesystem, request.name, dedicated=chosen.dedicated)
         with self._locks.hold(str(volume), "CreateVolume"):
             size = await self._backend.create(volume, chosen, size, request.capacity_range.limit_bytes)
@@ -47,7 +47,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         if not request.HasField("capacity_range"):
             raise InvalidArgument("no capacity range given", where="capacity_range", todo="Name the size wanted")
         with self._locks.hold(request.volume_id, "ControllerExpandVolume"):
-            size = await self._backend.grow(request.volume_id, sizes.choose(request.capacity_range, "MiB"))
+            size = await self._backend.grow(request.volume_id, capacity.choose(request.capacity_range, "MiB"))
         return csi.ControllerExpandVolumeResponse(capacity_bytes=size, node_expansion_required=False)
 
     async def ValidateVolumeCapabilities(
@@ -70,8 +70,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return csi.ValidateVolumeCapabilitiesResponse(confirmed=confirmed)
 
     async def _page(self, limit: int, token: str) -> tuple[dict[str, int], str]:
-        found, last = await self._backend.page(limit, arguments.page_start(limit, token, volume_id.VERSION))
-        return found, arguments.page_token(last)
+        found, last = await self._backend.page(limit, validation.page_start(limit, token, volume_id.VERSION))
+        return found, validation.page_token(last)
 
     async def _condition(self) -> Condition:
         return volume_condition(await self._backend.health())

@@ -8,19 +8,19 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any, NoReturn
 
-from curve_csi import mounts
-from curve_csi.arguments import refuse_unknown_attributes, require
-from curve_csi.commands import run
-from curve_csi.fs import capabilities, parameters, regroup, volume_id
+from curve_csi.fs import capabilities, fs_group, parameters, volume_id
 from curve_csi.fs.node_mounts import NodeMounts, shows
 from curve_csi.fs.volume_id import VolumeId
-from curve_csi.health import Condition, attachment_condition, volume_health
-from curve_csi.locks import OperationLocks
+from curve_csi.host import mounts
+from curve_csi.host.commands import run
+from curve_csi.host.usage import usage_of
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
-from curve_csi.usage import usage_of
-from curve_storage import mountinfo
+from curve_csi.server.locks import OperationLocks
+from curve_csi.spec.health import Condition, attachment_condition, volume_health
+from curve_csi.spec.validation import refuse_unknown_attributes, require
 from curve_storage.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, Internal, NotFound, Unimplemented
+from curve_storage.system import mountinfo
 
 USAGE_DEADLINE = 5.0
 _LOST = Condition(True, "The mount is lost: delete the pod, so that it is made anew", csi.INACCESSIBLE)
@@ -81,7 +81,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             if group and "ro" not in restrictions:
                 doing(f"giving its files to group {group}")
                 # what lies in a whole file system are the claims of others
-                await run(regroup.command(source, group, root_only=not volume.tree), deadline=None)
+                await run(fs_group.command(source, group, root_only=not volume.tree), deadline=None)
             await mounts.detach(target)  # of a mount that has died
             os.makedirs(target, exist_ok=True)
             await self._shared.bind(mount, volume, target, restrictions)

@@ -19,22 +19,22 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from weakref import WeakValueDictionary
 
-from curve_csi import mounts
-from curve_csi.commands import run
 from curve_csi.fs.capabilities import ALWAYS
 from curve_csi.fs.volume_id import VolumeId
-from curve_csi.hostclient import VolumeHost
-from curve_storage import mountinfo
+from curve_csi.host import mounts
+from curve_csi.host.commands import run
+from curve_csi.host.volumehost_client import VolumeHost
 from curve_storage.errors import CurveError, FailedPrecondition, NotFound, Unavailable
 from curve_storage.fuse.mount import SHARED_TYPE
-from curve_storage.mountinfo import Mount
 from curve_storage.proto import volumehost_pb2 as host
+from curve_storage.system import mountinfo
+from curve_storage.system.mountinfo import Mount
 from curve_storage.telemetry import logs
 
 SWEEP_EVERY = 60.0
 _DEAD = (host.HEALTH_FAILED, host.HEALTH_FENCED)
 _MOUNT = "mount"
-log = logs.get("curve_csi.mounts")
+log = logs.get("curve_csi.host.mounts")
 
 
 def shows(mount: Mount, volume: VolumeId) -> bool:

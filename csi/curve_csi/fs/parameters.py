@@ -6,8 +6,8 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from curve_csi.arguments import RESERVED
 from curve_csi.fs.volume_id import FILESYSTEM
+from curve_csi.spec.validation import RESERVED
 from curve_storage.errors import InvalidArgument
 
 KNOWN = ("filesystem", "dedicated", "maxFiles", "poolset", "clusterID")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from curve_csi.arguments import MAX_ID, plain_name, require
+from curve_csi.spec.validation import MAX_ID, plain_name, require
 from curve_storage.errors import InvalidArgument, NotFound
 
 VERSION = "1."

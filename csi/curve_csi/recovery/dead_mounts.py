@@ -6,9 +6,9 @@ No node is asked, and none has a say: it follows from what the MDS knows (`pods.
 from __future__ import annotations
 
 from curve_csi.block.controller import EPOCH
-from curve_csi.recovery import holdings, pods
-from curve_csi.recovery.holdings import Holdings
-from curve_csi.recovery.objects import Objects
+from curve_csi.recovery import node_inventory, pod_policy
+from curve_csi.recovery.kube_objects import Objects
+from curve_csi.recovery.node_inventory import Holdings
 from curve_storage.client.cluster import Cluster
 from curve_storage.proto import mds_pb2 as mds
 
@@ -48,7 +48,7 @@ class DeadMounts:
         """Whether it is to be looked at again."""
         objects = self._objects
         there = await objects.pods_on(name, cluster, only_used=True)
-        held = await holdings.ask(self._cluster, holdings.NEVER)
+        held = await node_inventory.ask(self._cluster, node_inventory.NEVER)
         node = held.nodes.get(name, mds.HoldingNode())
         unopened = {each.id: each for each in node.volumes if not each.opened}
         mounted = {each.filesystem for each in node.mounts}
@@ -57,7 +57,7 @@ class DeadMounts:
         missing = {filesystem for pod in there for filesystem in pod.filesystems} - mounted
         doubtful = missing if "" in found else missing & found
         refused = False
-        for pod in pods.with_dead_mounts(there, unopened, mounted | doubtful):
+        for pod in pod_policy.with_dead_mounts(there, unopened, mounted | doubtful):
             if not pod.owner:
                 then = "It has no owner: delete it and make it anew"
             elif await objects.delete_pod(pod, force=False):

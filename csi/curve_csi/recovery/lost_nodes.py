@@ -11,13 +11,13 @@ from collections.abc import Awaitable, Mapping, Sequence
 from itertools import compress
 from pathlib import Path
 
-from curve_csi.recovery import kubelets, pods
-from curve_csi.recovery.holdings import Holdings
-from curve_csi.recovery.kubelets import Kubelets
-from curve_csi.recovery.objects import Objects
+from curve_csi.recovery import kubelet_leases, pod_policy
+from curve_csi.recovery.kube_objects import Objects
+from curve_csi.recovery.kubelet_leases import Kubelets
+from curve_csi.recovery.node_inventory import Holdings
 from curve_storage.client.cluster import Cluster
-from curve_storage.client.files.eviction import evict
 from curve_storage.errors import Aborted, CurveError, FailedPrecondition
+from curve_storage.fs.admin.eviction import evict
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import logs
@@ -101,7 +101,7 @@ class LostNodes:
         """Whether it is lost, and all was done that can be."""
         objects, name = self._objects, held.name
         node = await objects.node(name)
-        if kubelets.ready(node) and not self._kubelets.stopped(name):
+        if kubelet_leases.ready(node) and not self._kubelets.stopped(name):
             return False
         if not self._kubelets.trusted:
             if self._kubelets.crowded and node is not None:
@@ -122,7 +122,7 @@ class LostNodes:
         mounts = [each for each in held.mounts if Path(each.path).is_relative_to(self._mounts)]
         # also a pod's volume whose VolumeAttachment somebody has removed
         used = {volume.id for volume in held.volumes if any(volume.id in pod.volumes for pod in there)}
-        plan = pods.plan(there, used | attachments.keys(), {each.filesystem for each in mounts})
+        plan = pod_policy.plan(there, used | attachments.keys(), {each.filesystem for each in mounts})
         mounts = [each for each in mounts if each.filesystem in plan.filesystems]
         if plan.volumes or mounts or plan.moved:
             plan = await self._fence(name, plan, mounts)
@@ -131,7 +131,7 @@ class LostNodes:
             await objects.shun(name, self._kubelets.version(name))
             doomed = [*plan.moved, *plan.renewed]
             deleted = await asyncio.gather(*(objects.delete_pod(pod, force=pod in plan.moved) for pod in doomed))
-            plan = pods.refused(plan, [pod for pod, done in zip(doomed, deleted, strict=True) if not done])
+            plan = pod_policy.refused(plan, [pod for pod, done in zip(doomed, deleted, strict=True) if not done])
             await self._tell(name, plan)
             await objects.not_in_use(name, [holdings.handle(each) for each in held.volumes if each.id in plan.volumes])
             for number in plan.volumes & attachments.keys():
@@ -143,7 +143,7 @@ class LostNodes:
             await objects.tell(pod, "CurvePodNotMoved", f"Node {name} is lost. The pod stays there: {reason}")
         return True
 
-    async def _fence(self, name: str, plan: pods.Plan, mounts: list[mds.HeldMount]) -> pods.Plan:
+    async def _fence(self, name: str, plan: pod_policy.Plan, mounts: list[mds.HeldMount]) -> pod_policy.Plan:
         """What of the plan may go on. The MDS judges the silence once more, for what was read here is a moment old:
         raises FailedPrecondition when the node was heard."""
 
@@ -172,13 +172,13 @@ class LostNodes:
             *(fails(ask([number]), f"volume {number}") for number in numbers),
             *(fails(end(each), f"file system {each.filesystem}") for each in mounts),
         )
-        return pods.without(
+        return pod_policy.without(
             plan,
             [*compress(numbers, failed)],
             [each.filesystem for each in compress(mounts, failed[len(numbers) :])],
         )
 
-    async def _tell(self, name: str, plan: pods.Plan) -> None:
+    async def _tell(self, name: str, plan: pod_policy.Plan) -> None:
         why = f"its kubelet has stopped or is not ready, and the storage has not heard it for {self._after:g} s"
         told = [self._objects.tell(name, "CurveNodeFenced", f"Fenced at the storage, for {why}")]
         for pod in plan.moved:

@@ -19,7 +19,7 @@ from typing import IO
 
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.objectstore.location import open_store
-from curve_storage.replica.atomic_file import fsync_directory
+from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import MiB
 
 STREAM = "-"

@@ -18,7 +18,7 @@ from curve_storage.errors import CurveError, InvalidArgument, Unavailable
 from curve_storage.proto import mds_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.errors import from_rpc_error
-from curve_storage.rpc.leader import MdsClient
+from curve_storage.rpc.mds_client import MdsClient
 
 T = TypeVar("T")
 

@@ -14,13 +14,13 @@ from rich.console import Console
 from rich.text import Text
 
 from curve_storage import errors
-from curve_storage.cli import (
+from curve_storage.cli.commands import (
     attach,
     feature_level,
     filesystem,
     filesystem_tools,
     metadata,
-    playground_commands,
+    playground,
     scheduler,
     status,
     topology,
@@ -46,7 +46,7 @@ app.add_typer(topology.copysets, name="copyset")
 app.add_typer(scheduler.app, name="scheduler")
 app.add_typer(feature_level.app, name="feature-level")
 app.add_typer(metadata.app, name="metadata")
-app.add_typer(playground_commands.app, name="playground")
+app.add_typer(playground.app, name="playground")
 app.command("status")(status.status)
 
 _EXIT: tuple[tuple[type[CurveError], int], ...] = (

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from curve_storage.client.config import ClientConfig
-from curve_storage.client.health import PeerHealth
+from curve_storage.client.config import ClientConfig, client_name
+from curve_storage.client.peer_health import PeerHealth
 from curve_storage.client.routing import Router
-from curve_storage.client.session import Session, client_name
 from curve_storage.clock import Clock, SystemClock
-from curve_storage.rpc.leader import MdsClient
+from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.wire.channel import ChannelPool
 
 
@@ -28,7 +27,7 @@ class Cluster:
         """Connects lazily: nothing is sent before the first use. deadline: seconds for an MDS call without its own.
         host: identity of this machine, by which the MDS tells it from another one with the same node name."""
         self.config = config
-        self._host = host
+        self.host = host
         self.clock: Clock = clock or SystemClock()
         self.mds = mds or MdsClient(list(config.mds), tls=config.tls, deadline=deadline)
         self.health = PeerHealth(self.clock)
@@ -37,12 +36,6 @@ class Cluster:
     def channels(self, token: Callable[[], bytes]) -> ChannelPool:
         """Connections to chunkservers for one volume: they carry its token, which is asked for at each connect."""
         return ChannelPool(token=token, client=client_name(), tls=self.config.tls)
-
-    def session(self, *, path: str, volume_id: int, epoch: int, read_only: bool) -> Session:
-        """Of a volume; not open yet."""
-        return Session(
-            self.mds, self.clock, path=path, volume_id=volume_id, epoch=epoch, read_only=read_only, host=self._host
-        )
 
     async def close(self) -> None:
         await self.router.close()

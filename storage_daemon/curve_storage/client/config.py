@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -51,3 +52,8 @@ def load_client_config(explicit: Path | None = None, environ: Mapping[str, str] 
     if config.tls is None or not (folder := environ.get(node_certificate.FOLDER_VARIABLE)):
         return config
     return config.model_copy(update={"tls": node_certificate.in_place_of(config.tls, Path(folder))})
+
+
+def client_name() -> str:
+    """Return the name by which servers know this process: its host name and process ID."""
+    return f"{socket.gethostname()}:{os.getpid()}"

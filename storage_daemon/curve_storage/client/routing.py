@@ -14,12 +14,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from curve_storage.client.health import PeerHealth
-from curve_storage.client.reach import BrokenLinks
+from curve_storage.client.peer_health import PeerHealth
+from curve_storage.client.reachability import BrokenLinks
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
 from curve_storage.proto import mds_pb2
-from curve_storage.rpc.leader import MdsClient
+from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType, split_group
 

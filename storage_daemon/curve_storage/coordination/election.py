@@ -22,9 +22,9 @@ from contextlib import suppress
 import msgspec
 
 from curve_storage.clock import Clock, to_next
+from curve_storage.coordination.candidates import Reading, Roll
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.model import Compare, KeyValue, Lease
-from curve_storage.coordination.roll import Reading, Roll
 from curve_storage.errors import CurveError, InvalidArgument, NotLeader
 from curve_storage.telemetry import logs, metrics
 

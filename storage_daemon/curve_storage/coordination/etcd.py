@@ -18,8 +18,8 @@ from aetcd import rpc
 from grpc import aio
 
 from curve_storage.config import EtcdConfig
+from curve_storage.coordination.keepalive import Renewals
 from curve_storage.coordination.model import Compare, KeyValue, Lease, TxnResult
-from curve_storage.coordination.renewals import Renewals
 from curve_storage.errors import (
     Aborted,
     Corruption,

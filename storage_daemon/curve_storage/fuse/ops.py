@@ -79,7 +79,7 @@ class Operations:
 
     caching = Caching()
     errands = False
-    """Its methods may run as errands (`curve_storage.errand`), and need no task from their start."""
+    """Its methods may run as errands (`curve_storage.aio.eager`), and need no task from their start."""
     patience = 0.0
     """Seconds from its start in which no signal breaks a request off, but for the wait for a lock. The kernel tells of
     every signal that is handled, SA_RESTART or not, and programs do not expect EINTR of stat(2) or read(2)."""

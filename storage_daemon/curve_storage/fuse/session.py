@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from curve_storage import errand
+from curve_storage.aio import eager
 from curve_storage.clock import Clock
 from curve_storage.fuse import abi
 from curve_storage.fuse.buffers import Lease, SlabPool
@@ -258,7 +258,7 @@ class Session:
 
     def _begin(self, unique: int, opcode: int, started: float, work: Coroutine[Any, Any, None]) -> None:
         self._inflight[unique] = (started, opcode, None)
-        task = errand.begin(work) if self._errands else self._loop.create_task(work)
+        task = eager.begin(work) if self._errands else self._loop.create_task(work)
         if task is not None:
             self._inflight[unique] = (started, opcode, task)
 

@@ -13,19 +13,19 @@ from curve_storage.clock import Clock
 from curve_storage.coordination import snapshot
 from curve_storage.coordination.election import Candidate, Election
 from curve_storage.coordination.etcd import EtcdClient
-from curve_storage.coordination.guarded import GuardedStore
+from curve_storage.coordination.fenced_store import GuardedStore
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.feature_level import LEVEL
-from curve_storage.mds.access import Gate
-from curve_storage.mds.common_time import CommonTime
+from curve_storage.mds.api.authorization import Gate
+from curve_storage.mds.api.backup_service import MetadataService
+from curve_storage.mds.api.cluster_service import add_services
+from curve_storage.mds.api.filesystem_service import FilesystemsService
 from curve_storage.mds.config import MdsConfig
-from curve_storage.mds.etcd_store import EtcdStore
-from curve_storage.mds.figures import Figures
-from curve_storage.mds.filesystems_service import FilesystemsService
-from curve_storage.mds.metadata_service import MetadataService
-from curve_storage.mds.servicers import add_services
-from curve_storage.mds.term import Term
-from curve_storage.mds.transport import WireTransport
+from curve_storage.mds.copyset_transport import WireTransport
+from curve_storage.mds.leader_term import Term
+from curve_storage.mds.metrics import Figures
+from curve_storage.mds.state.etcd_store import EtcdStore
+from curve_storage.mds.view.cluster_time import CommonTime
 from curve_storage.proto.filesystems_pb2_grpc import add_FilesystemsServicer_to_server
 from curve_storage.proto.mds_pb2_grpc import add_RelayServicer_to_server
 from curve_storage.proto.metadata_pb2_grpc import add_MetadataServicer_to_server

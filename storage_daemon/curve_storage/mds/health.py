@@ -7,13 +7,13 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from curve_storage.mds import failing
-from curve_storage.mds.core import Core
-from curve_storage.mds.monitor import Disk, Online
-from curve_storage.mds.picture import PENDING, READWRITE, RETIRED, attention, view
-from curve_storage.mds.records import BLOCK, ChunkServerRecord
-from curve_storage.mds.schedulers import copysets, recover, replica
-from curve_storage.mds.view import Group, View
+from curve_storage.mds.context import Core
+from curve_storage.mds.schedulers import copyset_balance, recover, replica_count
+from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
+from curve_storage.mds.view import failing_disks
+from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED, attention, view
+from curve_storage.mds.view.model import Group, View
+from curve_storage.mds.view.reports import Disk, Online
 from curve_storage.units import format_size
 
 HEALTHY, DEGRADED, UNAVAILABLE = "healthy", "degraded", "unavailable"
@@ -138,17 +138,17 @@ def _chunkservers(core: Core, in_use: list[ChunkServerRecord], now: float) -> It
                 "disk_error",
                 f"the disk of {name(record)} has failed: {state.beat.disk_message or 'I/O errors'}. Replace it; {what}",
             )
-        elif failing.spared(record, core.now_ms()):
+        elif failing_disks.spared(record, core.now_ms()):
             yield Reason(
                 "disk_error",
-                f"the disk of {name(record)} failed {failing.FAILURES} times within {failing.WITHIN_DAYS} days, last: "
+                f"the disk of {name(record)} failed {failing_disks.FAILURES} times within {failing_disks.WITHIN_DAYS} days, last: "
                 f"{record.disk_failure}. Others failed at the same time, so it stays in use: look for what they have "
                 f"in common. Then: curve chunkserver activate {record.id}, or drain {record.id} if it is bad after all",
             )
-        elif failing.failing(record) and record.admin != READWRITE:
+        elif failing_disks.failing(record) and record.admin != READWRITE:
             yield Reason(
                 "disk_error",
-                f"the disk of {name(record)} failed {failing.FAILURES} times within {failing.WITHIN_DAYS} days, last: "
+                f"the disk of {name(record)} failed {failing_disks.FAILURES} times within {failing_disks.WITHIN_DAYS} days, last: "
                 f"{record.disk_failure}. Replace it; {what}. If it is good after all: "
                 f"curve chunkserver activate {record.id}",
             )
@@ -231,7 +231,7 @@ def _copysets(core: Core, now: float) -> Iterable[Reason]:
             f"{len(stuck)} copysets have a member that is lost, and no chunkserver in a free zone can take its place: "
             f"{_names(stuck)}. Start that chunkserver again or add one in its zone",
         )
-    crowded = copysets.crowded(picture)
+    crowded = copyset_balance.crowded(picture)
     if crowded:
         yield Reason(
             "zone_shared",
@@ -261,7 +261,7 @@ def _behind(core: Core, picture: View) -> Iterable[Reason]:
 
 
 def _drains(core: Core, picture: View) -> Iterable[Reason]:
-    for number, groups in sorted(copysets.stuck(picture).items()):
+    for number, groups in sorted(copyset_balance.stuck(picture).items()):
         yield Reason(
             "drain_stuck",
             f"{name(core.tables.chunkservers[number])} is to be emptied, and no chunkserver in a free zone can take "
@@ -274,8 +274,8 @@ def _switched_off(core: Core, picture: View) -> Iterable[Reason]:
     """Only while it has something to do: who switches a scheduler off for an hour knows that."""
     work = {
         recover.NAME: recover.damaged(picture),
-        replica.NAME: [g for g in picture.noticed() if len(g.members) < g.replicas],
-        copysets.NAME: [g for g in picture.noticed() if any(picture.drains(m) for m in g.members)],
+        replica_count.NAME: [g for g in picture.noticed() if len(g.members) < g.replicas],
+        copyset_balance.NAME: [g for g in picture.noticed() if any(picture.drains(m) for m in g.members)],
     }
     for scheduler, waiting in work.items():
         if waiting and not core.scheduler_enabled(scheduler):

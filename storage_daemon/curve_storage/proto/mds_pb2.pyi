@@ -1239,7 +1239,7 @@ Global___ChunkServer: _TypeAlias = ChunkServer  # noqa: Y015
 
 @_typing.final
 class MetadataMark(_message.Message):
-    """How new the metadata were of which a chunkserver has heard (see curve_storage.mds.lineage)"""
+    """How new the metadata were of which a chunkserver has heard (see curve_storage.mds.topology.metadata_version)"""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -11,8 +11,8 @@ from typing import Any
 from curve_storage.config import TlsFiles
 from curve_storage.errors import InvalidArgument, NotLeader
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
-from curve_storage.rpc import callers
-from curve_storage.rpc.leader import MdsClient
+from curve_storage.rpc import caller_identity
+from curve_storage.rpc.mds_client import MdsClient
 
 _MARGIN = 0.2
 """Seconds kept for the answer to travel, of the time that the caller gives."""
@@ -40,7 +40,9 @@ class RelayService(mds_pb2_grpc.RelayServicer):
             raise NotLeader("there is no other MDS to pass this on to", leader=leader, todo="Repeat the request")
         remaining = context.time_remaining()
         timeout = 60.0 if remaining is None else max(0.05, remaining - _MARGIN)
-        reply = await self._client.ask(leader, request.method, request.request, timeout, callers.current.get().uri)
+        reply = await self._client.ask(
+            leader, request.method, request.request, timeout, caller_identity.current.get().uri
+        )
         return mds_pb2.RelayReply(reply=reply)
 
     async def close(self) -> None:

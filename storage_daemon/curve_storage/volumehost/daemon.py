@@ -16,12 +16,12 @@ from curve_storage.proto import volumehost_pb2_grpc
 from curve_storage.rpc.server import listen, make_server
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
+from curve_storage.volumehost.active_lock import Office
 from curve_storage.volumehost.config import VolumeHostConfig
-from curve_storage.volumehost.data_process import DataProcess
 from curve_storage.volumehost.host import VolumeHost
-from curve_storage.volumehost.office import Office
+from curve_storage.volumehost.metrics import VolumeCollector
 from curve_storage.volumehost.service import VolumeHostService
-from curve_storage.volumehost.volume_metrics import VolumeCollector
+from curve_storage.volumehost.supervisor.process_handle import DataProcess
 
 _GRACE = 5.0
 _LOOK = 0.25

@@ -13,20 +13,20 @@ from typing import Any, get_args
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
-from curve_storage.client.files.aside import Aside
-from curve_storage.client.files.cache import Limits
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
-from curve_storage.filemount.kernel_cache import Timeouts
-from curve_storage.filemount.mount import LostMount, Mount
-from curve_storage.filemount.passthrough import Policy
-from curve_storage.filemount.requests import FileRequests
+from curve_storage.fs.client.cache.disk_cache import Limits
+from curve_storage.fs.client.kept_writes import Aside
+from curve_storage.fs.mount.fuse_ops import FileRequests
+from curve_storage.fs.mount.kernel_cache import Timeouts
+from curve_storage.fs.mount.mount import LostMount, Mount
+from curve_storage.fs.mount.passthrough import Policy
 from curve_storage.fuse.handshake import SessionFacts
 from curve_storage.proto import filesystems_pb2
 from curve_storage.telemetry import logs
-from curve_storage.volumehost import serving
-from curve_storage.volumehost.control_server import Reply
-from curve_storage.volumehost.mount_state import FINISHED
-from curve_storage.volumehost.serving import Serving
+from curve_storage.volumehost.fs.mount_state import FINISHED
+from curve_storage.volumehost.ipc.server import Reply
+from curve_storage.volumehost.worker import lifecycle
+from curve_storage.volumehost.worker.lifecycle import Serving
 
 _SLABS = 8
 _log = logs.get("filesystem")
@@ -142,7 +142,7 @@ class FilesystemProcess(Serving):
 
 
 def main() -> None:
-    parser = serving.parser("curve-fs", "Serves one mount of a file system.")
+    parser = lifecycle.parser("curve-fs", "Serves one mount of a file system.")
     parser.add_argument("--filesystem", required=True, help="its name")
     parser.add_argument("--mount", type=int, required=True, help="id of the mount")
     parser.add_argument("--path", required=True, help="where it is mounted")
@@ -157,8 +157,8 @@ def main() -> None:
     parser.add_argument("--entry-timeout", type=float, default=1.0, help="seconds for which names are cached")
     parser.add_argument("--attribute-timeout", type=float, default=1.0, help="seconds for which attributes are cached")
     parser.add_argument("--passthrough", choices=get_args(Policy), default="never", help="for which cached files")
-    arguments = parser.parse_args(serving.command_line(lambda: None))
-    serving.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))
+    arguments = parser.parse_args(lifecycle.command_line(lambda: None))
+    lifecycle.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))
 
 
 if __name__ == "__main__":

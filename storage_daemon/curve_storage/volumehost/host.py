@@ -20,18 +20,19 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.proto import mds_pb2
-from curve_storage.rpc.leader import MdsClient
+from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
-from curve_storage.volumehost import leftovers, machine
-from curve_storage.volumehost.attachment import Attachment, Node
+from curve_storage.volumehost import machine_id
+from curve_storage.volumehost.block import orphans
+from curve_storage.volumehost.block.attachment import Attachment, Node
 from curve_storage.volumehost.config import VolumeHostConfig
-from curve_storage.volumehost.data_process import DataProcess
-from curve_storage.volumehost.file_mount import FileMount
-from curve_storage.volumehost.file_mounts import FileMounts
-from curve_storage.volumehost.packet_client import KeeperClient
-from curve_storage.volumehost.served import Served, Upgraded
-from curve_storage.volumehost.spare import Spare
+from curve_storage.volumehost.fs.mount import FileMount
+from curve_storage.volumehost.fs.registry import FileMounts
+from curve_storage.volumehost.ipc.client import KeeperClient
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
+from curve_storage.volumehost.supervisor.process_handle import DataProcess
+from curve_storage.volumehost.supervisor.supervised import Served, Upgraded
+from curve_storage.volumehost.supervisor.warm_spare import Spare
 
 _log = logs.get("host")
 _KEEPER_EVERY = 2.0
@@ -51,7 +52,7 @@ class VolumeHost:
         self.keeper_problem: str | None = "the keeper was not asked yet"
         keeper = KeeperClient(config.keeper)
         self._node = Node(
-            config, StateStore(config.volumes), keeper, clock, Spare(config.root), machine.identity(config.root)
+            config, StateStore(config.volumes), keeper, clock, Spare(config.root), machine_id.identity(config.root)
         )
         self.mounts = FileMounts(config, keeper, clock, self._client)
         self._node.spare.others_load = self.mounts.spare.others_load = self._loading
@@ -85,7 +86,7 @@ class VolumeHost:
             if isinstance(result, BaseException):
                 self.problems.append(f"volume {attachment.volume_id}: {result}")
                 _log.error("a volume cannot be resumed", volume=attachment.volume_id, reason=repr(result))
-        self.problems += await leftovers.clean(self._node, set(self.attachments) | unreadable)
+        self.problems += await orphans.clean(self._node, set(self.attachments) | unreadable)
         self.problems += await self.mounts.start()
         self._node.spare.start()
         self._keeper_check = asyncio.get_running_loop().create_task(self._watch_keeper())

@@ -29,7 +29,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from curve_storage.volumehost import packet
+from curve_storage.volumehost.ipc import packet
 
 _MAX_CLIENTS = 256
 

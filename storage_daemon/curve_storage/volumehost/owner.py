@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Final
 
 from curve_storage.errors import InUse
-from curve_storage.replica.atomic_file import write_atomic
+from curve_storage.system.atomic_file import write_atomic
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.config import VolumeHostConfig
 

@@ -16,12 +16,12 @@ from structlog.contextvars import bind_contextvars
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
-from curve_storage.client.files.aside import Aside
 from curve_storage.errors import CurveError, FailedPrecondition, NewerVersion, NotFound
-from curve_storage.filemount.mount import Mount
+from curve_storage.fs.client.kept_writes import Aside
+from curve_storage.fs.mount.mount import Mount
 from curve_storage.proto import filesystems_pb2
 from curve_storage.telemetry import logs
-from curve_storage.volumehost.resilience import name_process
+from curve_storage.volumehost.worker.memory_protection import name_process
 
 _RETRY = 0.5
 _log = logs.get("salvage")

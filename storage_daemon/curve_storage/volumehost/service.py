@@ -9,12 +9,12 @@ from curve_storage import __version__
 from curve_storage.errors import CurveError, InvalidArgument, Unavailable
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.proto import volumehost_pb2_grpc
-from curve_storage.volumehost.attachment import Attachment
-from curve_storage.volumehost.file_mount import FileMount
+from curve_storage.volumehost.block.attachment import Attachment
+from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.host import VolumeHost, kernel_resends
 from curve_storage.volumehost.probe import probe
-from curve_storage.volumehost.served import Condition, Upgraded
 from curve_storage.volumehost.state import Backend
+from curve_storage.volumehost.supervisor.supervised import Condition, Upgraded
 
 _STATFS = 5.0
 _BACKENDS = {pb.BACKEND_LOOP: Backend.LOOP, pb.BACKEND_NBD: Backend.NBD}

@@ -14,8 +14,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from curve_storage import twin_file
 from curve_storage.errors import Corruption, NewerVersion
+from curve_storage.system import mirrored_file
 from curve_storage.telemetry import logs
 
 _VERSION = 2
@@ -100,14 +100,14 @@ class StateStore:
     def save(self, state: VolumeState) -> None:
         folder = self.folder(state.volume_id)
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        twin_file.save(folder / "state.json", state.body(), write_whole)
+        mirrored_file.save(folder / "state.json", state.body(), write_whole)
 
     def load(self, volume_id: int) -> VolumeState | None:
         """None when there is none; a damaged file is written anew from its copy. Raises Corruption naming the file
         when both are damaged, NewerVersion."""
         path = self.folder(volume_id) / "state.json"
         try:
-            body, repaired = twin_file.load(path, write_whole)
+            body, repaired = mirrored_file.load(path, write_whole)
             for sentence in repaired:
                 _log.warning("volume state repaired", volume=volume_id, what=sentence)
             state = VolumeState.from_body(body)
@@ -138,7 +138,7 @@ class StateStore:
         folder = self.folder(volume_id)
         if not folder.is_dir():
             return
-        twin_file.copy_of(folder / "state.json").unlink(missing_ok=True)
+        mirrored_file.copy_of(folder / "state.json").unlink(missing_ok=True)
         (folder / "state.json").unlink(missing_ok=True)
         for entry in folder.iterdir():
             if entry.is_dir():

@@ -6,16 +6,16 @@ import argparse
 from pathlib import Path
 from typing import Any
 
-from curve_storage.attach.device import BlockDevice, FencedDevice
-from curve_storage.attach.file_device import FileDevice
-from curve_storage.attach.nbd_server import NbdServer
-from curve_storage.attach.volume_file import FILE_INODE, VolumeFile
+from curve_storage.block.attach.device import BlockDevice, FencedDevice
+from curve_storage.block.attach.file_device import FileDevice
+from curve_storage.block.attach.nbd_server import NbdServer
+from curve_storage.block.attach.volume_file import FILE_INODE, VolumeFile
 from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound
 from curve_storage.telemetry import logs
-from curve_storage.volumehost import serving
-from curve_storage.volumehost.control_server import Reply
-from curve_storage.volumehost.resilience import protect
-from curve_storage.volumehost.serving import DRAIN, Serving, Stage
+from curve_storage.volumehost.ipc.server import Reply
+from curve_storage.volumehost.worker import lifecycle
+from curve_storage.volumehost.worker.lifecycle import DRAIN, Serving, Stage
+from curve_storage.volumehost.worker.memory_protection import protect
 
 _log = logs.get("volume")
 
@@ -40,9 +40,9 @@ class VolumeProcess(Serving):
         arguments = self._arguments
         if arguments.device_file is not None:
             return FileDevice(arguments.device_file, read_only=arguments.read_only, delay=arguments.device_delay)
+        from curve_storage.block.client.volume import BlockVolume
         from curve_storage.client.cluster import Cluster
         from curve_storage.client.config import load_client_config
-        from curve_storage.client.volume import BlockVolume
 
         while True:
             try:
@@ -130,7 +130,7 @@ class VolumeProcess(Serving):
         device, nbd = self._device, self._nbd
         return {
             **super()._report(),
-            **serving.load_of(self._session or nbd),
+            **lifecycle.load_of(self._session or nbd),
             "size": device.size if device is not None else self._arguments.size,
             "stalled": device.stalled() if device is not None else self._waiting,
             "fenced": isinstance(device, FencedDevice),
@@ -140,7 +140,7 @@ class VolumeProcess(Serving):
 
 
 def parse_arguments(argv: list[str]) -> argparse.Namespace:
-    parser = serving.parser("curve-volume", "Serves one volume of this node.")
+    parser = lifecycle.parser("curve-volume", "Serves one volume of this node.")
     parser.add_argument("--volume-id", type=int, default=0)
     parser.add_argument("--path", default="", help="in the namespace of the MDS; used when there is no --volume-id")
     parser.add_argument("--epoch", type=int, default=0, help="attach epoch; 0: the present one")
@@ -163,13 +163,12 @@ def parse_arguments(argv: list[str]) -> argparse.Namespace:
 
 
 def _load() -> None:
-    import curve_storage.client.config
-    import curve_storage.client.volume  # noqa: F401
+    pass
 
 
 def main() -> None:
-    arguments = parse_arguments(serving.command_line(_load))
-    serving.serve(arguments, "volume", f"curve-vol-{arguments.volume_id}", lambda: VolumeProcess(arguments))
+    arguments = parse_arguments(lifecycle.command_line(_load))
+    lifecycle.serve(arguments, "volume", f"curve-vol-{arguments.volume_id}", lambda: VolumeProcess(arguments))
 
 
 if __name__ == "__main__":

@@ -17,9 +17,9 @@ from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
+from curve_storage.wire.connection import FrameConnection
 from curve_storage.wire.frame import ONEWAY, Buffer
 from curve_storage.wire.messages import MessageType
-from curve_storage.wire.receiver import FrameConnection
 from curve_storage.wire.status import decode_error
 from curve_storage.wire.tls import SERVER_NAME, TlsContexts
 

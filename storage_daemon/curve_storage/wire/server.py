@@ -33,10 +33,10 @@ from curve_storage.errors import (
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 from curve_storage.wire import metrics
+from curve_storage.wire.connection import FrameConnection, _printable
 from curve_storage.wire.frame import KNOWN_LIMITS, ONEWAY, REPLY, Buffer, limits
-from curve_storage.wire.hello import Hello
+from curve_storage.wire.handshake import Hello
 from curve_storage.wire.messages import ONE_WAY, MessageType
-from curve_storage.wire.receiver import FrameConnection, _printable
 from curve_storage.wire.status import encode_error, status_of
 from curve_storage.wire.tls import TlsContexts
 from curve_storage.wire.token import CLUSTER_SCOPE, Identity, TokenVerifier

@@ -14,20 +14,9 @@ import pytest
 import yaml
 
 from curve_storage import errors
-from curve_storage.cli.playground import Playground, PlaygroundOptions, node, state
-from curve_storage.cli.playground.layout import Layout, choose_ports, needed_ports
-from curve_storage.cli.playground.processes import (
-    MARK,
-    Identity,
-    alive,
-    end,
-    identity,
-    kill,
-    marked,
-    send,
-    spawn,
-    usage,
-)
+from curve_storage.playground import Playground, PlaygroundOptions, cleanup, state
+from curve_storage.playground.layout import Layout, choose_ports, needed_ports
+from curve_storage.playground.processes import MARK, Identity, alive, end, identity, kill, marked, send, spawn, usage
 from curve_storage.units import GiB
 
 
@@ -120,7 +109,7 @@ def test_ports_stay_and_are_distinct() -> None:
 
 
 def test_configurations_are_what_the_daemons_accept(tmp_path: Path) -> None:
-    from curve_storage.chunkserver.config import ChunkServerConfig
+    from curve_storage.block.chunkserver.config import ChunkServerConfig
     from curve_storage.client.config import ClientConfig
     from curve_storage.config import load
     from curve_storage.mds.config import MdsConfig
@@ -171,8 +160,8 @@ async def test_down_ends_what_was_never_noted(tmp_path: Path) -> None:
 
 
 def test_nothing_of_others_is_found_on_this_machine(tmp_path: Path) -> None:
-    assert node.loops_under(tmp_path) == [] and node.fuse_mounts(tmp_path) == []
-    assert node.clean(tmp_path) == [] and node.unmount_filesystems(tmp_path) == []
+    assert cleanup.loops_under(tmp_path) == [] and cleanup.fuse_mounts(tmp_path) == []
+    assert cleanup.clean(tmp_path) == [] and cleanup.unmount_filesystems(tmp_path) == []
 
 
 def test_zombies_do_not_count_as_alive() -> None:

@@ -12,9 +12,9 @@ import pytest
 import yaml
 
 from curve_storage import errors
-from curve_storage.cli.playground import Place, Playground, state
-from curve_storage.cli.playground.layout import Layout, choose_ports
-from curve_storage.cli.playground.processes import alive, command_line, end, holds_open, spawn
+from curve_storage.playground import Place, Playground, state
+from curve_storage.playground.layout import Layout, choose_ports
+from curve_storage.playground.processes import alive, command_line, end, holds_open, spawn
 from curve_storage.units import GiB
 
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from engine_lab import GROUP, Lab, Machine, Member
-from raft_lab import Lab as RaftLab
-from raft_lab import commands
-
 from curve_storage.consensus.api import Role
-from curve_storage.consensus.raft_messages import HEARTBEAT, Message
+from curve_storage.consensus.raft.messages import HEARTBEAT, Message
+from tests.unit.consensus.engine_harness import GROUP, Lab, Machine, Member
+from tests.unit.consensus.raft_harness import Lab as RaftLab
+from tests.unit.consensus.raft_harness import commands
 
 OTHER = GROUP + 1
 

@@ -7,10 +7,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from log_lab import MEMBERS, opened, put
-
 from curve_storage.clock import ManualClock
-from curve_storage.consensus.snapshot_send import SnapshotSender
+from curve_storage.consensus.host.snapshot_sender import SnapshotSender
+from tests.unit.consensus.log_harness import MEMBERS, opened, put
 
 
 async def test_a_long_transfer_leaves_time_to_catch_up() -> None:

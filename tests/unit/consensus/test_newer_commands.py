@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from engine_lab import NEW, Lab
-from log_lab import MEMBERS, commit, opened
 
 from curve_storage.consensus.api import Role
 from curve_storage.consensus.entry import Entry, HardState
 from curve_storage.errors import NewerVersion, NotLeader
+from tests.unit.consensus.engine_harness import NEW, Lab
+from tests.unit.consensus.log_harness import MEMBERS, commit, opened
 
 
 def test_unknown_command_stops_followers_that_keep_log_and_vote(tmp_path: Path) -> None:

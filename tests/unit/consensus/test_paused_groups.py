@@ -6,9 +6,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from engine_lab import GROUP, Lab
-
-from curve_storage.consensus.pause import pause
+from curve_storage.consensus.host.pause import pause
+from tests.unit.consensus.engine_harness import GROUP, Lab
 
 
 def test_a_paused_replica_keeps_the_log_and_applies_it_afterwards(tmp_path: Path) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import random
 
 import pytest
-from raft_lab import CONFIG, Lab, Storage, commands, entry
 
 from curve_storage.consensus.api import Membership, Role
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.raft import Raft
-from curve_storage.consensus.raft_messages import APPEND, PREVOTE, VOTE, Message, Restored
-from curve_storage.consensus.raft_progress import REPLICATE, Progress
+from curve_storage.consensus.raft.core import Raft
+from curve_storage.consensus.raft.messages import APPEND, PREVOTE, VOTE, Message, Restored
+from curve_storage.consensus.raft.progress import REPLICATE, Progress
 from curve_storage.errors import FailedPrecondition
+from tests.unit.consensus.raft_harness import CONFIG, Lab, Storage, commands, entry
 
 # 7. Membership.
 

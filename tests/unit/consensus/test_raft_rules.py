@@ -6,13 +6,12 @@ import random
 from dataclasses import replace
 
 import pytest
-from raft_lab import CONFIG, Lab, Member, commands, entry
 
 from curve_storage.consensus.api import Membership, Role
 from curve_storage.consensus.config import RaftConfig, timing
 from curve_storage.consensus.entry import NOOP
-from curve_storage.consensus.raft import Raft
-from curve_storage.consensus.raft_messages import (
+from curve_storage.consensus.raft.core import Raft
+from curve_storage.consensus.raft.messages import (
     APPEND,
     APPEND_REPLY,
     HEARTBEAT,
@@ -24,6 +23,7 @@ from curve_storage.consensus.raft_messages import (
     Restored,
 )
 from curve_storage.errors import NotLeader
+from tests.unit.consensus.raft_harness import CONFIG, Lab, Member, commands, entry
 
 LEASE = CONFIG.lease * (1 - CONFIG.drift)
 

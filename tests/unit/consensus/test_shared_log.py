@@ -7,16 +7,16 @@ import os
 from pathlib import Path
 
 import pytest
-from log_lab import MEMBERS, SMALL, commit, headers, opened, put
 
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.disk import RealDisk
 from curve_storage.consensus.entry import COMMAND, CONFIG, Entry, HardState, pack_membership
-from curve_storage.consensus.incarnation import next_incarnation
-from curve_storage.consensus.log import SharedLog
-from curve_storage.consensus.log_record import HEADER_SIZE, MAX_CHAIN, SEGMENT, pack_header
+from curve_storage.consensus.host.incarnation import next_incarnation
+from curve_storage.consensus.wal.disk import RealDisk
+from curve_storage.consensus.wal.record import HEADER_SIZE, MAX_CHAIN, SEGMENT, pack_header
+from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import AlreadyExists, Corruption, DiskFailed
+from tests.unit.consensus.log_harness import MEMBERS, SMALL, commit, headers, opened, put
 
 
 def test_everything_is_there_after_a_restart(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
-from documents import ROOT
 
-from curve_storage.rpc.callers import ADMINISTRATOR, SERVER, Caller, Role, identify
+from curve_storage.rpc.caller_identity import ADMINISTRATOR, SERVER, Caller, Role, identify
+from tests.unit.docs.documents import ROOT
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")

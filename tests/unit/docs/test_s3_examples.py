@@ -3,10 +3,10 @@
 import jsonschema
 import pytest
 import yaml
-from documents import ROOT
 
-from curve_operator.filesystem.settings import read
+from curve_operator.controllers.filesystem.settings import read
 from curve_storage.objectstore.s3_options import validate
+from tests.unit.docs.documents import ROOT
 
 
 @pytest.mark.parametrize(("name", "option"), [("private-ca", "ca_bundle"), ("workload-identity", "kms_key_id")])

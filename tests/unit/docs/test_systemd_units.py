@@ -13,14 +13,14 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from documents import ROOT
 from pydantic import BaseModel
 
-from curve_storage.chunkserver.config import ChunkServerConfig
+from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.client.config import ClientConfig
 from curve_storage.config import load
 from curve_storage.mds.config import MdsConfig
 from curve_storage.volumehost.config import VolumeHostConfig
+from tests.unit.docs.documents import ROOT
 
 FOLDER = ROOT / "docs" / "systemd"
 UNITS = sorted(FOLDER.glob("*.service"))
@@ -113,7 +113,7 @@ def test_mounts_are_the_machines(name: str) -> None:
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
 def test_daemons_are_always_restarted_but_not_for_a_wrong_configuration(path: Path) -> None:
     from curve_storage.mds.main import EXIT_CONFIG as mds
-    from curve_storage.replica.program import EXIT_CONFIG as chunkserver
+    from curve_storage.replica_server.entrypoint import EXIT_CONFIG as chunkserver
 
     service = unit(path)["Service"]
     assert service["Restart"] == "always" and unit(path)["Unit"]["StartLimitIntervalSec"] == "0"

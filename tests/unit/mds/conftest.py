@@ -18,12 +18,12 @@ from curve_storage.errors import NotLeader, Unavailable
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds import health
 from curve_storage.mds.config import MdsConfig
-from curve_storage.mds.heartbeat import Answer, Order, OrderKind
-from curve_storage.mds.lineage import Mark
-from curve_storage.mds.monitor import Beat, Replica
-from curve_storage.mds.store import MemoryStore
-from curve_storage.mds.term import Term
-from curve_storage.mds.topology import Registration
+from curve_storage.mds.leader_term import Term
+from curve_storage.mds.state.store import MemoryStore
+from curve_storage.mds.topology.heartbeat import Answer, Order, OrderKind
+from curve_storage.mds.topology.metadata_version import Mark
+from curve_storage.mds.topology.registry import Registration
+from curve_storage.mds.view.reports import Beat, Replica
 from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
 from curve_storage.wire.messages import MessageType, split_group
 

@@ -10,11 +10,11 @@ import pytest
 from curve_storage.errors import FailedPrecondition, NewerVersion, Unavailable
 from curve_storage.feature_level import LEVEL, Feature, FeatureLevel
 from curve_storage.mds import health
-from curve_storage.mds.levels import Levels
-from curve_storage.mds.monitor import Beat
-from curve_storage.mds.picture import Groups
-from curve_storage.mds.records import LevelRecord
-from curve_storage.mds.topology import Registration
+from curve_storage.mds.feature_level import Levels
+from curve_storage.mds.state.records import LevelRecord
+from curve_storage.mds.topology.registry import Registration
+from curve_storage.mds.view.builder import Groups
+from curve_storage.mds.view.reports import Beat
 
 DAY = 86400.0
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import crc32c
 import msgspec
 import pytest
-from releases.kept import package
 
 from curve_storage.errors import Corruption, NewerVersion
-from curve_storage.mds import records
-from curve_storage.mds.records import ChunkServerRecord, Entry, LevelRecord, decode, encode
-from curve_storage.mds.state import ClusterState
-from curve_storage.mds.store import MemoryStore
+from curve_storage.mds.state import records
+from curve_storage.mds.state.records import ChunkServerRecord, Entry, LevelRecord, decode, encode
+from curve_storage.mds.state.store import MemoryStore
+from curve_storage.mds.state.tables import ClusterState
+from tests.releases.kept import package
 
 ENTRY = Entry(id=16, parent=1, name="v", size=1 << 30)
 

@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from curve_storage.errors import FailedPrecondition, InUse, NotFound
-from curve_storage.mds.pool_deletion import delete_pool
-from curve_storage.mds.records import LevelRecord, Segment, pack_ids
 from curve_storage.mds.restore.pools import unrecorded
+from curve_storage.mds.state.records import LevelRecord, Segment, pack_ids
+from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.units import GiB
 
 

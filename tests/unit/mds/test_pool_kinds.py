@@ -9,9 +9,10 @@ import pytest
 
 from curve_storage.errors import AlreadyExists, FailedPrecondition
 from curve_storage.feature_level import LEVEL
-from curve_storage.mds import messages, records
-from curve_storage.mds.records import BLOCK, LevelRecord
-from curve_storage.mds.topology import Registration
+from curve_storage.mds.api import convert
+from curve_storage.mds.state import records
+from curve_storage.mds.state.records import BLOCK, LevelRecord
+from curve_storage.mds.topology.registry import Registration
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB
 
@@ -57,7 +58,7 @@ async def test_each_kind_keeps_to_its_own_disks(cluster: Any) -> None:
     await topology.create_pool("files", copysets=4, kind=META)
     with pytest.raises(FailedPrecondition, match="no pool"):
         core.left("default")
-    assert messages.poolsets(core) == []
+    assert convert.poolsets(core) == []
     await topology.create_pool("default", copysets=6)
     with pytest.raises(AlreadyExists, match="kind"):
         await topology.create_pool("files", copysets=4)
@@ -66,7 +67,7 @@ async def test_each_kind_keeps_to_its_own_disks(cluster: Any) -> None:
     assert set(core.members_of_pool(pools["default"])) <= blocks
     assert set(core.members_of_pool(pools["files"])) <= metas
     assert core.left("default") == core.pool_capacity(pools["default"]) < 400 * GiB
-    assert [pool.kind for pool in messages.pools(core)] == [META, BLOCK]
+    assert [pool.kind for pool in convert.pools(core)] == [META, BLOCK]
 
     # One disk of each kind is lost for good: its replicas go to others of that kind, however empty the rest is.
     for kind in (BLOCK, META):

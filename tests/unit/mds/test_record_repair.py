@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from curve_storage.errors import Corruption, NoSpace, NotLeader
-from curve_storage.mds.records import Entry, encode
-from curve_storage.mds.state import ClusterState
-from curve_storage.mds.store import Copy, MemoryStore
+from curve_storage.mds.state.records import Entry, encode
+from curve_storage.mds.state.store import Copy, MemoryStore
+from curve_storage.mds.state.tables import ClusterState
 from curve_storage.telemetry import metrics
 
 OLD = Entry(id=16, parent=1, name="a", size=1 << 30, epoch=1)

@@ -21,22 +21,16 @@ from curve_storage.errors import (
     PermissionDenied,
     Unavailable,
 )
-from curve_storage.mds import chunk_ids, messages
-from curve_storage.mds.attachment import Opened
-from curve_storage.mds.picture import PENDING
-from curve_storage.mds.records import (
-    DELETING,
-    FilesystemRecord,
-    MountRecord,
-    RestoreRecord,
-    Segment,
-    pack_ids,
-)
-from curve_storage.mds.restore import claims, filesystems, loading
-from curve_storage.mds.restore.survey import Survey
-from curve_storage.mds.state import Tables
-from curve_storage.mds.store import MemoryStore
-from curve_storage.mds.topology import Registration
+from curve_storage.mds.api import convert
+from curve_storage.mds.restore import filesystems, load_backup, writer_claims
+from curve_storage.mds.restore.inventory import Survey
+from curve_storage.mds.state.records import DELETING, FilesystemRecord, MountRecord, RestoreRecord, Segment, pack_ids
+from curve_storage.mds.state.store import MemoryStore
+from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.topology.registry import Registration
+from curve_storage.mds.view.builder import PENDING
+from curve_storage.mds.volumes import chunk_ids
+from curve_storage.mds.volumes.attachment import Opened
 from curve_storage.proto import filesystems_pb2, mds_pb2
 from curve_storage.units import GiB
 from curve_storage.wire.inventory import DELETED, HeldPartition, Inventory, VolumeWriter
@@ -104,11 +98,11 @@ class Scene:
             )
             for s in segments
         ]
-        volume = messages.volume(self.term.core, self.term.sessions, entry)
+        volume = convert.volume(self.term.core, self.term.sessions, entry)
         return mds_pb2.ClaimVolumeRequest(volume=volume, session=opened.session.id, token=opened.token, segments=told)
 
     async def say(self, request: mds_pb2.ClaimVolumeRequest) -> None:
-        await self.term.recovery.claim(claims.proven(self.term.core, self.term.sessions, request), 0)
+        await self.term.recovery.claim(writer_claims.proven(self.term.core, self.term.sessions, request), 0)
 
     async def interrupt(self, work: Awaitable[None], after: int) -> None:
         """Another MDS leads after so many commits."""
@@ -129,7 +123,9 @@ class Scene:
         await cluster.beats(2)
         cluster.pairs.clear()
         await cluster.lead()
-        await loading.load(self.term.core, loading.check(backup), backup, RestoreRecord(id=1, skip_unreachable=skip))
+        await load_backup.load(
+            self.term.core, load_backup.check(backup), backup, RestoreRecord(id=1, skip_unreachable=skip)
+        )
         await cluster.lead()
         for disk in cluster.disks:
             if disk.up:
@@ -343,11 +339,13 @@ async def test_half_a_backup_is_never_served(scene: Scene, commits: int) -> None
     for number in range(101):
         await scene.term.namespace.delete(f"/d{number}", 0, force=False)
     await scene.term.namespace.create_directory("/d0")
-    await scene.interrupt(loading.load(scene.term.core, loading.check(backup), backup, RestoreRecord(id=1)), commits)
+    await scene.interrupt(
+        load_backup.load(scene.term.core, load_backup.check(backup), backup, RestoreRecord(id=1)), commits
+    )
     assert cluster.words() == ("unavailable", ["metadata_restoring"])
     with pytest.raises(Unavailable, match="interrupted"):
         await scene.term.lineage.confirmed(0)
-    await loading.load(scene.term.core, loading.check(backup), backup, RestoreRecord(id=2))
+    await load_backup.load(scene.term.core, load_backup.check(backup), backup, RestoreRecord(id=2))
     await cluster.lead()
     assert len(scene.term.core.tables.entries) == 101
 
@@ -356,13 +354,13 @@ async def test_what_is_refused(scene: Scene) -> None:
     cluster = scene.cluster
     await cluster.beats(2)
     backup = dict(cluster.pairs)
-    mine = loading.check(backup).cluster_id
+    mine = load_backup.check(backup).cluster_id
     with pytest.raises(Corruption, match="state/pool"):
-        loading.check({key: value[:-1] if "/pool/" in key else value for key, value in backup.items()})
+        load_backup.check({key: value[:-1] if "/pool/" in key else value for key, value in backup.items()})
     with pytest.raises(FailedPrecondition, match="--force"):
-        loading.admit(scene.term.core, mine, {mine}, force=False)
+        load_backup.admit(scene.term.core, mine, {mine}, force=False)
     with pytest.raises(FailedPrecondition, match="is of cluster another"):
-        loading.admit(scene.term.core, "another", {mine}, force=True)
+        load_backup.admit(scene.term.core, "another", {mine}, force=True)
 
     cluster.pairs.clear()
     await cluster.lead()
@@ -373,8 +371,8 @@ async def test_what_is_refused(scene: Scene) -> None:
         await scene.term.topology.register(Registration("blank", "", "10.0.0.9:8200", "server-9", "zone-9"))
     disks = await scene.term.lineage.clusters_of_disks()
     with pytest.raises(FailedPrecondition, match="is of cluster another"):
-        loading.admit(scene.term.core, "another", disks, force=True)
-    loading.admit(scene.term.core, mine, disks, force=False)
+        load_backup.admit(scene.term.core, "another", disks, force=True)
+    load_backup.admit(scene.term.core, mine, disks, force=False)
 
 
 def test_file_systems_and_mounts_follow_the_metaservers() -> None:

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import copy
 import json
-import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from curve_operator import keyring, manifests, names, tls
-from curve_operator.actions import (
+from curve_operator import names
+from curve_operator.api.cluster_status import ClusterStatus
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.plan import make_plan
+from curve_operator.controllers.cluster.secrets import authority_data
+from curve_operator.controllers.cluster.status import make_status
+from curve_operator.kube.secrets import encode
+from curve_operator.model.actions import (
     Apply,
     ConfirmDeletion,
     CreatePool,
@@ -28,12 +32,7 @@ from curve_operator.actions import (
     StoreAuthority,
     StoreKeyring,
 )
-from curve_operator.cluster.plan import make_plan
-from curve_operator.cluster.report import make_status
-from curve_operator.cluster.security import authority_data, encode
-from curve_operator.interpret import interpret
-from curve_operator.models.status import ClusterStatus
-from curve_operator.observed import (
+from curve_operator.model.observed import (
     NO_MDS,
     ChunkserverView,
     FilesystemView,
@@ -43,10 +42,11 @@ from curve_operator.observed import (
     StoreView,
     ready_since,
 )
-from curve_operator.placement import Node
-from curve_operator.settings import Settings
-
-sys.path.insert(0, str(Path(__file__).parent))
+from curve_operator.model.placement import Node
+from curve_operator.model.settings import Settings
+from curve_operator.pki import authority as tls
+from curve_operator.pki import keyring
+from curve_operator.planning import manifests
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 IMAGE = "curve:test"

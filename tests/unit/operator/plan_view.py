@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from curve_operator.actions import Apply, Plan
+from curve_operator.model.actions import Apply, Plan
 
 
 def applied(plan: Plan, kind: str = "StatefulSet") -> list[str]:

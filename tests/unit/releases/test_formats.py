@@ -7,18 +7,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from releases.kept import package
 
-from curve_storage.chunkserver import chunk_file, copyset_meta
-from curve_storage.chunkserver.copyset_meta import CopysetMeta
-from curve_storage.chunkserver.deferred import Change
-from curve_storage.consensus import codec, log, raft_messages
+from curve_storage.block.chunkserver.copyset import checkpoint
+from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
+from curve_storage.block.chunkserver.copyset.deferred_writes import Change
+from curve_storage.block.chunkserver.disk import chunk_file
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.disk import RealDisk
 from curve_storage.consensus.entry import CONFIG, Entry, HardState, pack_membership
-from curve_storage.replica import identity
-from curve_storage.replica.identity import Identity
+from curve_storage.consensus.host import codec
+from curve_storage.consensus.raft import messages
+from curve_storage.consensus.wal import shared_log
+from curve_storage.consensus.wal.disk import RealDisk
+from curve_storage.replica_server.disk import identity
+from curve_storage.replica_server.disk.identity import Identity
+from tests.releases.kept import package
 
 KiB = 1024
 GROUP, OTHER = 5, 6
@@ -32,9 +35,9 @@ def old(module: str) -> Any:
 @pytest.mark.parametrize("deferred", [[], [(3, Change(5, 0, 4096, 4096, b"x" * 4096))]], ids=["plain", "deferred"])
 def test_meta_of_a_copyset(deferred: Any) -> None:
     meta = CopysetMeta(GROUP, 9, 2, chunks=[1, 2, 3], hollow=[4], since=[7], deferred=deferred)
-    read = old("chunkserver.copyset_meta").decode(copyset_meta.encode(meta), where="x")
+    read = old("chunkserver.copyset_meta").decode(checkpoint.encode(meta), where="x")
     assert (read.index, read.chunks, read.hollow, len(read.deferred)) == (9, [1, 2, 3], [4], len(deferred))
-    again = copyset_meta.decode(old("chunkserver.copyset_meta").encode(read), where="x")
+    again = checkpoint.decode(old("chunkserver.copyset_meta").encode(read), where="x")
     assert (again.index, again.chunks, len(again.deferred)) == (9, [1, 2, 3], len(deferred))
 
 
@@ -74,7 +77,7 @@ def _commit(shared: Any) -> None:
 def test_log_also_with_entries_written_once_more(tmp_path: Path) -> None:
     """One that several groups share, over several segments; entries that a group still needs are moved to its end."""
     config = LogConfig(segment_size=32 * KiB, max_size=8 * 32 * KiB)
-    shared = log.SharedLog(RealDisk(tmp_path), config)
+    shared = shared_log.SharedLog(RealDisk(tmp_path), config)
     shared.open()
     waits, busy = shared.create_group(GROUP, MEMBERS), shared.create_group(OTHER, MEMBERS)
     entries = [Entry(1, 2, 0, b"a", b"1" * 100), Entry(2, 2, CONFIG, pack_membership(MEMBERS)), Entry(3, 2, 0, b"c")]
@@ -104,14 +107,14 @@ def test_log_also_with_entries_written_once_more(tmp_path: Path) -> None:
     _commit(before)
     before.close()
 
-    again = log.SharedLog(RealDisk(tmp_path), config)
+    again = shared_log.SharedLog(RealDisk(tmp_path), config)
     again.open()
     assert not again.damage and not again.groups[GROUP].corrupt
     assert again.groups[GROUP].read(4, 4, 1 << 20)[0].header == b"of the release before"
 
 
 def test_messages_of_raft() -> None:
-    message = raft_messages.Message(raft_messages.APPEND, GROUP, 1, 2, 3, index=4, entries=[Entry(5, 3, 0, b"h", b"p")])
+    message = messages.Message(messages.APPEND, GROUP, 1, 2, 3, index=4, entries=[Entry(5, 3, 0, b"h", b"p")])
     head = codec.BatchHead(1, 2, 9, 17)
     ((meta, payload),) = codec.encode(head, [message], 1 << 20)
     assert tuple(old("consensus.codec").decode_head(meta)) == tuple(head)

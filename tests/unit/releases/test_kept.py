@@ -7,16 +7,16 @@ import subprocess
 import sys
 
 import pytest
-from releases.kept import package, releases, source
 
 from curve_storage import errors
 from curve_storage.proto import mds_pb2
+from tests.releases.kept import package, releases, source
 
 
 @pytest.mark.parametrize("release", releases())
 def test_process_of_an_earlier_release_runs_its_own_code(release: str) -> None:
     found = subprocess.run(
-        [sys.executable, "-c", "import curve_storage.chunkserver.daemon as daemon; print(daemon.__file__)"],
+        [sys.executable, "-c", "import curve_storage.mds.daemon as daemon; print(daemon.__file__)"],
         env=os.environ | {"PYTHONPATH": str(source(release))}, capture_output=True, text=True, check=True,
     )  # fmt: skip
     assert found.stdout.startswith(str(source(release)))

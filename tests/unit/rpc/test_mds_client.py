@@ -12,7 +12,6 @@ from typing import Any
 
 import grpc
 import pytest
-from certificates import Authority
 from grpc import aio
 from prometheus_client import generate_latest
 
@@ -31,9 +30,10 @@ from curve_storage.errors import (
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.rpc.channel import tcp_channel, unix_channel
 from curve_storage.rpc.errors import from_rpc_error
-from curve_storage.rpc.leader import MdsClient
+from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.server import REQUEST_ID_KEY, listen, make_server
 from curve_storage.telemetry import logs, metrics
+from tests.support.certificates import Authority
 
 
 class FakeMds(mds_pb2_grpc.NamespaceServicer):

@@ -6,14 +6,14 @@ import asyncio
 from typing import Any
 
 import pytest
-from ports import free_ports
 
 from curve_storage.errors import InUse, InvalidArgument, NotLeader
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
-from curve_storage.rpc import leader as leader_module
-from curve_storage.rpc.leader import MdsClient
+from curve_storage.rpc import mds_client as leader_module
+from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.relay import RelayService
 from curve_storage.rpc.server import listen, make_server
+from tests.support.ports import free_ports
 
 
 class Mds(mds_pb2_grpc.NamespaceServicer):

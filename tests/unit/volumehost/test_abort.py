@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from curve_storage.attach.loop import LoopDevice
-from curve_storage.mountinfo import parse
-from curve_storage.volumehost import abort
-from curve_storage.volumehost.data_process import exiting, listener
+from curve_storage.block.attach.loop import LoopDevice
+from curve_storage.system.mountinfo import parse
+from curve_storage.volumehost import fuse_abort
 from curve_storage.volumehost.state import Backend, Phase, VolumeState
+from curve_storage.volumehost.supervisor.process_handle import exiting, listener
 
 STATE = VolumeState(7, "/a", 3, Backend.LOOP, False, Phase.ATTACHED, loop_number=1, loop_sequence=9, connection=41)
 DEVICE = LoopDevice(1, "/n/volumes/7/mount/volume", 9)
@@ -23,32 +23,32 @@ MOUNTED = parse("91 67 0:55 / /n/volumes/7/mount rw - fuse.curve curve:7 rw")[0]
 @pytest.mark.parametrize("phase", [None, *Phase])
 @pytest.mark.parametrize("kept", [False, True])
 def test_what_is_served_is_never_aborted(phase: Phase | None, kept: bool) -> None:
-    assert not abort.abandoned(phase, kept=kept, served=True)
+    assert not fuse_abort.abandoned(phase, kept=kept, served=True)
 
 
 def test_an_attached_volume_waits_for_its_successor() -> None:
-    assert not abort.abandoned(Phase.ATTACHED, kept=True, served=False)
-    assert abort.abandoned(Phase.ATTACHED, kept=False, served=False), "no successor can have the descriptor"
+    assert not fuse_abort.abandoned(Phase.ATTACHED, kept=True, served=False)
+    assert fuse_abort.abandoned(Phase.ATTACHED, kept=False, served=False), "no successor can have the descriptor"
     for phase in (None, Phase.ATTACHING, Phase.DETACHING):
-        assert abort.abandoned(phase, kept=True, served=False)
+        assert fuse_abort.abandoned(phase, kept=True, served=False)
 
 
 def test_an_attached_volume_is_not_ended_by_mistake(monkeypatch: pytest.MonkeyPatch) -> None:
     aborted: list[int] = []
-    monkeypatch.setattr(abort, "abort", aborted.append)
-    abort.end(STATE, MOUNTED, DEVICE, kept=True)
+    monkeypatch.setattr(fuse_abort, "abort", aborted.append)
+    fuse_abort.end(STATE, MOUNTED, DEVICE, kept=True)
     assert aborted == []
-    abort.end(replace(STATE, phase=Phase.DETACHING), MOUNTED, DEVICE, kept=True)
+    fuse_abort.end(replace(STATE, phase=Phase.DETACHING), MOUNTED, DEVICE, kept=True)
     assert aborted == [55]
 
 
 def test_the_connection_is_certain_or_none() -> None:
-    assert abort.connection_of(STATE, MOUNTED, DEVICE) == 55, "what is mounted now"
-    assert abort.connection_of(STATE, None, DEVICE) == 41, "kept by the loop device"
-    assert abort.connection_of(STATE, None, None) is None, "the number may be another's by now"
-    assert abort.connection_of(replace(STATE, connection=0), None, DEVICE) is None
+    assert fuse_abort.connection_of(STATE, MOUNTED, DEVICE) == 55, "what is mounted now"
+    assert fuse_abort.connection_of(STATE, None, DEVICE) == 41, "kept by the loop device"
+    assert fuse_abort.connection_of(STATE, None, None) is None, "the number may be another's by now"
+    assert fuse_abort.connection_of(replace(STATE, connection=0), None, DEVICE) is None
     other = parse("91 67 0:55 / /n/volumes/7/mount rw - fuse.sshfs somebody rw")[0]
-    assert abort.connection_of(None, other, None) is None
+    assert fuse_abort.connection_of(None, other, None) is None
 
 
 def test_a_process_whose_end_is_held_up_serves_nothing() -> None:

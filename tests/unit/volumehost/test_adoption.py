@@ -11,7 +11,7 @@ import pytest
 
 from curve_storage.clock import SystemClock
 from curve_storage.errors import DeadlineExceeded, Unavailable
-from curve_storage.volumehost.attachment import Attachment
+from curve_storage.volumehost.block.attachment import Attachment
 from curve_storage.volumehost.state import Backend, Phase
 from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
 

@@ -14,15 +14,15 @@ import pytest
 
 from curve_storage.clock import SystemClock
 from curve_storage.volumehost.config import VolumeHostConfig
-from curve_storage.volumehost.data_process import DataProcess
+from curve_storage.volumehost.fs.mount_state import MountState
 from curve_storage.volumehost.host import VolumeHost
-from curve_storage.volumehost.mount_state import MountState
+from curve_storage.volumehost.supervisor.process_handle import DataProcess
 
 PATIENCE = 0.3
 # Its second answer takes so many seconds of a processor, at the lowest priority if they are few.
 ANSWERS = """
 import asyncio, os, pathlib, sys, time
-from curve_storage.volumehost.control_server import ControlServer
+from curve_storage.volumehost.ipc.server import ControlServer
 pings, work = [], float(sys.argv[2])
 async def handle(message):
     pings.append(message)

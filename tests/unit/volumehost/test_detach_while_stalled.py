@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from curve_storage.attach import loop
+from curve_storage.block.attach import loop
 from curve_storage.errors import InUse
-from curve_storage.volumehost import attachment as module
+from curve_storage.volumehost.block import attachment as module
 
 
 async def test_a_plain_detach_ends_so_that_a_forced_one_gets_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ import struct
 from pathlib import Path
 from typing import Any
 
-from curve_storage.attach.file_device import FileDevice
+from curve_storage.block.attach.file_device import FileDevice
 from curve_storage.errors import Fenced
 from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from curve_storage.volumehost import keeper as keeper_module
-from curve_storage.volumehost import packet
+from curve_storage.volumehost.ipc import packet
 from curve_storage.volumehost.keeper import Keeper
 
 

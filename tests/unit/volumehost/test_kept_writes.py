@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from curve_storage.cli.filesystem import kept
+from curve_storage.cli.commands.filesystem import kept
 from curve_storage.errors import NotFound
-from curve_storage.volumehost import kept_writes
+from curve_storage.volumehost.fs import kept_writes
 
 
 def keep(root: Path, number: int, since: float) -> str:

@@ -14,11 +14,11 @@ import pytest
 
 from curve_storage.clock import SystemClock
 from curve_storage.errors import Unavailable
-from curve_storage.volumehost import mount_state
 from curve_storage.volumehost.config import VolumeHostConfig
-from curve_storage.volumehost.file_mounts import FileMounts
-from curve_storage.volumehost.mount_state import STATE, UNRELEASED, MountState
-from curve_storage.volumehost.packet_client import KeeperClient
+from curve_storage.volumehost.fs import mount_state
+from curve_storage.volumehost.fs.mount_state import STATE, UNRELEASED, MountState
+from curve_storage.volumehost.fs.registry import FileMounts
+from curve_storage.volumehost.ipc.client import KeeperClient
 
 LOST = MountState(1, "shared", "/no/such/place", served=True, generation=1)
 

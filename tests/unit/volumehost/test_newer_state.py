@@ -8,21 +8,21 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from releases.kept import package
 
-from curve_storage import twin_file
 from curve_storage.clock import SystemClock
 from curve_storage.errors import NewerVersion
+from curve_storage.system import mirrored_file
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.host import VolumeHost
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
+from tests.releases.kept import package
 
 STATE = VolumeState(7, "/v", 3, Backend.LOOP, False, Phase.ATTACHED, size=1 << 30, generation=2)
 
 
 def put(store: StateStore, **more: object) -> dict[Path, bytes]:
     store.save(STATE)
-    data = twin_file.encode({**STATE.body(), **more})
+    data = mirrored_file.encode({**STATE.body(), **more})
     files = [store.folder(7) / name for name in ("state.json", "state.json.copy")]
     for file in files:
         file.write_bytes(data)
@@ -35,7 +35,7 @@ def test_unknown_fields_are_written_back(tmp_path: Path) -> None:
     state = store.load(7)
     assert state is not None and replace(state, newer={}) == STATE
     store.save(replace(state, size=2 << 30))
-    body = twin_file.decode((tmp_path / "7" / "state.json").read_bytes())
+    body = mirrored_file.decode((tmp_path / "7" / "state.json").read_bytes())
     assert (body["snapshot"], body["size"]) == (4, 2 << 30) and "newer" not in body
 
 

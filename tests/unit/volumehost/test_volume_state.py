@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from curve_storage import twin_file
 from curve_storage.config import load
 from curve_storage.errors import ConfigError, Corruption, Fenced, Internal, InUse
+from curve_storage.system import mirrored_file
+from curve_storage.volumehost.block.orphans import volume_of
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.host import kernel_resends
-from curve_storage.volumehost.leftovers import volume_of
-from curve_storage.volumehost.packet_client import decode_error, encode_error
+from curve_storage.volumehost.ipc.client import decode_error, encode_error
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
 from curve_storage.volumehost.volume_process import parse_arguments
 
@@ -59,9 +59,9 @@ def test_a_state_is_written_whole_or_not_at_all(tmp_path: Path, monkeypatch: pyt
 @pytest.mark.parametrize(
     "data",
     [
-        b"", b"{", b"[]", b"{}", b'{"version": 9}', twin_file.encode(STATE.body())[:-10],
-        twin_file.encode({"version": 2, "x": 2}), twin_file.encode({**STATE.body(), "version": 1}),
-        twin_file.encode({**STATE.body(), "phase": "lost"}), twin_file.encode(replace(STATE, volume_id=8).body()),
+        b"", b"{", b"[]", b"{}", b'{"version": 9}', mirrored_file.encode(STATE.body())[:-10],
+        mirrored_file.encode({"version": 2, "x": 2}), mirrored_file.encode({**STATE.body(), "version": 1}),
+        mirrored_file.encode({**STATE.body(), "phase": "lost"}), mirrored_file.encode(replace(STATE, volume_id=8).body()),
     ],
 )  # fmt: skip
 def test_a_damaged_state_is_named(tmp_path: Path, data: bytes) -> None:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from curve_storage.mds.records import MountRecord, Record
-from curve_storage.mds.restore import findings
-from curve_storage.mds.restore.survey import Survey
-from curve_storage.mds.state import CopysetKey, Tables
+from curve_storage.mds.restore.inventory import Survey
+from curve_storage.mds.state import restore_findings
+from curve_storage.mds.state.records import MountRecord, Record
+from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.inventory import HeldPartition
 
@@ -28,7 +28,7 @@ def reconciled(tables: Tables, survey: Survey) -> tuple[list[Record], list[Recor
         mounts = [each for each in tables.mounts.values() if each.filesystem == number]
         if any(partition.dropped for _, partition in partitions):
             if record is not None and record.status != pb.FILESYSTEM_STATUS_DELETING:
-                puts.append(findings.filesystem_deleted(number, record.name, f"{record.store}/{record.prefix}"))
+                puts.append(restore_findings.filesystem_deleted(number, record.name, f"{record.store}/{record.prefix}"))
                 deletes += [*mounts, record]
             continue
         ended = {mount for _, partition in partitions for mount in partition.ended}
@@ -36,7 +36,7 @@ def reconciled(tables: Tables, survey: Survey) -> tuple[list[Record], list[Recor
         deletes += [each for each in mounts if each.id in ended]
         puts += [MountRecord(id=each, filesystem=number, node="", path="") for each in alive - tables.mounts.keys()]
         if record is None:
-            puts.append(findings.filesystem_found(number, tuple(key for key, _ in partitions)))
+            puts.append(restore_findings.filesystem_found(number, tuple(key for key, _ in partitions)))
         elif record.status == pb.FILESYSTEM_STATUS_CREATING and (alive or ended):
             puts.append(replace(record, status=pb.FILESYSTEM_STATUS_READY))
     return puts, deletes

@@ -6,10 +6,10 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from curve_storage.mds.monitor import Monitor
-from curve_storage.mds.records import CopysetRecord, PoolRecord, Record
-from curve_storage.mds.restore import findings
-from curve_storage.mds.state import CopysetKey, Tables
+from curve_storage.mds.state import restore_findings
+from curve_storage.mds.state.records import CopysetRecord, PoolRecord, Record
+from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.view.reports import Monitor
 
 
 def unrecorded(tables: Tables, monitor: Monitor) -> list[CopysetKey]:
@@ -31,7 +31,7 @@ def found(tables: Tables, monitor: Monitor) -> list[Record]:
         pool = tables.pools.get(number)
         if pool is None:
             pool = _pool(tables, number, copysets, monitor.leaders[number, copysets[0].id].leader)
-            records.append(findings.pool_found(number, pool.name))
+            records.append(restore_findings.pool_found(number, pool.name))
         count = len(tables.pool_copysets.get(number, ())) + len(copysets)
         whole = pool.complete or count >= pool.copysets
         records += [replace(pool, copysets=max(pool.copysets, count), complete=whole), *copysets]

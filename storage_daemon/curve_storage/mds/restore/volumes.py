@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from curve_storage.mds import chunk_ids
-from curve_storage.mds.records import DELETING, Entry, Freed, Segment, Session, pack_ids
-from curve_storage.mds.restore.survey import Survey, Traces, recorded
-from curve_storage.mds.state import CopysetKey, Tables
+from curve_storage.mds.restore.inventory import Survey, Traces, recorded
+from curve_storage.mds.state.records import DELETING, Entry, Freed, Segment, Session, pack_ids
+from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.volumes import chunk_ids
 from curve_storage.units import CHUNKS_PER_SEGMENT
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from curve_storage.mds.view import Group, Step, StepKind, View
+from curve_storage.mds.view.model import Group, Step, StepKind, View
 
 NAME = "recover"
 

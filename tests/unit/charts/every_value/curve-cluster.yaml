@@ -56,7 +56,7 @@ filesystem:
     s3: {bucket: files, path: team, endpoint: "https://s3.example.com", region: here, secretRef: {name: s3-keys},
          caBundle: pem, addressingStyle: virtual, proxy: "http://proxy", serverSideEncryption: "aws:kms", kmsKeyId: key, timeoutSeconds: 60}
 ---
-# The other fields of spec have their cases in tests/cluster_edits.py.
+# The other fields of spec have their cases in tests/support/cluster_edits.py.
 filesystem: {enabled: false}
 spec:
   etcd: {endpoints: ["https://etcd.example.com:2379"], tlsSecretName: etcd-client}

@@ -1,0 +1,275 @@
+"""The least that three replicas cost on a machine: the target `bare` of `python -m bench.block`.
+
+Four processes do what every replicated volume must do and nothing else. The door speaks NBD on the node and passes
+requests on; the leader writes to its log, as do two followers, and answers when it and one of them have synced. There
+are no elections, no checksums, no fencing and no recovery, and all calls block. What these four do not reach is beyond
+the machine, not a matter of the product.
+
+`unsynced` is the same without the syncs: what the processors alone allow, and not durable.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import subprocess
+import sys
+import threading
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from struct import Struct
+from typing import NamedTuple
+
+from bench.harness.cluster import mark_of
+from curve_storage.block.attach import nbd_protocol as nbd
+from curve_storage.playground.processes import MARK
+from curve_storage.units import KiB, MiB
+
+_LOG = 64 * MiB
+_LARGE = 64 * KiB
+"""Bytes from which a write goes to its place at once, not to the log first."""
+_BUFFER = 16 * MiB
+_COUNT = Struct("<Q")
+
+
+class Request(NamedTuple):
+    kind: int
+    cookie: int
+    offset: int
+    length: int
+    data: memoryview
+
+
+class Requests:
+    """What arrives on a connection, as long as it lives."""
+
+    def __init__(self, source: socket.socket) -> None:
+        self._source = source
+        self._buffer = memoryview(bytearray(_BUFFER))
+        self._begin = self._end = 0
+        self.raw = self._buffer[:0]
+
+    def receive(self) -> list[Request]:
+        """The whole ones that are here now; `raw` is all of them as they came. Valid until the next call.
+
+        Raises EOFError when the connection has ended."""
+        buffer = self._buffer
+        if self._begin == self._end or self._end > _BUFFER // 2:
+            rest = bytes(buffer[self._begin : self._end])
+            buffer[: len(rest)] = rest
+            self._begin, self._end = 0, len(rest)
+        got = self._source.recv_into(buffer[self._end :])
+        if not got:
+            raise EOFError
+        self._end += got
+        found, begin, at = [], self._begin, self._begin
+        while self._end - at >= nbd.REQUEST.size:
+            _, _, kind, cookie, offset, length = nbd.REQUEST.unpack_from(buffer, at)
+            after = at + nbd.REQUEST.size
+            end = after + length if kind == nbd.Command.WRITE else after
+            if end > self._end:
+                break
+            found.append(Request(kind, cookie, offset, length, buffer[after:end]))
+            at = end
+        self._begin = at
+        self.raw = buffer[begin:at]
+        return found
+
+
+class Replica:
+    """A log that goes round, and the data; both are written once before, so that a sync concerns no metadata."""
+
+    def __init__(self, directory: Path, name: str, size: int, *, synced: bool = True) -> None:
+        self._synced = synced
+        self._log = _filled(directory / f"{name}.log", _LOG)
+        self._data = _filled(directory / f"{name}.data", size)
+        self._end = 0
+
+    def write(self, writes: list[Request]) -> None:
+        """Durable when it returns, if this replica syncs."""
+        small = [write.data for write in writes if write.length < _LARGE]
+        for write in writes:
+            if write.length >= _LARGE:
+                os.pwrite(self._data, write.data, write.offset)
+        if len(small) < len(writes) and self._synced:
+            os.fdatasync(self._data)
+        if small:
+            size = sum(map(len, small))
+            if self._end + size > _LOG:
+                self._end = 0
+            os.pwritev(self._log, small, self._end, os.RWF_DSYNC if self._synced else 0)
+            self._end += size
+
+    def settle(self, writes: list[Request]) -> None:
+        """Brings to their place what only the log has."""
+        for write in writes:
+            if write.length < _LARGE:
+                os.pwrite(self._data, write.data, write.offset)
+
+    def read(self, request: Request) -> bytes:
+        return os.pread(self._data, request.length, request.offset)
+
+
+def _filled(path: Path, size: int) -> int:
+    file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    piece = bytes(MiB)
+    for offset in range(0, size, MiB):
+        os.pwrite(file, piece, offset)
+    os.fsync(file)
+    return file
+
+
+def follow(replica: Replica, leader: socket.socket) -> None:
+    """Answers with the number of writes that are durable here."""
+    requests, count = Requests(leader), 0
+    while True:
+        writes = [request for request in requests.receive() if request.kind == nbd.Command.WRITE]
+        if writes:
+            replica.write(writes)
+            count += len(writes)
+            leader.sendall(_COUNT.pack(count))
+            replica.settle(writes)
+
+
+def lead(replica: Replica, door: socket.socket, followers: list[socket.socket]) -> None:
+    requests, count, copied = Requests(door), 0, 0
+    waiting: deque[tuple[int, bytes]] = deque()
+    poll = select.epoll()
+    by_number = {follower.fileno(): follower for follower in followers}
+    for number in (door.fileno(), *by_number):
+        poll.register(number, select.EPOLLIN)
+    while True:
+        answers: list[bytes] = []
+        writes: list[Request] = []
+        for number, _ in poll.poll():
+            if number in by_number:
+                copied = max(copied, _COUNT.unpack(by_number[number].recv(1 << 16)[-_COUNT.size :])[0])
+                continue
+            arrived = requests.receive()
+            writes = [request for request in arrived if request.kind == nbd.Command.WRITE]
+            if writes:
+                for follower in followers:
+                    follower.sendall(requests.raw)
+                replica.write(writes)
+            for request in arrived:
+                if request.kind == nbd.Command.WRITE:
+                    count += 1
+                    waiting.append((count, _done(request)))
+                elif request.kind == nbd.Command.READ:
+                    answers += (_head(request), replica.read(request))
+                elif request.kind == nbd.Command.FLUSH:
+                    answers.append(_done(request))
+        while waiting and waiting[0][0] <= copied:
+            answers.append(waiting.popleft()[1])
+        if answers:
+            door.sendall(b"".join(answers))
+        replica.settle(writes)
+
+
+def _done(request: Request) -> bytes:
+    return nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, request.cookie)
+
+
+def _head(request: Request) -> bytes:
+    size = nbd.CHUNK_OFFSET.size + request.length
+    head = nbd.CHUNK.pack(
+        nbd.STRUCTURED_REPLY_MAGIC, nbd.CHUNK_DONE, nbd.CHUNK_OFFSET_DATA, request.cookie, size
+    )  # fmt: skip
+    return head + nbd.CHUNK_OFFSET.pack(request.offset)
+
+
+def open_door(listener: socket.socket, leader: socket.socket, size: int) -> None:
+    """One connection after the other; a thread for each direction."""
+    clients: list[socket.socket] = []
+
+    def answer() -> None:
+        buffer = memoryview(bytearray(_BUFFER))
+        while got := leader.recv_into(buffer):
+            with suppress(OSError):  # a client that went before its answers came
+                clients[-1].sendall(buffer[:got])
+
+    threading.Thread(target=answer, daemon=True).start()
+    buffer = memoryview(bytearray(_BUFFER))
+    while True:
+        client, _ = listener.accept()
+        clients[:] = [client]
+        negotiation = nbd.Negotiation([nbd.Export("", "", size)])
+        client.sendall(negotiation.greeting)
+        rest = b""
+        while negotiation.transmission is None and not negotiation.closed and (more := client.recv(1 << 16)):
+            used, reply = negotiation.feed(memoryview(rest + more))
+            rest = (rest + more)[used:]
+            client.sendall(reply)
+        if rest:
+            leader.sendall(rest)
+        with suppress(ConnectionError):
+            while got := client.recv_into(buffer):
+                leader.sendall(buffer[:got])
+        client.close()
+
+
+def _pair() -> tuple[socket.socket, socket.socket]:
+    """Two ends over TCP, as between nodes."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        one = socket.create_connection(listener.getsockname())
+        other, _ = listener.accept()
+    for end in (one, other):
+        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return one, other
+
+
+@contextmanager
+def serve(directory: Path, size: int, *, synced: bool = True) -> Iterator[str]:
+    """The four processes, with `size` bytes in `directory`, which `rig.workspace` has made; gives the NBD socket."""
+    place = str(directory / "bare.socket")
+    with ExitStack() as stack:
+        listener = stack.enter_context(socket.socket(socket.AF_UNIX))
+        listener.bind(place)
+        stack.callback(os.unlink, place)
+        listener.listen()
+        door, first, second = _pair(), _pair(), _pair()
+        for end in (*door, *first, *second):
+            stack.enter_context(end)
+        ends = {
+            "follower1": [first[1]],
+            "follower2": [second[1]],
+            "leader": [door[1], first[0], second[0]],
+            "door": [listener, door[0]],
+        }
+        for role, sockets in ends.items():
+            numbers = [end.fileno() for end in sockets]
+            for kind in ("log", "data"):
+                stack.callback((directory / f"{role}.{kind}").unlink, missing_ok=True)
+            process = subprocess.Popen(
+                [
+                    sys.executable,
+                    "-m",
+                    "bench.block.baseline",
+                    *map(str, (role, directory, size, int(synced), *numbers)),
+                ],
+                pass_fds=numbers,
+                env={**os.environ, MARK: mark_of(directory)},
+            )
+            stack.callback(process.wait)
+            stack.callback(process.kill)
+        yield place
+
+
+def main(role: str, directory: str, size: str, synced: str, *numbers: str) -> None:
+    ends = [socket.socket(fileno=int(number)) for number in numbers]
+    with suppress(EOFError, ConnectionError):
+        if role == "door":
+            open_door(ends[0], ends[1], int(size))
+            return
+        replica = Replica(Path(directory), role, int(size), synced=synced == "1")
+        if role == "leader":
+            lead(replica, ends[0], ends[1:])
+        else:
+            follow(replica, ends[0])
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

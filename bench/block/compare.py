@@ -1,0 +1,239 @@
+"""Two commits alternately in one go: `python -m bench.block.compare A B --jobs write_4k_qd32`, or `make bench-compare`.
+
+Each commit's product code is checked out to `build/compare-…` and run with this environment's packages and the present
+benchmark. Both clusters run all the time and are loaded in short turns, A B, B A, …: a shared machine changes its speed
+by a third within a minute, and that has to meet both. Printed per job: the median of the rounds' ratios B/A, where it
+lies with 95 % confidence, the least and the greatest.
+`--prepare` is a command to run in each checkout first (a build step).
+"""
+
+from __future__ import annotations
+
+import argparse
+import fcntl
+import json
+import math
+import os
+import signal
+import statistics
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from rich.table import Table
+
+from bench.block.compare_worker import SIZE
+from bench.harness import output
+from bench.harness.block_jobs import JOBS, KEYS, run
+from bench.harness.cluster import Say, progress, require
+from bench.harness.history import ROOT
+
+PREFIX = "compare-"
+SOURCES = ("storage_daemon", "operator", "csi")
+Round = tuple[Mapping[str, Any], Mapping[str, Any]]  # {job: {target: value}} of A and of B
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """a, b: medians; ratios B/A per round."""
+
+    job: str
+    target: str
+    a: float
+    b: float
+    ratios: tuple[float, ...]
+
+    @property
+    def median(self) -> float:
+        return statistics.median(self.ratios)
+
+    @property
+    def interval(self) -> tuple[float, float]:
+        """Of the median, with about 95 % confidence (by the sign test); all ratios when there are few."""
+        ordered, count = sorted(self.ratios), len(self.ratios)
+        outside = max(0, int((count - 1.96 * math.sqrt(count)) / 2) - 1)
+        return ordered[outside], ordered[-1 - outside]
+
+
+def compare(rounds: Sequence[Round], jobs: Sequence[str], targets: Sequence[str]) -> list[Comparison]:
+    """Rounds in which either has no figure are left out; a job without any is left out."""
+    found = []
+    for job in jobs:
+        for target in targets:
+            pairs = [(a.get(job, {}).get(target), b.get(job, {}).get(target)) for a, b in rounds]
+            whole = [(float(a), float(b)) for a, b in pairs if a and b]
+            if whole:
+                found.append(
+                    Comparison(
+                        job,
+                        target,
+                        statistics.median(a for a, _b in whole),
+                        statistics.median(b for _a, b in whole),
+                        tuple(b / a for a, b in whole),
+                    )
+                )
+    return found
+
+
+def table(found: Sequence[Comparison], names: tuple[str, str]) -> Table:
+    titles = ("JOB", "TARGET", names[0], names[1], "B/A", "95 %", "LEAST", "GREATEST", "ROUNDS")
+    out = output.columns(titles, left=("JOB", "TARGET"))
+    for one in found:
+        out.add_row(
+            one.job, one.target, f"{one.a:,.0f}", f"{one.b:,.0f}", f"{one.median:.3f}",
+            "{:.2f}-{:.2f}".format(*one.interval), f"{min(one.ratios):.3f}", f"{max(one.ratios):.3f}",
+            str(len(one.ratios)),
+        )  # fmt: skip
+    return out
+
+
+def _git(*arguments: str) -> str:
+    done = subprocess.run(["git", "-C", str(ROOT), *arguments], capture_output=True, text=True)
+    if done.returncode:
+        raise RuntimeError(f"git {' '.join(arguments)}: {done.stderr.strip()}")
+    return done.stdout.strip()
+
+
+def resolve(name: str) -> str:
+    try:
+        return _git("rev-parse", "--verify", "--quiet", f"{name}^{{commit}}")
+    except RuntimeError:
+        sys.exit(f"bench: {name!r} is no commit of this repository")
+
+
+@contextmanager
+def checkouts(build: Path, commits: Sequence[str], say: Say) -> Iterator[list[Path]]:
+    """Worktrees without a branch, removed afterwards, also those that a killed run left."""
+    build.mkdir(parents=True, exist_ok=True)
+    with (build / f"{PREFIX}lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            sys.exit(f"bench: another comparison runs in {build}")
+        _remove_all(build, say)
+        try:
+            made = []
+            for number, commit in enumerate(commits):
+                place = build / f"{PREFIX}{'ab'[number]}-{commit[:12]}"
+                _git("worktree", "add", "--detach", "--force", str(place), commit)
+                made.append(place)
+            yield made
+        finally:
+            _remove_all(build, say)
+    (build / f"{PREFIX}lock").unlink(missing_ok=True)
+
+
+def _remove_all(build: Path, say: Say) -> None:
+    for place in sorted(build.glob(f"{PREFIX}[ab]-*")):
+        try:
+            _git("worktree", "remove", "--force", "--force", str(place))
+        except RuntimeError as error:
+            say(f"warning: {error}")
+    _git("worktree", "prune")
+
+
+def environment(place: Path) -> dict[str, str]:
+    """In which `curve_storage` is that of the checkout; everything else is as here."""
+    return {
+        **os.environ,
+        "PYTHONPATH": os.pathsep.join(str(place / source) for source in SOURCES),
+        "PYTHONDONTWRITEBYTECODE": "1",
+    }
+
+
+def verify(place: Path) -> None:
+    """Raises RuntimeError when another copy of the product would be measured."""
+    done = subprocess.run(
+        [sys.executable, "-c", "import curve_storage; print(curve_storage.__file__)"],
+        env=environment(place),
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+    )
+    found = done.stdout.strip()
+    if done.returncode or not Path(found).is_relative_to(place):
+        raise RuntimeError(f"{place} is not what would be measured, but {found or done.stderr.strip()}")
+
+
+@contextmanager
+def side(place: Path, options: argparse.Namespace) -> Iterator[dict[str, str]]:
+    """The cluster of one checkout: {target: where fio finds it}. Raises RuntimeError."""
+    # Each commit starts its cluster with its own harness, because module names differ between commits.
+    worker = "bench.side" if (place / "bench" / "side.py").exists() else "bench.block.compare_worker"
+    argv = [sys.executable, "-m", worker, *options.targets, *([f"--dir={options.dir}"] if options.dir else [])]
+    log = place / "side.log"
+    with log.open("w") as told:
+        process = subprocess.Popen(
+            argv, env=environment(place), cwd=place, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=told
+        )
+    try:
+        assert process.stdout is not None
+        if not (ready := process.stdout.readline()):
+            raise RuntimeError(f"the cluster of {place.name} has not started:\n{log.read_text()[-2000:]}")
+        yield dict(json.loads(ready))
+    finally:
+        process.communicate(timeout=900)  # it takes its cluster down
+
+
+def one_round(sides: Sequence[Mapping[str, str]], options: argparse.Namespace, report: Path, *, first: int) -> Round:
+    """first: the side that begins each pair."""
+    results: tuple[dict[str, Any], dict[str, Any]] = ({}, {})
+    for job in (job for job in JOBS if job.key in options.jobs):
+        for target in options.targets:
+            for number in (first, 1 - first):
+                os.sync()  # what the other has left in the page cache would be written during this job
+                result = run(job, target, sides[number][target], size=SIZE, runtime=options.runtime, report=report)
+                results[number].setdefault(job.key, {})[target] = round(result.value, 1)
+    return results
+
+
+def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m bench.block.compare", description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("a", help="a commit")
+    parser.add_argument("b", help="the commit compared with it")
+    parser.add_argument(
+        "--jobs", type=output.some_of(KEYS), default="write_4k_qd1,write_4k_qd32,read_4k_qd1,read_4k_qd32"
+    )
+    parser.add_argument("--targets", type=output.some_of(("nbd", "fuse")), default="nbd", help="some of nbd,fuse")
+    parser.add_argument("--rounds", type=int, default=30)
+    parser.add_argument("--runtime", type=float, default=1.0, help="seconds per job and round")
+    parser.add_argument("--dir", type=Path, default=None, help="on the disk to measure")
+    parser.add_argument("--prepare", default="", help="shell command to run in each checkout first")
+    parser.add_argument("--output", type=Path, default=Path("build/compare.json"))
+    options = parser.parse_args(argv)
+    if options.rounds < 1 or not options.jobs:
+        parser.error("at least one round and one job")
+    return options
+
+
+def main() -> None:
+    options = parse_arguments()
+    require("fio", "git")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    commits = [resolve(options.a), resolve(options.b)]
+    say = progress()
+    rounds: list[Round] = []
+    with checkouts(ROOT / "build", commits, say) as places:
+        for place in places:
+            if options.prepare:
+                subprocess.run(options.prepare, shell=True, cwd=place, env=environment(place), check=True)
+            verify(place)
+        say("starting and filling both clusters")
+        with side(places[0], options) as a, side(places[1], options) as b:
+            for number in range(options.rounds):
+                rounds.append(one_round((a, b), options, places[0] / "fio.json", first=number % 2))
+                now = compare(rounds[-1:], options.jobs, options.targets)
+                say(f"round {number + 1}: " + ", ".join(f"{one.job} {one.a:,.0f} → {one.b:,.0f}" for one in now))
+    output.write(options.output, {"commits": commits, "rounds": rounds})
+    found = compare(rounds, options.jobs, options.targets)
+    out = output.console(160)
+    out.print(table(found, (f"A {commits[0][:9]}", f"B {commits[1][:9]}")))
+    out.print(f"written to {options.output}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,41 @@
+"""One side of `bench.block.compare`: a cluster of the code on PYTHONPATH with filled volumes, until standard input ends.
+
+Prints one line of JSON when it is ready: {target: place}.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import signal
+import sys
+from pathlib import Path
+from typing import Final
+
+from bench.harness.block_jobs import fill
+from bench.harness.cluster import passes, progress, rig, workspace
+from curve_storage.units import GiB, MiB
+
+SIZE: Final = 512 * MiB
+"""The area that jobs work on."""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.block.compare_worker", description=(__doc__ or "").splitlines()[0]
+    )
+    parser.add_argument("targets", nargs="+", choices=("nbd", "fuse"))
+    parser.add_argument("--dir", type=Path, default=None)
+    options = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    say = progress()
+    with workspace(options.dir, say) as directory, rig(directory, say, pool_size=4 * GiB) as cluster:
+        places = {target: cluster.attach(target, 2) for target in options.targets}
+        for target, place in places.items():
+            fill(target, place, size=SIZE, report=directory / "fill.json", passes=passes(SIZE))
+        print(json.dumps(places), flush=True)
+        sys.stdin.read()
+
+
+if __name__ == "__main__":
+    main()

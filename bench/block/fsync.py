@@ -1,0 +1,161 @@
+"""What the file system on a volume costs a database's log, and whether it keeps it: `python -m bench.block.fsync`.
+
+Appends records of 8 KiB, each with an fdatasync, on volumes that the CSI driver's code has formatted; the file systems
+take turns, and ratios are of turns of one round. Then each volume is fenced in the middle of that work, attached again,
+checked and mounted as the driver does it: every record that was synced must be there. Exit status 1 when one is not.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import random
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+from bench.harness import output
+from bench.harness.cluster import Rig, progress, require, rig, workspace
+from curve_csi.block import filesystem
+from curve_storage.errors import CurveError
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.units import GiB, KiB
+
+RECORD = 8 * KiB
+PER_FILE = 50
+"""Records; then the log goes on in a new file, as those of databases do."""
+KINDS = {"ext4": ("ext4", ""), "ext4-fast_commit": ("ext4", "-O fast_commit"), "xfs": ("xfs", "")}
+"""Name → fsType and mkfsOptions of a StorageClass."""
+
+
+class Log:
+    """On the file system `kind` of KINDS, at `folder`. synced: the number of records that it has promised to keep."""
+
+    def __init__(self, kind: str, folder: Path) -> None:
+        self.kind = kind
+        self.folder = folder
+        self.synced = 0
+
+    def mount(self, device: str) -> None:
+        """Makes the file system, or checks it. Raises CurveError, CalledProcessError."""
+        asyncio.run(filesystem.prepare(device, *KINDS[self.kind], read_only=False, written=bool(self.synced)))
+        self.folder.mkdir(exist_ok=True)
+        subprocess.run(["mount", device, self.folder], check=True)
+
+    def unmount(self) -> None:
+        """If it is mounted."""
+        subprocess.run(["umount", self.folder], capture_output=True, check=False)
+
+    def _place(self, number: int) -> tuple[Path, int, bytes]:
+        file, index = divmod(number, PER_FILE)
+        return self.folder / str(file), index * RECORD, (number + 1).to_bytes(8) * (RECORD // 8)
+
+    def append(self, seconds: float) -> float:
+        """For so long; records per second. Raises OSError."""
+        before, started = self.synced, time.monotonic()
+        while time.monotonic() - started < seconds:
+            path, offset, record = self._place(self.synced)
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT), "wb", buffering=0) as file:
+                os.pwrite(file.fileno(), record, offset)
+                os.fdatasync(file)
+            if not offset:
+                folder = os.open(self.folder, os.O_RDONLY)
+                try:
+                    os.fsync(folder)
+                finally:
+                    os.close(folder)
+            self.synced += 1
+        return (self.synced - before) / (time.monotonic() - started)
+
+    def crash(self, fence: Callable[[], object]) -> None:
+        """Appends until `fence`, which is called meanwhile, has cut the device off; unmounts what is left."""
+        with ThreadPoolExecutor(1) as pool:
+            before, work = self.synced, pool.submit(self.append, 120)
+            while self.synced < before + 10 and not work.done():
+                time.sleep(0.01)
+            time.sleep(random.uniform(0, 0.1))
+            fence()
+            with suppress(OSError):
+                work.result()
+                raise RuntimeError("writes went on although the volume was fenced")
+        self.unmount()
+
+    def missing(self) -> int:
+        """How many synced records are not there, or not as they were written."""
+        found = 0
+        for path, offset, record in map(self._place, range(self.synced)):
+            with suppress(OSError), path.open("rb") as file:
+                found += os.pread(file.fileno(), RECORD, offset) == record
+        return self.synced - found
+
+
+async def fence(cluster: Rig, path: str) -> None:
+    """Another node takes the volume, and gives it back."""
+    client, volume = MdsClient(cluster.playground.layout().mds_addresses), mds.VolumeRef(path=path)
+    try:
+        await client.namespace.AttachVolume(mds.AttachVolumeRequest(volume=volume, node="other", force=True))
+        await client.namespace.ReleaseVolume(mds.ReleaseVolumeRequest(volume=volume))
+    finally:
+        await client.close()
+
+
+def after_crashes(cluster: Rig, log: Log, crashes: int) -> str:
+    """What was lost, in words; empty for nothing."""
+    path = f"/{log.kind}"
+    for number in range(1, crashes + 1):
+        log.crash(lambda: asyncio.run(fence(cluster, path)))
+        cluster.curve("volume", "detach", path)
+        try:
+            log.mount(cluster.curve("volume", "attach", path))
+        except (CurveError, subprocess.CalledProcessError) as error:
+            return f"crash {number}: {error}"
+        if missing := log.missing():
+            return f"crash {number}: {missing} of {log.synced} synced records"
+    return ""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--dir", type=Path, help="on the disk in question")
+    parser.add_argument("--rounds", type=int, default=15, help="of half a second for each file system")
+    parser.add_argument("--crashes", type=int, default=2, help="of each file system")
+    given = parser.parse_args()
+    if given.rounds < 2:
+        parser.error("--rounds must be 2 or more")
+    require("mkfs.ext4", "mkfs.xfs")
+    say = progress()
+    with workspace(given.dir, say) as directory, rig(directory, say, pool_size=4 * GiB) as cluster:
+        logs = [Log(kind, directory / kind) for kind in KINDS]
+        try:
+            for log in logs:
+                log.mount(cluster.attach("fuse", 1, f"/{log.kind}"))
+                log.append(0.5)
+            say("appending")
+            rates: dict[str, list[float]] = {kind: [] for kind in KINDS}
+            for number in range(given.rounds):
+                for log in logs[:: -1 if number % 2 else 1]:
+                    rates[log.kind].append(log.append(0.5))
+            say("crashing")
+            lost = {log.kind: after_crashes(cluster, log, given.crashes) for log in logs}
+        finally:
+            for log in logs:
+                log.unmount()
+    titles = ["FILE SYSTEM", "SYNCS/S", "OF EXT4", "MIDDLE HALF", f"LOST IN {given.crashes} CRASHES"]
+    table = output.columns(titles, left=(titles[0], titles[-1]))
+    for kind, own in rates.items():
+        low, middle, high = statistics.quantiles(one / other for one, other in zip(own, rates["ext4"], strict=True))
+        figures = f"{statistics.median(own):.0f}", f"{middle:.2f}", f"{low:.2f} to {high:.2f}"
+        table.add_row(kind, *figures, lost[kind] or "nothing")
+    output.console(200).print(table)
+    sys.exit(any(lost.values()))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,279 @@
+"""How long a lost replica takes to be rebuilt beside steady writes, and what it costs them: `python -m bench.block.rebuild`.
+
+One copyset on four members in one process, with real files, logs and connections. First the writes alone, then the same
+writes while a new member takes the place of an old one. The log holds much less than is written during a copy: so the
+new member cannot catch up from it after the first, and each further copy has only what changed during the last. Scaled
+down: sizes and speeds are arguments, and only the ratios of one run mean something.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSource
+from curve_storage.block.chunkserver.copyset.registry import create_directory
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, Surroundings
+from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
+from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
+from curve_storage.clock import SystemClock
+from curve_storage.consensus.api import Membership, Piece, Role
+from curve_storage.consensus.config import ConsensusConfig, LogConfig
+from curve_storage.consensus.host.raft_host import Host
+from curve_storage.errors import CurveError
+from curve_storage.telemetry import logs
+from curve_storage.units import KiB, MiB, parse_size
+from curve_storage.wire.channel import ChannelPool
+from curve_storage.wire.messages import ChunkMeta
+from curve_storage.wire.server import Server
+
+GROUP = (1 << 32) | 1
+_SPARE = 4
+_RETRY = 0.01
+_FILL = 64 * KiB
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """chunks, written: how many, and bytes of content in each. copy: bytes per second of a copy. log: bytes that the
+    log holds. writes: 16 KiB each, per second, into the first `hot` chunks. alone: seconds without a rebuild; longest:
+    seconds after which it counts as endless."""
+
+    chunks: int = 24
+    written: int = 4 * MiB
+    copy: int = 8 * MiB
+    log: int = 8 * MiB
+    writes: int = 150
+    hot: int = 2
+    alone: float = 8.0
+    longest: float = 120.0
+
+
+@dataclass(slots=True)
+class Result:
+    """seconds: of the rebuild, None when it did not end. copies: bytes of each. alone, beside: latencies of the writes
+    in seconds, without and with it."""
+
+    seconds: float | None = None
+    copies: list[int] = field(default_factory=list)
+    alone: list[float] = field(default_factory=list)
+    beside: list[float] = field(default_factory=list)
+
+
+class _Source(CopysetSource):
+    copies: list[int]
+
+    async def pieces(self) -> AsyncIterator[Piece]:
+        self.copies.append(0)
+        async for piece in super().pieces():
+            self.copies[-1] += len(piece.data)
+            yield piece
+
+
+class _Replica(Copyset):
+    copies: list[int]
+
+    async def snapshot(self) -> CopysetSource:
+        source = _Source(self, self.describe())
+        source.copies = self.copies
+        return source
+
+
+class _Member:
+    def __init__(self, number: int, root: Path, load: Load, group: _Group) -> None:
+        self.number = number
+        files = load.chunks + _SPARE
+        pool = PoolConfig(size=files * (FILE_SIZE + MiB), first_batch=files, ready=2, reserve=0)
+        (root / "trash").mkdir()
+        self.pool = ChunkPool(root / "pool", pool, _failed)
+        self.pool.scan(0)
+        while self.pool.step():
+            pass
+        self.io = ThreadPoolExecutor(2)
+        monitor = DiskMonitor(root, self.pool, _failed)
+        around = Surroundings(self.pool, OpenFiles(1024), self.io, monitor, _failed)
+        create_directory(root / "replica", GROUP)
+        self.machine = _Replica(root / "replica", GROUP, around)
+        self.machine.copies = group.result.copies
+        self.server = Server(verifier=None)
+        self.channels = ChannelPool(token=None, client=f"member {number}")
+        config = ConsensusConfig(
+            log=LogConfig(segment_size=load.log // 8, max_size=load.log),
+            checkpoint_bytes=load.log // 8,
+            snapshot_bytes_per_second=load.copy,
+            snapshot_piece=min(MiB, load.copy // 16),
+        )
+        self.host = Host(
+            number, root / "log", self.server, self.channels, group, clock=SystemClock(), rng=random.Random(number),
+            config=config, on_fatal=_failed,
+        )  # fmt: skip
+        self.port = 0
+
+    async def start(self, membership: Membership) -> None:
+        await self.host.start()
+        self.host.add_group(GROUP, self.machine, membership)
+        self.port = await self.server.start("127.0.0.1", 0)
+
+    async def stop(self) -> None:
+        await self.host.stop()
+        await self.server.stop()
+        await self.channels.close()
+        self.io.shutdown()
+
+
+def _failed(error: CurveError) -> None:
+    raise error
+
+
+class _Group:
+    """Implements consensus.api.Addresses."""
+
+    def __init__(self, root: Path, load: Load) -> None:
+        self.load = load
+        self.result = Result()
+        self.members: dict[int, _Member] = {}
+        self._root = root
+        self._seq = 0
+        self._rng = random.Random(1)
+
+    def address(self, node: int) -> str | None:
+        found = self.members.get(node)
+        return f"127.0.0.1:{found.port}" if found is not None and found.port else None
+
+    async def add(self, number: int, membership: Membership) -> None:
+        root = self._root / str(number)
+        root.mkdir(parents=True)
+        member = await asyncio.to_thread(_Member, number, root, self.load, self)
+        self.members[number] = member
+        await member.start(membership)
+
+    async def leader(self) -> _Member:
+        while True:
+            for member in self.members.values():
+                if member.host.status(GROUP).role is Role.LEADER:
+                    return member
+            await asyncio.sleep(_RETRY)
+
+    async def write(self, chunk: int, offset: int, data: bytes) -> None:
+        """As a client does: until it is acknowledged."""
+        self._seq += 1
+        meta = ChunkMeta(GROUP, chunk, 1, 1, 1, offset, len(data), 0, self._seq, 1)
+        while True:
+            try:
+                await (await self.leader()).host.propose(GROUP, commands.WRITE_PREFIX + meta.pack(), data)
+                return
+            except CurveError as error:
+                if not error.retryable:
+                    raise
+            await asyncio.sleep(_RETRY)
+
+    async def steady(self, latencies: list[float], until: asyncio.Event) -> None:
+        """Writes at a fixed pace, each measured from the moment when it was due."""
+        data, due, under_way = bytes(16 * KiB), time.monotonic(), set[asyncio.Task[None]]()
+
+        async def one(due: float) -> None:
+            chunk = self._rng.randrange(self.load.hot) + 1
+            await self.write(chunk, self._rng.randrange(self.load.written // len(data)) * len(data), data)
+            latencies.append(time.monotonic() - due)
+
+        while not until.is_set():
+            due += 1 / self.load.writes
+            await asyncio.sleep(max(0.0, due - time.monotonic()))
+            task = asyncio.create_task(one(due))
+            under_way.add(task)
+            task.add_done_callback(under_way.discard)
+        await asyncio.gather(*under_way)
+
+
+async def measure(root: Path, load: Load) -> Result:
+    """root: an empty directory on the disk to be used."""
+    group = _Group(root, load)
+    result = group.result
+    try:
+        for number in (1, 2, 3):
+            await group.add(number, Membership(voters=(1, 2, 3)))
+        for chunk in range(1, load.chunks + 1):
+            for offset in range(0, load.written, _FILL):
+                await group.write(chunk, offset, bytes([chunk]) * _FILL)
+        await _during(group, result.alone, asyncio.sleep(load.alone))
+        await group.add(4, Membership(voters=(1, 2, 3)))
+        await _during(group, result.beside, _rebuild(group))
+    finally:
+        for member in group.members.values():
+            await member.stop()
+    return result
+
+
+async def _during(group: _Group, latencies: list[float], work: object) -> None:
+    done = asyncio.Event()
+    writes = asyncio.create_task(group.steady(latencies, done))
+    try:
+        await work  # type: ignore[misc]
+    finally:
+        done.set()
+        await writes
+
+
+async def _rebuild(group: _Group) -> None:
+    """The fourth member takes the place of one that does not lead."""
+    leader = await group.leader()
+    gone = next(number for number in group.members if number not in (leader.number, 4))
+    voters = tuple(number for number in group.members if number != gone)
+    leader.host.change_members(GROUP, voters)
+    started = time.monotonic()
+    while time.monotonic() - started < group.load.longest:
+        status = (await group.leader()).host.status(GROUP)
+        if status.membership.voters == voters and not status.membership.outgoing:
+            group.result.seconds = time.monotonic() - started
+            return
+        await asyncio.sleep(0.05)
+
+
+def report(load: Load, result: Result) -> str:
+    size = load.chunks * load.written
+    copies = ", ".join(f"{100 * copy / size:.0f} %" for copy in result.copies)
+    ended = f"{result.seconds:.1f} s" if result.seconds is not None else f"not ended after {load.longest:.0f} s"
+    middle = [statistics.median(latencies) for latencies in (result.alone, result.beside)]
+    slowest = [max(latencies) for latencies in (result.alone, result.beside)]
+    return (
+        f"rebuild beside {load.writes} writes/s: {ended}; at the pace of a copy the replica alone takes "
+        f"{size / load.copy:.1f} s\n"
+        f"copies sent, of the replica's size: {copies or 'none, the log had everything'}\n"
+        f"latency of the writes, with the rebuild / without it: median {middle[1] / middle[0]:.2f}, "
+        f"slowest {slowest[1] / slowest[0]:.2f}"
+    )
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    logs.configure("error")
+    known = Load()
+    parser.add_argument("--chunks", type=int, default=known.chunks, help="how many the copyset has")
+    parser.add_argument("--copy", type=parse_size, default=known.copy, help="bytes per second of a copy")
+    parser.add_argument("--log", type=parse_size, default=known.log, help="bytes that the log holds")
+    parser.add_argument("--writes", type=int, default=known.writes, help="per second, of 16 KiB")
+    parser.add_argument("--hot", type=int, default=known.hot, help="how many of the chunks they go to")
+    parser.add_argument("--directory", type=Path, help="on the disk to be used")
+    arguments = vars(parser.parse_args())
+    with tempfile.TemporaryDirectory(dir=arguments.pop("directory"), prefix="curve-rebuild-") as directory:
+        load = Load(**arguments)
+        result = asyncio.run(measure(Path(directory), load))
+    print(report(load, result))
+    return 0 if result.seconds is not None else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

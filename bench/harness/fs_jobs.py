@@ -1,0 +1,206 @@
+"""What `bench.fs` does in a directory, whichever file system that is on. Results are rates per second."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import importlib.metadata
+import mmap
+import multiprocessing
+import os
+import subprocess
+import sysconfig
+import tarfile
+import tempfile
+import threading
+import time
+import zipfile
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from pathlib import Path
+
+from curve_storage.fs.protocol.model import BLOCK
+from curve_storage.objectstore.directory import DirectoryStore
+from curve_storage.units import KiB, MiB
+
+_PER_DIRECTORY = 1000
+_PUTS = 6
+_PASSES = 4
+
+
+def rate(count: float, work: Callable[[], object]) -> float:
+    began = time.monotonic()
+    work()
+    return count / (time.monotonic() - began)
+
+
+def make(folder: Path, count: int, *, sync: str = "never", content: bytes = b"") -> tuple[float, float]:
+    """A new directory of files: when that began and ended. sync: the directory, "never", at the "end", after "each"."""
+    began = time.monotonic()
+    folder.mkdir(parents=True)
+    directory = os.open(folder, os.O_DIRECTORY)
+    try:
+        for number in range(count):
+            file = os.open(str(number), os.O_CREAT | os.O_WRONLY, 0o644, dir_fd=directory)
+            if content:
+                os.write(file, content)
+            os.close(file)
+            if sync == "each":
+                os.fsync(directory)
+        if sync == "end":
+            os.fsync(directory)
+    finally:
+        os.close(directory)
+    return began, time.monotonic()
+
+
+def creates(folder: Path, count: int, at_once: int, sync: str) -> float:
+    """Each process has a directory: the kernel makes one file at a time in each."""
+    each = max(1, count // at_once)
+    folder.mkdir()
+    gc.collect()  # a child that collects what is left of gRPC waits for ever for its thread
+    with ProcessPoolExecutor(at_once, multiprocessing.get_context("fork")) as pool:
+        jobs = [pool.submit(make, folder / str(number), each, sync=sync) for number in range(at_once)]
+        starts, ends = zip(*(job.result() for job in jobs), strict=True)
+    return float(each * at_once / (max(ends) - min(starts)))
+
+
+def tree(folder: Path, count: int) -> None:
+    """Of small files."""
+    folder.mkdir()
+
+    def part(first: int) -> None:
+        make(folder / str(first), min(_PER_DIRECTORY, count - first), sync="end", content=b"x" * 100)
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(part, range(0, count, _PER_DIRECTORY)))
+
+
+def read_tree(folder: Path) -> int:
+    """How many files it has."""
+    return sum(bool(Path(parent, name).read_bytes()) for parent, _, names in os.walk(folder) for name in names)
+
+
+def synced_writes(device: str, count: int) -> float:
+    """Of 4 KiB, one at a time. The first pass allocates."""
+    file = os.open(device, os.O_WRONLY | os.O_DIRECT | os.O_DSYNC)
+    try:
+        with mmap.mmap(-1, 4 * KiB) as aligned:
+            aligned.write(os.urandom(4 * KiB))
+            return [
+                rate(count, lambda: [os.pwrite(file, aligned, n * 4 * KiB) for n in range(count)]) for _ in range(2)
+            ][-1]
+    finally:
+        os.close(file)
+
+
+def listing(folder: Path, count: int) -> float:
+    """`ls -l`, after the kernel has forgotten names and attributes of all file systems."""
+    os.sync()
+    Path("/proc/sys/vm/drop_caches").write_text("2")
+    return rate(count, lambda: run("ls", "-l", folder))
+
+
+def writes(path: Path, mebibytes: int) -> float:
+    """MiB, with the close."""
+    data = os.urandom(MiB)
+
+    def write() -> None:
+        with path.open("wb", buffering=0) as file:
+            for _ in range(mebibytes):
+                file.write(data)
+
+    return rate(mebibytes, write)
+
+
+def small_writes(path: Path, mebibytes: int) -> float:
+    """MiB in writes of 4 KiB to a new file, without the close."""
+    data = os.urandom(4 * KiB)
+
+    def write() -> None:
+        for _ in range(mebibytes * MiB // len(data)):
+            file.write(data)
+
+    with path.open("xb", buffering=0) as file:
+        return rate(mebibytes, write)
+
+
+def puts(folder: Path, mebibytes: int) -> float:
+    """MiB into a store, in objects as a mount makes them."""
+    store, block = DirectoryStore(folder), os.urandom(BLOCK)
+    numbers = iter(range(mebibytes * MiB // BLOCK))
+
+    async def put() -> None:
+        for number in numbers:
+            await store.put(str(number), block)
+
+    async def all_of_them() -> None:
+        await store.prepare()
+        await asyncio.gather(*(put() for _ in range(_PUTS)))
+
+    return rate(mebibytes, lambda: asyncio.run(all_of_them()))
+
+
+def cached_reads(path: Path, size: int) -> float:
+    """MiB in the best of some passes, each with its open."""
+    buffer = bytearray(size)
+
+    def read() -> None:
+        with path.open("rb", buffering=0) as file:
+            while file.readinto(buffer):
+                pass
+
+    return max(rate(path.stat().st_size / MiB, read) for _ in range(_PASSES))
+
+
+def run(*command: str | Path) -> None:
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+
+
+def program(command: list[str], place: Path) -> float:
+    """Runs a minute. It gets a new directory there as its last argument."""
+    target = tempfile.mkdtemp(dir=place)
+    return rate(60, lambda: run(*command, target))
+
+
+def longest_wait(path: Path | str, fault: Callable[[], object], seconds: float) -> float:
+    """Of durable writes of 4 KiB, one at a time, during the fault and for so long after it."""
+    file, waits, end = os.open(path, os.O_WRONLY | os.O_DIRECT | os.O_DSYNC), [], threading.Event()
+
+    def write() -> None:
+        with mmap.mmap(-1, 4 * KiB) as aligned:
+            while not end.is_set():
+                waits.append(1 / rate(1, lambda: os.pwrite(file, aligned, 0)))
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write)
+        try:
+            time.sleep(0.2)
+            fault()
+            time.sleep(seconds)
+        finally:
+            end.set()
+    os.close(file)
+    writing.result()
+    return max(waits)
+
+
+def source_archive(path: Path, share: float) -> Path:
+    """Of this share of the sources of Python's library."""
+    root = Path(sysconfig.get_path("stdlib"))
+    sources = sorted(each for each in root.rglob("*.py") if "site-packages" not in each.parts)
+    with tarfile.open(path, "w") as archive:
+        for source in sources[: max(1, int(len(sources) * share))]:
+            archive.add(source, source.relative_to(root))
+    return path
+
+
+def wheel(folder: Path, package: str) -> Path:
+    """Of a package that is installed, so that no network is measured."""
+    found = importlib.metadata.distribution(package)
+    path = folder / f"{found.name.replace('-', '_')}-{found.version}-py3-none-any.whl"
+    with zipfile.ZipFile(path, "w") as archive:
+        for file in found.files or ():
+            if file.suffix != ".pyc" and ".." not in file.parts:
+                archive.write(str(file.locate()), str(file))
+    return path

@@ -1,0 +1,61 @@
+"""What the size of earlier writes costs later ones: `python -m bench.micro.folios [--dir DIR]`.
+
+The kernel keeps a large write in large pages (folios) and looks through a whole one at each small write into it.
+Fills a file of a chunk's size in pieces of several sizes, then writes 4 KiB blocks at random, without syncs: µs per MiB
+filled and per block.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import random
+import tempfile
+import time
+from pathlib import Path
+
+from curve_storage.block.chunkserver.disk.chunk_file import PIECE
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB, MiB
+
+FILES = 8
+BLOCKS = 4000
+
+
+def measure(folder: Path, piece: int) -> tuple[float, float]:
+    """(µs per MiB filled, µs per random block)"""
+    data = os.urandom(MiB)
+    filled = written = 0.0
+    for number in range(FILES):
+        path = folder / f"{piece}-{number}"
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            os.posix_fallocate(descriptor, 0, CHUNK_SIZE)
+            started = time.perf_counter()
+            for start in range(0, CHUNK_SIZE, piece):
+                os.pwrite(descriptor, memoryview(data)[:piece], start)
+            filled += time.perf_counter() - started
+            os.fsync(descriptor)
+            places = [random.randrange(CHUNK_SIZE // BLOCK_SIZE) * BLOCK_SIZE for _ in range(BLOCKS)]
+            block = data[:BLOCK_SIZE]
+            started = time.perf_counter()
+            for place in places:
+                os.pwrite(descriptor, block, place)
+            written += time.perf_counter() - started
+        finally:
+            os.close(descriptor)
+            path.unlink()
+    return filled / (FILES * CHUNK_SIZE / MiB) * 1e6, written / (FILES * BLOCKS) * 1e6
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="on the file system in question")
+    with tempfile.TemporaryDirectory(prefix="curve-folios-", dir=parser.parse_args().dir) as folder:
+        print(f"{'PIECE':>10}  {'µs per MiB filled':>18}  {'µs per random 4 KiB':>20}")
+        for piece in (4 * KiB, 16 * KiB, 32 * KiB, 64 * KiB, 128 * KiB, 256 * KiB, MiB):
+            filled, written = measure(Path(folder), piece)
+            print(f"{piece // KiB:>6} KiB  {filled:18.0f}  {written:20.2f}{'   chunk_file.PIECE' * (piece == PIECE)}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,27 @@
+"""The block driver, put together."""
+
+from __future__ import annotations
+
+import os
+
+from curve_csi.block.backend import BlockBackend
+from curve_csi.block.controller import ControllerService
+from curve_csi.block.limits import volumes_per_node
+from curve_csi.block.node import NodeService
+from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.kube.nodes import NodeDirectory
+from curve_csi.options import Options
+from curve_csi.services import Chore, Services
+from curve_storage.client.cluster import Cluster
+
+
+def _controller(options: Options, cluster: Cluster, nodes: NodeDirectory) -> tuple[ControllerService, list[Chore]]:
+    return ControllerService(BlockBackend(cluster.mds, options.driver), nodes, options.driver), []
+
+
+def _node(options: Options, host: VolumeHost, nodes: NodeDirectory) -> tuple[NodeService, list[Chore]]:
+    most = options.max_volumes or volumes_per_node(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+    return NodeService(host, nodes, options.node, options.driver, max_volumes=most), []
+
+
+SERVICES = Services(_controller, _node, topology=True)

@@ -1,0 +1,45 @@
+"""Volumes that the driver has attached and whose VolumeAttachment was removed past it, finalizer and all."""
+
+from __future__ import annotations
+
+from curve_csi.recovery import node_inventory
+from curve_csi.recovery.kube_objects import Objects
+from curve_storage.client.cluster import Cluster
+from curve_storage.proto import mds_pb2 as mds
+
+
+class Forgotten:
+    """driver: the block driver's name. silent: seconds after which a node that Kubernetes does not know is gone; one
+    that is heard belongs to another Kubernetes."""
+
+    def __init__(self, cluster: Cluster, objects: Objects, driver: str, silent: float) -> None:
+        self._cluster = cluster
+        self._objects = objects
+        self._driver = driver
+        self._silent = silent
+        self._missed: set[tuple[str, int, int]] = set()
+
+    async def look(self) -> None:
+        """Releases what has had no VolumeAttachment at two looks. That ends the node's I/O: so never under a pod, and
+        never what this Kubernetes has no PersistentVolume of. Raises CurveError."""
+        objects, held = self._objects, await node_inventory.ask(self._cluster, 0.0)
+        ours = [(node, each) for node in held.nodes.values() for each in node.volumes if each.by == self._driver]
+        names = await objects.attachment_names() if ours else set()
+        before, self._missed = self._missed, set()
+        known: set[str] | None = None
+        for node, volume in ours:
+            handle, key = held.handle(volume), (node.name, volume.id, volume.epoch)
+            if objects.attachment_name(handle, node.name) in names:
+                continue
+            self._missed.add(key)
+            if key not in before or (node.silent_ms < 1000 * self._silent and await objects.node(node.name) is None):
+                continue
+            known = await objects.handles() if known is None else known
+            if handle not in known:
+                continue
+            if any(volume.id in pod.volumes for pod in await objects.pods_on(node.name, held.cluster)):
+                continue
+            if await objects.attachment(handle, node.name) is None:
+                request = mds.ReleaseVolumeRequest(volume=mds.VolumeRef(id=volume.id), node=node.name)
+                await self._cluster.mds.namespace.ReleaseVolume(request, timeout=node_inventory.DEADLINE)
+                await objects.tell(node.name, "CurveVolumeReleased", f"Released {handle}: it has no VolumeAttachment")

@@ -1,3 +1,0 @@
-from e2e.box.cli import main
-
-main()

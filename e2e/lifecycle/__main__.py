@@ -1,0 +1,3 @@
+from e2e.lifecycle.cli import main
+
+main()

@@ -1,0 +1,74 @@
+"""The succession of both authorities and of every certificate, in minutes: each step that the operator takes after days
+or months is brought about as soon as the one before has reached the pods."""
+
+from __future__ import annotations
+
+import hashlib
+from datetime import UTC, datetime
+from typing import Any
+
+from curve_operator.controllers.cluster.secrets import parse_authority
+from curve_operator.kube.secrets import data
+from curve_operator.pki import authority as tls
+from curve_storage.client import node_certificate
+from curve_storage.rpc.caller_identity import Caller, Role
+from e2e.lifecycle.installation import Site
+from e2e.smoke.install import CLUSTER, NAMESPACE
+
+AUTHORITIES = (f"{CLUSTER}-ca", f"{CLUSTER}-etcd-ca")
+
+
+def _held(site: Site, key: str) -> dict[str, bytes]:
+    """Secret of a daemon or client → what it has under this key."""
+    items: list[dict[str, Any]] = site.box.get("secrets", "-n", NAMESPACE)["items"]
+    found = {item["metadata"]["name"]: data(item, key) for item in items}
+    return {name: value for name, value in found.items() if value and name.endswith("-tls")}
+
+
+def _in_pods(site: Site) -> set[str]:
+    """SHA-256 of each certificate file that a kubelet gives to a pod."""
+    found: set[str] = set()
+    for node in site.box.nodes():
+        volumes = f"{node.kubelet_dir}/pods/*/volumes"
+        search = f"find {volumes}/*~secret {volumes}/*~projected -type f -name '*.crt' -exec sha256sum {{}} + || true"
+        found.update(line.split()[0] for line in node.run("sh", "-c", search).splitlines())
+    return found
+
+
+def _replace(site: Site, what: str, key: str, *commands: tuple[str, ...]) -> None:
+    """commands: of kubectl, after which every Secret gets another value of this key."""
+    before = _held(site, key)
+    old = {hashlib.sha256(value).hexdigest() for value in before.values()}
+    assert old & _in_pods(site), f"no pod is seen to have a {key}"
+    for command in commands:
+        site.kubectl(*command)
+
+    def made() -> bool:
+        now = _held(site, key)
+        return all(now.get(name, value) != value for name, value in before.items())
+
+    site.wait(what, made)
+    site.wait("that has reached the pods", lambda: not old & _in_pods(site))
+    site.await_healthy()
+
+
+def _renew_nodes(site: Site) -> None:
+    """Each node is given one that is good, and old enough to be renewed."""
+    authority = parse_authority(site.box.get("secret", AUTHORITIES[0], "-n", NAMESPACE))
+    assert authority is not None
+    long_ago, due = datetime.now(UTC) - tls.LEAF_LIFETIME / 2, {}
+    for node in site.box.nodes():
+        pair = tls.issue(authority, node.name, [Caller(Role.NODE, node.name).uri], long_ago)
+        folder = node.data / "curve/certificate"
+        node_certificate.store(folder, pair.cert, pair.key)
+        due[folder] = pair.cert
+    site.wait("the nodes have renewed", lambda: all(node_certificate.read(at)[0] != due[at] for at in due))
+
+
+def renew(site: Site) -> None:
+    """In the end nothing of before is trusted: a daemon that has missed a step fails at its next connection."""
+    _replace(site, "new authorities are known", "ca.crt", ("delete", "secret", *AUTHORITIES))
+    _replace(site, "they have signed", "tls.crt", ("delete", "secret", *_held(site, "tls.crt")))
+    _renew_nodes(site)
+    forget = ("--type=json", "-p", '[{"op": "remove", "path": "/data/retired.crt"}]')
+    _replace(site, "the old ones are forgotten", "ca.crt", ("patch", "secret", *AUTHORITIES, *forget))

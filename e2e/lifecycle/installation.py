@@ -1,0 +1,160 @@
+"""The installation that the year happens to: it begins as an evaluation on one node, with three directories."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from curve_storage.units import GiB
+from e2e.lifecycle.workloads import Loads
+from e2e.smoke.install import FILES_CLASS, NAMESPACE, Installation, disks
+from e2e.testcluster.cluster import Box
+from e2e.testcluster.command import CommandFailed
+from e2e.testcluster.host import network
+from e2e.testcluster.progress import Progress
+
+SMALL_DISK = 4 * GiB
+ROOM = 7 * SMALL_DISK
+PATIENCE = 900.0
+REQUESTS = {"etcd": "20m", "mds": "30m", "storage": "120m", "metaserver": "140m"}
+"""With the operator's own, three of each would leave nothing of a node with two processors. What there is goes to
+the daemons that I/O waits for: while pods start, their requests are all they get."""
+S3_PORT = 7070
+S3_ENDPOINT = f"http://{network.CONTROL_PLANE}:{S3_PORT}"
+S3_KEYS = {"AWS_ACCESS_KEY_ID": "year", "AWS_SECRET_ACCESS_KEY": "of the box alone"}
+BUCKET = "year"
+IN_S3 = "in-s3"
+"""Name of the file system, its class and its Secret."""
+
+
+def merged(base: Mapping[str, Any], changed: Mapping[str, Any]) -> dict[str, Any]:
+    """As Helm merges values: mappings key by key, all else as a whole."""
+    both = {**base, **changed}
+    for key, value in changed.items():
+        if isinstance(value, Mapping) and isinstance(base.get(key), Mapping):
+            both[key] = merged(base[key], value)
+    return both
+
+
+class Site:
+    """Loads: a volume, a file system with its data in an S3 server outside the nodes, and the chart's own file system,
+    whose data go through its object servers to a volume."""
+
+    def __init__(self, box: Box, installation: Installation, progress: Progress) -> None:
+        self.box = box
+        self.installation = installation
+        self.progress = progress
+        self.loads = Loads(box, {"s3": IN_S3, "objects": FILES_CLASS})
+
+    @classmethod
+    def evaluation(cls, box: Box, progress: Progress) -> Site:
+        """Installs Curve on the first node."""
+        installation = Installation(box, progress)
+        cluster = installation.values["curve-cluster"]
+        del cluster["spec"]["image"]  # the operator's, so that upgrades go as the documents say
+        cluster["spec"]["storage"]["selectedNodes"] = [disks(box.nodes()[0].name, 0, 1, 2, size=SMALL_DISK)]
+        for role, cpu in REQUESTS.items():
+            cluster["spec"].setdefault(role, {})["resources"] = {"requests": {"cpu": cpu}}
+        cluster["filesystem"] = {"spec": {"objectServer": {"size": "1Gi"}}}
+        installation.install()
+        return cls(box, installation, progress)
+
+    @classmethod
+    def found(cls, box: Box, progress: Progress) -> Site:
+        """What is installed, with the values it has."""
+        installation = Installation(box, progress)
+        for chart in installation.values:
+            installation.values[chart] = json.loads(box.helm("get", "values", chart, "-n", NAMESPACE, "-o", "json"))
+        return cls(box, installation, progress)
+
+    def open(self) -> None:
+        """Starts the S3 server and the loads. May be repeated."""
+        box, buckets = self.box, self.box.places.box / "s3"
+        (buckets / BUCKET).mkdir(parents=True, exist_ok=True)
+        keys = ("--access", S3_KEYS["AWS_ACCESS_KEY_ID"], "--secret", S3_KEYS["AWS_SECRET_ACCESS_KEY"])
+        box.run_beside("s3", *box.command("versitygw", "--port", f":{S3_PORT}", "--quiet", *keys, "posix", buckets))
+        metadata = {"name": IN_S3, "namespace": NAMESPACE}
+        s3 = {"bucket": BUCKET, "path": "files", "endpoint": S3_ENDPOINT, "secretRef": {"name": IN_S3}}
+        box.apply(
+            {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": S3_KEYS},
+            {"apiVersion": "operator.curve.io/v1", "kind": "CurveFilesystem", "metadata": metadata, "spec": {"s3": s3}},
+            {
+                "apiVersion": "storage.k8s.io/v1",
+                "kind": "StorageClass",
+                "metadata": {"name": IN_S3},
+                "provisioner": "fs.csi.curve.io",
+                "parameters": {"filesystem": IN_S3},
+            },
+        )
+        self.await_healthy()
+        self.loads.start()
+
+    def close(self) -> None:
+        """Takes the loads away."""
+        self.loads.remove()
+        self.box.kubectl("delete", "storageclass", IN_S3, "--ignore-not-found")
+        self.kubectl("annotate", "curvefilesystem", IN_S3, f"operator.curve.io/confirm-deletion={IN_S3}")
+        self.kubectl("delete", "curvefilesystem,secret", IN_S3)
+
+    # What an administrator does
+
+    def change(self, chart: str, changed: Mapping[str, Any]) -> None:
+        """`helm upgrade` with some other values; returns at once."""
+        self.installation.values[chart] = merged(self.installation.values[chart], changed)
+        self.installation.release(chart)
+
+    def kubectl(self, *arguments: str, timeout: float = 120.0) -> str:
+        return self.box.kubectl("-n", NAMESPACE, *arguments, timeout=timeout)
+
+    def curve_command(self, *arguments: str) -> list[str]:
+        """Arguments of kubectl."""
+        return ["-n", NAMESPACE, "exec", "-i", "deploy/curve-csi-controller", "-c", "driver", "--", "curve", *arguments]
+
+    def curve(self, *arguments: str) -> Any:
+        """What the command prints as JSON."""
+        return json.loads(self.box.kubectl(*self.curve_command(*arguments, "-o", "json"), stdin=""))
+
+    def says(self, *arguments: str) -> str:
+        """What the command prints, however it ends."""
+        try:
+            return self.box.kubectl(*self.curve_command(*arguments), stdin="")
+        except CommandFailed as error:
+            return error.output
+
+    # What an administrator sees
+
+    def check_stores(self) -> None:
+        """Past the caches of the nodes. Raises CommandFailed for damage."""
+        for item in self.box.get("curvefilesystem", "-n", NAMESPACE)["items"]:
+            name = item["metadata"]["name"]
+            assert self.curve("fs", "fsck", name, "--data")["objects"], f"fsck has read no object of {name}"
+
+    def status(self) -> dict[str, Any]:
+        found: dict[str, Any] = self.installation.cluster().get("status", {})
+        return found
+
+    def condition(self, kind: str) -> dict[str, str]:
+        return next((each for each in self.status().get("conditions", []) if each["type"] == kind), {})
+
+    def wait(self, what: str, done: Callable[[], object], patience: float = PATIENCE) -> None:
+        """Seldom: each look takes processor time from what is measured."""
+        self.box.wait(what, done, patience, every=2)
+
+    def await_healthy(self) -> None:
+        """Until the operator has nothing left to do, and everything of the product is ready."""
+
+        def settled() -> bool:
+            resources = self.box.get("curvecluster,curvefilesystem", "-n", NAMESPACE)["items"]
+            for resource in resources:
+                status = resource.get("status", {})
+                if (status.get("observedGeneration"), status.get("phase")) != (
+                    resource["metadata"]["generation"],
+                    "Ready",
+                ):
+                    return False
+                if status.get("health", "Healthy") != "Healthy" or status.get("waitingFor"):
+                    return False
+            return self.installation.rolled_out() and self.installation.driver_ready()
+
+        self.wait("everything healthy", settled)

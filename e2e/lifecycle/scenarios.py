@@ -1,0 +1,290 @@
+"""What happens in the year. Each event does only what docs/operations.md tells an administrator to do, or a fault,
+and waits for the cluster to do the rest."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from curve_storage.coordination import snapshot
+from curve_storage.mds.state.records import PREFIX
+from e2e.lifecycle import certificates, settings
+from e2e.lifecycle.installation import BUCKET, IN_S3, S3_ENDPOINT, SMALL_DISK, Site
+from e2e.smoke import faults
+from e2e.smoke.install import CLUSTER, NAMESPACE, disks, split
+from e2e.smoke.workload import DEFAULT, Workload, claim, pod
+from e2e.testcluster.command import run
+from e2e.testcluster.images import catalog
+
+NODES = 3
+_IN_BUCKET = {"s3": {"bucket": BUCKET, "path": "backups", "endpoint": S3_ENDPOINT, "secretRef": {"name": IN_S3}}}
+
+
+@dataclass(frozen=True)
+class Event:
+    """goal: seconds that I/O may wait."""
+
+    name: str
+    title: str
+    do: Callable[[Site], None]
+    goal: float = 2.0
+
+
+def _storage(site: Site) -> list[dict[str, Any]]:
+    return list(site.installation.values["curve-cluster"]["spec"]["storage"]["selectedNodes"])
+
+
+def _set_storage(site: Site, nodes: list[dict[str, Any]]) -> None:
+    site.change("curve-cluster", {"spec": {"storage": {"selectedNodes": nodes}}})
+
+
+def _on_machine(site: Site, node: str, path: str) -> Path:
+    """A node's folder below /var/lib/curve, as the machine sees it."""
+    return site.box.node(node).data / Path(path).relative_to("/var/lib")
+
+
+def _lose_data(site: Site, name: str) -> None:
+    """The pod's daemon dies, and finds its folder empty when it is started again."""
+    spec = site.box.get("pod", name, "-n", NAMESPACE)["spec"]
+    (path,) = (volume["hostPath"]["path"] for volume in spec["volumes"] if volume["name"] == "data")
+    folder = _on_machine(site, spec["nodeName"], path)
+    lost = folder.with_name(f"{folder.name}.lost")
+    lost.mkdir()
+    faults.kill_main(site.box, name)
+    for entry in list(folder.iterdir()):
+        entry.rename(lost / entry.name)
+    shutil.rmtree(lost)
+
+
+def _voters(site: Site) -> dict[str, str]:
+    """Member of etcd → its node."""
+    return {each["name"]: each["node"] for each in site.status().get("etcdMembers", []) if each["state"] == "Voter"}
+
+
+def grow(site: Site) -> None:
+    """Ends when no node has two copies of anything."""
+    new = site.box.nodes()[1:]
+    for node in new:
+        node.start()
+    site.wait("the nodes have joined", lambda: len(site.box.get("nodes")["items"]) == NODES)
+    _set_storage(site, [*_storage(site), *(disks(node.name, 0, size=2 * SMALL_DISK) for node in new)])
+    site.wait("copies apart", lambda: site.condition("Spread").get("reason") == "Apart", 1800)
+    site.wait("members of etcd apart", lambda: len(set(_voters(site).values())) == NODES)
+    site.await_healthy()
+    where = {
+        item["status"].get("podIP"): item["spec"]["nodeName"] for item in site.box.get("pods", "-n", NAMESPACE)["items"]
+    }
+    for copyset in site.curve("copyset", "list"):
+        nodes = {where[member["address"].rpartition(":")[0]] for member in copyset["members"]}
+        assert len(nodes) == NODES, f"a copyset is only on {sorted(nodes)}: {copyset}"
+    # Kubernetes moves no pod to a new node by itself
+    Workload(site.box).delete(f"pod/{max(site.loads.pods())}")
+
+
+def _next_release(site: Site) -> str:
+    """The same code under another tag, so that every pod is replaced; tests/integration/versions mixes releases."""
+    reference = f"{catalog.PRODUCT.rpartition(':')[0]}:{site.installation.values['curve-csi']['image']['tag']}-next"
+    for node in site.box.nodes():
+        node.run(
+            f"{node.programs}/ctr", "--namespace", "k8s.io", "images", "tag", "--force", catalog.PRODUCT, reference
+        )
+    return reference
+
+
+def _await_image(site: Site, reference: str, *components: str) -> None:
+    def runs() -> bool:
+        selector = f"app.kubernetes.io/component in ({','.join(components)})"
+        named = site.kubectl("get", "pods", "-l", selector, "-o", "jsonpath={.items[*].spec.containers[0].image}")
+        return set(named.split()) == {reference}
+
+    site.wait(f"{', '.join(components)} upgraded", runs)
+
+
+def upgrade_driver(site: Site) -> None:
+    reference = _next_release(site)
+    site.change("curve-csi", {"image": split(reference)})
+    _await_image(site, reference, "node", "volumehost")
+
+
+def upgrade(site: Site) -> None:
+    reference = _next_release(site)
+    site.change("curve-operator", {"image": split(reference)})
+    _await_image(site, reference, "mds", "chunkserver", "metaserver", "objectserver")
+    site.await_healthy()
+    upgrade_driver(site)
+
+
+def drain(site: Site, number: int) -> None:
+    """And its keeper is replaced meanwhile, which no upgrade does."""
+    node = site.box.nodes()[number - 1].name
+    site.box.kubectl("drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=600s", timeout=630)
+    site.loads.await_writing()
+    site.kubectl("delete", "pod", faults.pod_name(faults.pods(site.box, "keeper", node)[0]))
+    site.box.kubectl("uncordon", node)
+
+
+def replace_disk(site: Site) -> None:
+    """The only disk of the last node dies, and an empty one is in its place."""
+    node = site.box.nodes()[-1].name
+
+    def disk() -> dict[str, Any]:
+        return next(each for each in site.status()["disks"] if each["node"] == node)
+
+    before = disk()
+    _lose_data(site, f"{before['name']}-0")
+    site.wait("the new disk has a number", lambda: disk()["id"] not in (0, before["id"]))
+    site.wait("the old number is retired", lambda: not disk()["replaces"])
+
+
+def remove_disk(site: Site) -> None:
+    first, *others = _storage(site)
+    count = len(site.status()["disks"])
+    _set_storage(site, [{**first, "directories": first["directories"][:-1]}, *others])
+    site.wait("the disk is drained and released", lambda: len(site.status()["disks"]) == count - 1)
+
+
+def lose_member(site: Site) -> None:
+    before = _voters(site)
+    lost = min(before)
+    _lose_data(site, f"{lost}-0")
+    site.wait("another member votes", lambda: len(now := _voters(site)) == len(before) and lost not in now)
+
+
+def lose_node(site: Site) -> None:
+    """A power cut under the first load; the node returns when that writes again."""
+    node = site.box.node(min(site.loads.pods().items())[1])
+    node.stop()
+    site.loads.await_writing()
+    node.start()
+
+    def clean() -> bool:
+        conditions = site.box.get("node", node.name)
+        left = list((node.data / "curve/volumehost/volumes").iterdir())
+        return not conditions["spec"].get("taints") and not left
+
+    site.wait("the node is back, and has nothing left of its volumes", clean)
+
+
+def back_up(site: Site) -> None:
+    """On a schedule: into the bucket, then to a claim of a node's own disk, then no more."""
+    box, node, path = site.box, site.box.nodes()[0].name, "/var/lib/curve/backups"
+    folder = _on_machine(site, node, path)
+    folder.mkdir(exist_ok=True)
+    kind = {"accessModes": ["ReadWriteOnce"], "storageClassName": ""}
+    here = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
+    volume = {
+        "capacity": {"storage": "1Gi"},
+        "local": {"path": path},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [here]}},
+    }
+    wanted = {"resources": {"requests": {"storage": "1Gi"}}, "volumeName": "backups"}
+    named = {"name": "backups", "namespace": NAMESPACE}
+    box.apply(
+        {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "backups"}, "spec": kind | volume},
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": named, "spec": kind | wanted},
+    )
+    etcd = site.installation.values["curve-cluster"]["spec"].setdefault("etcd", {})
+
+    def until_one_is_in(where: Path, place: dict[str, Any]) -> None:
+        before, earlier = site.status().get("lastBackup"), set(where.glob("*.db"))
+        etcd["backup"] = {"schedule": "* * * * *", **place}
+        site.installation.release("curve-cluster")
+        site.wait("a backup", lambda: site.status().get("lastBackup") != before and set(where.glob("*.db")) - earlier)
+        newest = max(set(where.glob("*.db")) - earlier)
+        assert snapshot.read(newest.read_bytes(), PREFIX.encode(), where=str(newest)), f"{newest} has no metadata"
+
+    until_one_is_in(box.places.box / "s3" / BUCKET / "backups", _IN_BUCKET)
+    until_one_is_in(folder, {"volumeClaim": "backups"})
+    del etcd["backup"]
+    site.installation.release("curve-cluster")
+    site.kubectl("delete", "pvc/backups", "pv/backups")
+
+
+def restore(site: Site) -> None:
+    """From a file, through the standard streams."""
+    box, file = site.box, site.box.places.box / "metadata.backup"
+
+    def through(redirection: str, *arguments: str) -> None:
+        command = box.command("kubectl", *site.curve_command("metadata", *arguments))
+        run(["sh", "-c", f'exec "$@" {redirection} "$0"', file, *command], env=box.environment(), timeout=600)
+
+    through(">", "backup", "-")
+    _lose_etcd(site, partial(through, "<", "restore", "-"))
+
+
+def restore_by_job(site: Site) -> None:
+    """From the place of the scheduled backups."""
+    etcd = site.installation.values["curve-cluster"]["spec"].setdefault("etcd", {})
+    etcd["backup"] = {"schedule": "0 0 29 2 *", **_IN_BUCKET}
+    site.installation.release("curve-cluster")
+
+    def job(kind: str) -> None:
+        name = f"{kind}-now"
+        site.wait(f"Job {name} made", lambda: site.kubectl("create", "job", name, f"--from=cronjob/{CLUSTER}-{kind}"))
+
+        def ended() -> list[str]:
+            conditions = site.box.get("job", name, "-n", NAMESPACE)["status"].get("conditions", [])
+            return [each["type"] for each in conditions if each["type"] in ("Complete", "Failed")]
+
+        site.wait(f"Job {name} has ended", ended)
+        assert ended() == ["Complete"], site.kubectl("logs", f"job/{name}")
+        site.kubectl("delete", "job", name)
+
+    job("backup")
+    _lose_etcd(site, partial(job, "restore"))
+    del etcd["backup"]
+    site.installation.release("curve-cluster")
+
+
+def _lose_etcd(site: Site, bring_back: Callable[[], None]) -> None:
+    """Every member of etcd loses its data, after a volume was made that the backup does not know."""
+    box, work = site.box, Workload(site.box)
+    script = "date > /data/mark; sync -f /data; while sleep 1; do date >> /data/mark; sync -f /data; done"
+    box.apply(claim("late"), pod("late", "late", script))
+    site.wait("a volume after the backup", lambda: work.run("late", "cat", "/data/mark"))
+    mark = work.run("late", "head", "-1", "/data/mark")
+    volume = box.get("pvc", "late", "-n", DEFAULT)["spec"]["volumeName"]
+    for member in _voters(site):
+        _lose_data(site, f"{member}-0")
+
+    def advice() -> list[str]:
+        return re.findall(r"operator\.curve\.io/start-etcd-anew=[\w-]+", " ".join(site.status()["reasons"]))
+
+    site.wait("the resource says what to do", advice)
+    site.kubectl("annotate", "--overwrite", "curvecluster", CLUSTER, advice()[0])
+    site.wait("an empty etcd", lambda: "metadata_lost" in site.says("status", "-o", "json"))
+    bring_back()
+    found = site.curve("metadata", "status")["findings"]
+    assert [each["kind"] for each in found if volume in each["message"]] == ["volume_found"], found
+    box.kubectl(*site.curve_command("metadata", "accept"), stdin="")
+    work.delete("pod/late")
+    box.apply(pod("late", "late", "head -1 /data/mark"))
+    assert work.finish("late") == mark, "the data of the volume that the backup does not know differ"
+    work.delete("pod/late", "pvc/late")
+
+
+def change_settings(site: Site) -> None:
+    for chart, changed in settings.CHANGES:
+        site.change(chart, changed)
+        site.await_healthy()
+
+
+EVENTS = (
+    Event("grow", "grow from one node to three", grow),
+    Event("upgrade", "upgrade", upgrade),
+    Event("certificates", "replace every certificate", certificates.renew),
+    *(Event(f"drain-{n}", f"drain node {n}", partial(drain, number=n)) for n in range(1, NODES + 1)),
+    Event("replace-disk", "replace a disk", replace_disk),
+    Event("lose-member", "lose a member of etcd", lose_member),
+    Event("lose-node", "lose a node", lose_node, 60.0),
+    Event("backup", "back up on a schedule", back_up),
+    Event("restore", "lose all of etcd, and restore it", restore),
+    Event("settings", "change every allowed setting", change_settings),
+    Event("restore-job", "lose it again, and restore by Job", restore_by_job),
+    Event("remove-disk", "take a disk out", remove_disk),
+)

@@ -1,0 +1,54 @@
+"""Other values for all that acts on running daemons. A unit test compares them with the fields of the resource; each
+field by itself is changed on the control plane without nodes (tests/support/cluster_edits.py)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+_PLACEMENT = {
+    "nodeSelector": {"kubernetes.io/os": "linux"},
+    "tolerations": [{"key": "example.com/storage", "operator": "Exists"}],
+    "priorityClassName": "system-node-critical",
+}
+
+
+def _daemon(cpu: str, config: dict[str, str], **fields: Any) -> dict[str, Any]:
+    resources = {"requests": {"cpu": cpu, "memory": "200Mi"}, "limits": {"memory": "4Gi"}}
+    return {"resources": resources, "placement": _PLACEMENT, "config": config, **fields}
+
+
+CLUSTER: dict[str, Any] = {
+    "imagePullPolicy": "Never",
+    "imagePullSecrets": [{"name": "registry"}],
+    "logLevel": "warning",
+    "placement": _PLACEMENT,
+    "etcd": _daemon("30m", {"snapshot-count": "5000"}, count=5, replaceAfter=900),
+    "mds": _daemon("40m", {"heartbeat.offline_after": "900"}, count=2, httpPort=7001),
+    "storage": _daemon("150m", {"open_chunks": "999"}, port=8300, httpPort=8301, wipeDevices=True),
+    "metaserver": _daemon("160m", {"cache_size": "96Mi"}, port=6810, httpPort=6811),
+}
+CHANGES: tuple[tuple[str, dict[str, Any]], ...] = (
+    ("curve-operator", {"logLevel": "warning", "metrics": {"port": 8081}, "networkPolicy": {"enabled": True}}),
+    (
+        "curve-cluster",
+        {
+            "spec": CLUSTER,
+            "networkPolicy": {"enabled": True},
+            "filesystem": {"spec": {"quota": {"size": "900Mi", "files": 100000}}},
+        },
+    ),
+    ("curve-cluster", {"spec": {"etcd": {"count": 3}, "mds": {"count": 3}}}),
+    (
+        "curve-csi",
+        {
+            "logLevel": "warning",
+            "csiDriver": {"storageCapacity": True},
+            "controller": {"httpPort": 9818},
+            "node": {"httpPort": 9828, "maxVolumes": 20},
+            "volumehost": {"httpPort": 9101, "fileCache": {"size": "1Gi"}, "resources": {"requests": {"cpu": "200m"}}},
+            "nodeLoss": {"afterSeconds": 35},
+            "networkPolicy": {"enabled": True},
+        },
+    ),
+)
+"""(chart, values), one after the other."""

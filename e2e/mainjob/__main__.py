@@ -1,3 +1,0 @@
-from e2e.mainjob.cli import main
-
-main()

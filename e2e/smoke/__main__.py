@@ -1,0 +1,3 @@
+from e2e.smoke.cli import main
+
+main()

@@ -1,0 +1,212 @@
+"""Curve on the box, as a user installs it: three Helm releases, images named in values."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from curve_storage.units import GiB
+from e2e.testcluster.cluster import Box
+from e2e.testcluster.images import catalog
+from e2e.testcluster.kubernetes.node import OTHER_KUBELET_DIR
+from e2e.testcluster.progress import Progress
+
+NAMESPACE = "curve-system"
+CLUSTER = "curve"
+STORAGE_CLASS = "curve-block"
+XFS_CLASS = "curve-block-xfs"
+FILES_CLASS = "curve-fs"
+FILESYSTEM = "shared"
+CHARTS = Path(__file__).resolve().parents[2] / "charts"
+HEALTHY_PATIENCE = 300.0
+DISK = 6 * GiB
+"""Bytes that each chunkserver takes at once. The first node has two."""
+ROOM = 4 * DISK
+"""Bytes of the machine's disk that an installation takes, on three nodes."""
+OVER_PROVISIONING = "20"
+
+
+def split(reference: str) -> dict[str, str]:
+    """An image reference as the charts' {registry, repository, tag}."""
+    registry, _, rest = reference.partition("/")
+    repository, _, tag = rest.rpartition(":")
+    return {"registry": registry, "repository": repository, "tag": tag}
+
+
+def storage_class(name: str, filesystem: str) -> dict[str, Any]:
+    return {
+        "name": name,
+        "default": name == STORAGE_CLASS,
+        "reclaimPolicy": "Delete",
+        "volumeBindingMode": "Immediate",
+        "allowVolumeExpansion": True,
+        "mountOptions": [],
+        "parameters": {"csi.storage.k8s.io/fstype": filesystem, "onDelete": "purge"},
+    }
+
+
+def disks(node: str, *numbers: int, size: int = DISK) -> dict[str, Any]:
+    """An entry of `storage.selectedNodes`. size: bytes of each."""
+    return {
+        "node": node,
+        "directories": [{"path": f"/var/lib/curve/disk{number}", "size": f"{size // GiB}Gi"} for number in numbers],
+    }
+
+
+def values(names: dict[str, str], nodes: Sequence[str]) -> dict[str, dict[str, Any]]:
+    """Chart → values for the box. names: short → full image name (`images.references()`)."""
+    product = split(names["curve"])
+    return {
+        "curve-operator": {"image": product},
+        "curve-cluster": {
+            "name": CLUSTER,
+            "spec": {
+                "image": names["curve"],
+                "etcd": {"image": names["etcd"]},
+                # a hundred claims of 1 GiB fit; what they promise is hardly written
+                "mds": {"config": {"over_provisioning": OVER_PROVISIONING}},
+                "storage": {
+                    "useAllNodes": False,
+                    "useSelectedNodes": True,
+                    "selectedNodes": [disks(nodes[0], 0, 1), *(disks(node, 0) for node in nodes[1:])],
+                },
+            },
+            "storageClasses": [storage_class(STORAGE_CLASS, "ext4"), storage_class(XFS_CLASS, "xfs")],
+        },
+        "curve-csi": {
+            "image": product,
+            "cluster": {"name": CLUSTER},
+            "otherKubeletDirs": [OTHER_KUBELET_DIR],
+            "sidecars": {
+                "provisioner": {"image": split(names["csi-provisioner"])},
+                "attacher": {"image": split(names["csi-attacher"])},
+                "resizer": {"image": split(names["csi-resizer"])},
+            },
+        },
+    }
+
+
+class Installation:
+    """The three releases on one box. Every method may be repeated."""
+
+    def __init__(self, box: Box, progress: Progress) -> None:
+        self._box = box
+        self._progress = progress
+        self.values = values(catalog.references(), [node.name for node in box.nodes()])
+        """Chart → what `release` gives it."""
+
+    def install(self) -> None:
+        """Installs or upgrades everything and returns when the cluster is healthy and every node serves volumes."""
+        self.install_operator()
+        with self._progress.step("helm upgrade --install curve-cluster"):
+            self.release("curve-cluster")
+        self._box.wait("CurveCluster healthy", self.healthy, HEALTHY_PATIENCE)
+        with self._progress.step("helm upgrade --install curve-csi"):
+            self.release("curve-csi")
+        self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_PATIENCE)
+
+    def await_filesystem(self) -> None:
+        """Its store is on a volume, so it comes after the cluster."""
+        self._box.wait("CurveFilesystem ready", self.filesystem_ready, HEALTHY_PATIENCE)
+
+    def filesystem_ready(self) -> bool:
+        status = self._box.get("curvefilesystem", FILESYSTEM, "-n", NAMESPACE).get("status", {})
+        return any((each["type"], each["status"]) == ("Ready", "True") for each in status.get("conditions", []))
+
+    def remove_filesystems(self) -> None:
+        """With their stores. Refused while claims are in them."""
+        box = self._box
+        if box.kubectl("get", "crd", "curvefilesystems.operator.curve.io", "--ignore-not-found").strip():
+            delete = ("delete", "curvefilesystem", "--all", "-n", NAMESPACE, "--wait=false")
+            box.wait("file systems may go", lambda: box.kubectl(*delete) or True, 180, every=2)  # their status lags
+            box.wait("file systems gone", lambda: not box.get("curvefilesystem", "-n", NAMESPACE)["items"], 180)
+
+    def install_operator(self, *namespaces: str) -> None:
+        """The operator alone; returns at once. namespaces: those that it serves besides its own; they must exist."""
+        self.values["curve-operator"].pop("watchNamespaces", None)
+        if namespaces:
+            self.values["curve-operator"]["watchNamespaces"] = list(namespaces)
+        with self._progress.step("helm upgrade --install curve-operator"):
+            self.release("curve-operator")
+
+    def has_operator(self) -> bool:
+        return "curve-operator" in self._box.helm("list", "--namespace", NAMESPACE, "--short").split()
+
+    def release(self, chart: str) -> None:
+        """Installs or upgrades one; returns at once."""
+        with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
+            json.dump(self.values[chart], file)
+            file.flush()
+            self._box.helm(
+                "upgrade", "--install", chart, CHARTS / chart, "--namespace", NAMESPACE, "--create-namespace",
+                "--values", file.name, "--wait=false",
+            )  # fmt: skip
+
+    def change(self, chart: str, **changed: Any) -> None:
+        """Upgrades one release with other values of its top level and returns when its pods run with them."""
+        self.values[chart].update(changed)
+        self.release(chart)
+        self._box.wait(f"{chart} rolled out", self.rolled_out, HEALTHY_PATIENCE)
+        self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_PATIENCE)
+
+    def rolled_out(self) -> bool:
+        """Every DaemonSet that updates by itself runs the present template on every node."""
+        for item in self._box.get("daemonsets", "-n", NAMESPACE)["items"]:
+            if item["spec"]["updateStrategy"]["type"] == "OnDelete":
+                continue
+            status = item["status"]
+            if status.get("observedGeneration") != item["metadata"]["generation"]:
+                return False
+            if status.get("updatedNumberScheduled", 0) < status["desiredNumberScheduled"]:
+                return False
+            if status.get("numberAvailable", 0) < status["desiredNumberScheduled"]:
+                return False
+        return True
+
+    def uninstall(self, *, wipe: bool = False) -> None:
+        """In the order that lets finalizers work: file systems, driver, cluster (waits until it is gone), operator.
+        wipe: the nodes' data go, too; else the next installation is the same cluster, and needs the same roles."""
+        self.remove_filesystems()
+        self._box.helm("uninstall", "curve-csi", "--namespace", NAMESPACE, "--ignore-not-found")
+        self._box.wait("the cluster says that it has no volumes", self._empty, HEALTHY_PATIENCE)
+        if wipe and not self._gone():
+            confirmed = json.dumps({"spec": {"cleanupConfirm": "Confirm"}})
+            self._box.kubectl("patch", "curvecluster", CLUSTER, "-n", NAMESPACE, "--type=merge", "-p", confirmed)
+        self._box.helm("uninstall", "curve-cluster", "--namespace", NAMESPACE, "--ignore-not-found")
+        self._box.wait("CurveCluster gone", self._gone, HEALTHY_PATIENCE)
+        self._box.helm("uninstall", "curve-operator", "--namespace", NAMESPACE, "--ignore-not-found")
+
+    def _empty(self) -> bool:
+        """Until it says so, which may take half a minute, the API server refuses to delete it."""
+        clusters = self._box.get("curvecluster", "-n", NAMESPACE)["items"]
+        return not any(item.get("status", {}).get("volumes") for item in clusters)
+
+    def _gone(self) -> bool:
+        return not self._box.get("curvecluster", "-n", NAMESPACE)["items"]
+
+    def cluster(self) -> dict[str, Any]:
+        found: dict[str, Any] = self._box.get("curvecluster", CLUSTER, "-n", NAMESPACE)
+        return found
+
+    def healthy(self) -> bool:
+        status = self.cluster().get("status", {})
+        return str(status.get("health", "")).lower() == "healthy"
+
+    def driver_ready(self) -> bool:
+        nodes = len(self._box.get("nodes")["items"])
+        for kind in ("curve-csi-node", "curve-volumehost", "curve-keeper"):
+            status = self._box.get("daemonset", kind, "-n", NAMESPACE)["status"]
+            if status.get("numberReady", 0) < nodes:
+                return False
+        for name in ("curve-csi-controller", "curve-csi-fs-controller"):
+            if not self._box.get("deployment", name, "-n", NAMESPACE)["status"].get("availableReplicas"):
+                return False
+        drivers = [
+            driver["name"]
+            for node in self._box.get("csinodes")["items"]
+            for driver in node["spec"].get("drivers") or []
+        ]
+        return all(drivers.count(name) >= nodes for name in ("block.csi.curve.io", "fs.csi.curve.io"))

@@ -1,0 +1,78 @@
+"""The second half of the main job: a deployment with a pod on each node, all writing to and reading from one claim."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from e2e.smoke.install import FILES_CLASS
+from e2e.smoke.workload import DEFAULT, Workload, claim, pod
+from e2e.testcluster.cluster import Box
+from e2e.testcluster.progress import Progress
+
+NAME = "curve-shared"
+WRITE = (
+    'head -c 4M /dev/urandom > /tmp/own; cp /tmp/own "/data/$NODE.blob"; '
+    "echo \"$(sha256sum < /tmp/own | cut -d' ' -f1)  $NODE.blob\" >> /data/sums; "
+    "touch /tmp/written; exec sleep infinity"
+)
+
+
+@dataclass
+class Result:
+    """ready: seconds until all had written. pods: name → node."""
+
+    ready: float
+    pods: dict[str, str]
+
+
+def deployment(replicas: int) -> dict[str, Any]:
+    """Its pods are not root, and never on the same node. Each is ready when it has written."""
+    labels = {"app": NAME}
+    spec = pod(NAME, NAME, WRITE, restart="Always")["spec"]
+    spec["securityContext"] = {"runAsUser": 1000, "runAsGroup": 1000, "fsGroup": 2000}
+    apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": labels}}
+    spec["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
+    spec["containers"][0] |= {
+        "env": [{"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}],
+        "startupProbe": {
+            "exec": {"command": ["test", "-e", "/tmp/written"]}, "periodSeconds": 1, "failureThreshold": 300,
+        },
+    }  # fmt: skip
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": NAME, "namespace": DEFAULT},
+        "spec": {
+            "replicas": replicas,
+            "selector": {"matchLabels": labels},
+            "template": {"metadata": {"labels": labels}, "spec": spec},
+        },
+    }
+
+
+def remove(box: Box) -> None:
+    Workload(box).delete(f"deployment/{NAME}", f"pvc/{NAME}")
+
+
+def run(box: Box, progress: Progress) -> Result:
+    """The pods stay. Raises AssertionError when one of them does not read what all have written."""
+    work, nodes = Workload(box), sorted(node.name for node in box.nodes())
+    remove(box)
+    started = time.monotonic()
+    box.apply(claim(NAME, mode="ReadWriteMany", storage_class=FILES_CLASS), deployment(len(nodes)))
+    box.wait(
+        f"{len(nodes)} pods have written to one claim",
+        lambda: box.get("deployment", NAME, "-n", DEFAULT)["status"].get("readyReplicas") == len(nodes),
+        300,
+    )
+    ready = time.monotonic() - started
+    items = box.get("pods", "-n", DEFAULT, "-l", f"app={NAME}")["items"]
+    pods = {item["metadata"]["name"]: item["spec"]["nodeName"] for item in items}
+    for name, node in pods.items():
+        checked = sorted(work.run(name, "sh", "-c", "cd /data; sha256sum --check sums 2>&1 || true").splitlines())
+        if checked != [f"{each}.blob: OK" for each in nodes]:
+            raise AssertionError(f"the data read on {node} differ from what was written: {checked}")
+    progress.say(f"each of {len(pods)} pods reads what all have written")
+    return Result(ready, pods)

@@ -1,0 +1,3 @@
+from e2e.testcluster.cli import main
+
+main()

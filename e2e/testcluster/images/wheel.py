@@ -1,0 +1,116 @@
+"""The product as a wheel with the data path in compiled form, made once for each state of its sources.
+
+`make compiled` unpacks it for tests and benchmarks, and the image takes the same one in place of compiling again: both
+sides run Debian's C library and one version of Python. Compiling takes minutes, so the cache keeps the last few.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import platform
+import shutil
+import sys
+import sysconfig
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from e2e.testcluster.command import run
+from e2e.testcluster.paths import REPOSITORY, Places
+
+PRODUCT_SOURCES = ("pyproject.toml", "setup.py", "README.md", "requirements.lock", "storage_daemon", "operator", "csi")
+KEPT = 4
+DAY = 86400.0
+BASE_LIBC = ("glibc", "2.36")
+"""The C library of the image's base, Debian 12."""
+BASE_PYTHON = "cpython-311-x86_64-linux-gnu"
+
+
+def source_files(names: Sequence[str], repository: Path = REPOSITORY) -> list[Path]:
+    """The files that a build with these sources sees, sorted."""
+    found: list[Path] = []
+    for name in names:
+        path = repository / name
+        files = [path] if path.is_file() else [file for file in path.rglob("*") if file.is_file()]
+        found += [file for file in files if not _ignored(file.relative_to(repository))]
+    return sorted(found)
+
+
+def _ignored(path: Path) -> bool:
+    return path.suffix == ".pyc" or any(part == "__pycache__" or part.endswith(".egg-info") for part in path.parts)
+
+
+def fits_image() -> bool:
+    """Whether machine code made here runs in the image: the same Python, and a C library that is not newer."""
+    name, version = platform.libc_ver()
+    return (
+        sysconfig.get_config_var("SOABI") == BASE_PYTHON
+        and name == BASE_LIBC[0]
+        and _numbers(version) <= _numbers(BASE_LIBC[1])
+    )
+
+
+def _numbers(version: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in version.split("."))
+
+
+def key(repository: Path = REPOSITORY) -> str:
+    """Of everything that decides the wheel's content: sources, tools in the lock file, Python, C library."""
+    digest = hashlib.sha256("\0".join((str(sysconfig.get_config_var("SOABI")), *platform.libc_ver())).encode())
+    for file in source_files(PRODUCT_SOURCES, repository):
+        digest.update(f"\0{file.relative_to(repository)}\0".encode() + file.read_bytes())
+    return digest.hexdigest()[:16]
+
+
+def ensure(places: Places, repository: Path = REPOSITORY) -> Path:
+    """The folder that holds the wheel and nothing else; it is built if missing. Raises CommandFailed."""
+    folder = places.wheels / key(repository)
+    if folder.exists():
+        os.utime(folder)
+        return folder
+    places.wheels.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="build-", dir=places.wheels) as name:
+        source, made = Path(name) / "source", Path(name) / "made"
+        # A copy: what an earlier build has left beside the sources would get into the wheel.
+        for file in source_files(PRODUCT_SOURCES, repository):
+            copy = source / file.relative_to(repository)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(file, copy)
+        command = [sys.executable, "-m", "pip", "wheel", "-q", "--disable-pip-version-check", "--no-deps"]
+        command += ["--no-index", "--no-build-isolation", "--wheel-dir", str(made), str(source)]
+        environment = {"CURVE_COMPILE": "1", **_compiler(places, Path(name))}
+        run(command, env=environment, timeout=3600, todo="Is a C compiler installed? See `setup.py`.")
+        made.rename(folder)
+    for old in sorted(places.wheels.glob("[0-9a-f]" * 16), key=lambda path: path.stat().st_mtime)[:-KEPT]:
+        shutil.rmtree(old, ignore_errors=True)
+    for killed in places.wheels.glob("build-*"):
+        if killed.stat().st_mtime < time.time() - DAY:
+            shutil.rmtree(killed, ignore_errors=True)
+    return folder
+
+
+def _compiler(places: Places, folder: Path) -> dict[str, str]:
+    """What has been compiled before, in another `folder`, is taken from ccache where that is installed."""
+    if shutil.which("ccache") is None:
+        return {}
+    return {
+        "CC": "ccache gcc",
+        "CCACHE_DIR": str(places.wheels / "ccache"),
+        "CCACHE_BASEDIR": str(folder),
+        "CCACHE_NOHASHDIR": "1",
+        "CCACHE_MAXSIZE": "500M",
+    }
+
+
+def unpack(places: Places, target: Path) -> None:
+    """Puts the compiled product into `target`, for PYTHONPATH."""
+    (wheel,) = ensure(places).glob("*.whl")
+    shutil.rmtree(target, ignore_errors=True)
+    command = [sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", "--no-deps", "--no-index"]
+    run([*command, "--target", target, wheel])
+
+
+if __name__ == "__main__":
+    unpack(Places.default(), Path(sys.argv[1]).absolute())

@@ -1,0 +1,186 @@
+"""The operator on the box: its replicas, deletion that asks first, data that stays or goes as was said, bad input.
+The tests share one small cluster; order matters, but each can run alone."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from e2e.smoke.faults import container_processes, kill_main
+from e2e.smoke.install import NAMESPACE as OPERATOR_NAMESPACE
+from e2e.smoke.install import Installation
+from e2e.testcluster.cluster import Box
+from e2e.testcluster.command import CommandFailed
+from e2e.testcluster.progress import Progress
+from e2e.tests.small_cluster import NAMESPACE, SmallCluster, active_operator
+
+pytestmark = [
+    pytest.mark.box,
+    pytest.mark.timeout(900),
+    pytest.mark.turns(3, "operator/curve_operator/controllers/cluster/deletion.py"),
+]
+
+
+@pytest.fixture(scope="module")
+def operator(box: Box) -> Iterator[None]:
+    """The operator's release, told to serve the tests' namespace too; one that was there stays."""
+    made = Installation(box, Progress())
+    was_there = made.has_operator()
+    box.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
+    made.install_operator(NAMESPACE)
+    box.wait("the operator's pods are the new ones", lambda: rolled_out(box), 180)
+    yield
+    if was_there:
+        made.install_operator()
+        box.wait("the operator's pods are as before", lambda: rolled_out(box), 180)
+    else:
+        made.uninstall()
+    box.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found", "--timeout=120s", timeout=150)
+
+
+def rolled_out(box: Box) -> bool:
+    """Also none that is still ending: it may hold the Lease."""
+    pods = box.get("pods", "-n", OPERATOR_NAMESPACE, "-l", "app.kubernetes.io/name=curve-operator")["items"]
+    wanted = box.get("deployment", "curve-operator", "-n", OPERATOR_NAMESPACE)["spec"]
+    arguments = [pod["spec"]["containers"][0]["args"] for pod in pods]
+    same = arguments == [wanted["template"]["spec"]["containers"][0]["args"]] * wanted["replicas"]
+    return same and active_operator(box) in [pod["metadata"]["name"] for pod in pods]
+
+
+@pytest.fixture(scope="module")
+def small(box: Box, operator: None) -> Iterator[SmallCluster]:
+    cluster = SmallCluster(box, "small")
+    cluster.remove()
+    yield cluster
+    cluster.remove()
+
+
+def keep_a_volume(small: SmallCluster) -> None:
+    """The cluster, healthy, with data in a volume."""
+    small.create()
+    small.await_healthy()
+    small.run("curve", "volume", "create", "/kept", "--size", "1Gi")
+    assert small.transfer("write", "/kept") == "same"
+
+
+@contextmanager
+def without_policy(box: Box) -> Iterator[None]:
+    """As on a Kubernetes without admission policies: the operator alone protects clusters."""
+    kind = "validatingadmissionpolicybinding"
+    name = f"{OPERATOR_NAMESPACE}-curve-deletion"
+    binding = box.get(kind, name)
+    box.kubectl("delete", kind, name)
+    try:
+        yield
+    finally:
+        kept = {key: binding["metadata"][key] for key in ("name", "labels", "annotations")}
+        box.apply({**binding, "metadata": kept})
+
+
+def deleted(small: SmallCluster) -> bool:
+    """Asks for it; False while the API server still knows the policy."""
+    try:
+        small.delete()
+    except CommandFailed:
+        return False
+    return True
+
+
+def refuses(small: SmallCluster) -> bool:
+    return small.condition("DeletionBlocked").get("status") == "True"
+
+
+def restarts(box: Box, pod: str) -> int:
+    return int(box.get("pod", pod, "-n", OPERATOR_NAMESPACE)["status"]["containerStatuses"][0]["restartCount"])
+
+
+def test_the_second_operator_goes_on_when_the_first_stands_still(box: Box, small: SmallCluster) -> None:
+    """The active one is stopped between two steps of a creation; woken again, it finds that it no longer leads."""
+    box.wait("an active operator", lambda: active_operator(box), 120)
+    first = active_operator(box)
+    before = restarts(box, first)
+    stopped = container_processes(box, first)[0]
+    small.create()
+    box.wait("the creation has begun", small.workloads, 60, every=0.1)
+    os.kill(stopped.pid, signal.SIGSTOP)
+    began = time.monotonic()
+    try:
+        box.wait("the other operator leads", lambda: active_operator(box) not in ("", first), 60)
+        print(f"the second operator led {time.monotonic() - began:.1f} s after the first stood still")
+        second = active_operator(box)
+        small.await_healthy()
+    finally:
+        os.kill(stopped.pid, signal.SIGCONT)
+    box.wait("the first operator has ended", lambda: restarts(box, first) > before, 120)
+    assert active_operator(box) == second
+
+
+def test_deletion_is_refused_with_what_to_do_and_the_cluster_serves(box: Box, small: SmallCluster) -> None:
+    keep_a_volume(small)
+    with without_policy(box):
+        box.wait("deletion is asked for", lambda: deleted(small), 30)
+    box.wait("deletion is refused", lambda: refuses(small), 60)
+    text = small.condition("DeletionBlocked")["message"]
+    assert "1 volume(s) exist: /kept" in text and "kubectl annotate curvecluster small" in text, text
+    box.wait("an event says so", lambda: any("DeletionBlockedVolumesExist" in each for each in small.events()), 30)
+    kill_main(box, active_operator(box))
+    assert small.transfer("compare", "/kept") == "same"
+    assert all(replicas == 1 for replicas in small.workloads().values())
+
+
+def test_a_deleted_cluster_leaves_its_data_to_the_next_one_of_its_name(box: Box, small: SmallCluster) -> None:
+    """Goes on where the refusal stands: the operator that refused was killed, the next one does what is confirmed."""
+    if not refuses(small):  # it runs alone
+        keep_a_volume(small)
+    identity = small.status()["clusterId"]
+    small.patch({"metadata": {"annotations": {"operator.curve.io/confirm-deletion": small.name}}})
+    small.delete()
+    small.await_gone()
+    assert (small.disk / ".curve-cluster").exists() and (small.disk / "store").exists()
+    small.create()
+    small.await_healthy()
+    assert small.status()["clusterId"] == identity
+    assert small.transfer("compare", "/kept") == "same"
+
+
+def test_confirmed_cleanup_survives_a_killed_operator(box: Box, small: SmallCluster) -> None:
+    small.create()  # there already, unless it runs alone
+    small.await_healthy()
+    assert any(small.disk.iterdir())
+    small.patch({"spec": {"cleanupConfirm": "Confirm"}})
+    small.delete()
+    box.wait("the teardown has begun", lambda: 0 in small.workloads().values(), 60, every=0.1)
+    kill_main(box, active_operator(box))
+    assert small.resource()["metadata"]["finalizers"], "killed too late: the deletion was over"
+    small.await_gone()
+    assert list(small.disk.iterdir()) == []
+    assert [each for each in (small.folder / "daemons").rglob("*") if each.is_file()] == []
+
+
+def test_a_directory_of_others_and_an_etcd_that_is_not_there(box: Box, operator: None) -> None:
+    """Both are named with what to do; what lies in the directory stays, also when the cluster is wiped."""
+    cluster = SmallCluster(box, "bad", etcd={"endpoints": ["10.255.255.1:2379"]})
+    cluster.disk.mkdir(parents=True)
+    photos = cluster.disk / "photos"
+    photos.write_text("of last summer")
+    try:
+        cluster.create()
+        box.wait(
+            "the directory is refused",
+            lambda: any("photos" in disk.get("message", "") for disk in cluster.status().get("disks", [])),
+            120,
+        )
+        refusal = cluster.status()["disks"][0]["message"]
+        assert cluster.node in refusal and "Name an empty directory in spec.storage" in refusal, refusal
+        box.wait("etcd is named", lambda: "10.255.255.1:2379" in cluster.condition("MdsReady").get("message", ""), 180)
+        assert "start it or correct spec.etcd.endpoints" in cluster.condition("MdsReady")["message"]
+        print(f"refused: {refusal}\n{cluster.condition('MdsReady')['message']}")
+    finally:
+        cluster.remove()
+    assert photos.read_text() == "of last summer"
+    photos.unlink()

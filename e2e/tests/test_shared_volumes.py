@@ -1,0 +1,145 @@
+"""The shared file system on the box, installed with the charts' defaults: the deployment of `make up`, pods of the
+product deleted under verifying load, quota and growth, deletion."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from e2e.smoke import shared_volume
+from e2e.smoke.faults import pod_name, pods
+from e2e.smoke.install import FILES_CLASS, FILESYSTEM, NAMESPACE, Installation
+from e2e.smoke.workload import DEFAULT, Workload, claim, pod
+from e2e.testcluster.cluster import Box
+from e2e.testcluster.command import CommandFailed
+from e2e.testcluster.progress import Progress
+
+pytestmark = [
+    pytest.mark.box,
+    pytest.mark.timeout(900),
+    pytest.mark.turns(3, "csi/curve_csi/fs", "charts/curve-csi", "operator/curve_operator/controllers/filesystem"),
+]
+# Writes numbered files, and reads each that the other pod has finished. One file stays open all the time. Prints per
+# round how many it has written and read, and the seconds of the longest round.
+LOAD = """
+import os, random, sys, time
+own, other = sys.argv[1:]
+def content(name, number): return random.Random(f"{name}{number}").randbytes(100_000)
+held, written, read, longest = os.open(f"/data/{own}.held", os.O_RDWR | os.O_CREAT), 0, 0, 0.0
+while True:
+    start = time.monotonic()
+    with open(f"/data/{own}.new", "wb") as file:
+        file.write(content(own, written))
+    os.rename(f"/data/{own}.new", f"/data/{own}.{written}")
+    os.write(held, b"x"); os.fsync(held); written += 1
+    assert os.fstat(held).st_size == written, "an acknowledged write is missing"
+    for _ in range(3):  # not all there are: the other may write faster than this one reads
+        if not os.path.exists(path := f"/data/{other}.{read}"):
+            break
+        with open(path, "rb") as file:
+            assert file.read() == content(other, read), "the data differ from what was acknowledged"
+        os.unlink(path); read += 1
+    longest = max(longest, time.monotonic() - start)
+    print(written, read, longest, flush=True)
+    time.sleep(0.3)
+"""
+
+
+def many(name: str, size: str = "1Gi", storage_class: str = FILES_CLASS) -> dict[str, Any]:
+    return claim(name, size, mode="ReadWriteMany", storage_class=storage_class)
+
+
+def curve(box: Box, *arguments: str) -> Any:
+    command = ["exec", "deploy/curve-csi-fs-controller", "-c", "driver", "-n", NAMESPACE, "--", "curve"]
+    return json.loads(box.kubectl(*command, *arguments, "-o", "json"))
+
+
+@pytest.fixture
+def work(box: Box, installation: Installation) -> Workload:
+    return Workload(box)
+
+
+def test_three_pods_on_three_nodes_share_a_claim(box: Box, work: Workload) -> None:
+    result = shared_volume.run(box, Progress())
+    assert len(set(result.pods.values())) == 3
+    assert work.run(next(iter(result.pods)), "stat", "-c", "%u %g", "/data/sums").split() == ["1000", "2000"]
+    shared_volume.remove(box)
+
+
+def test_io_goes_on_while_pods_of_the_product_are_deleted(box: Box, installation: Installation, work: Workload) -> None:
+    names, nodes = ("left", "right"), [node.name for node in box.nodes()]
+    box.apply(many("load"))
+    for name, other, node in zip(names, reversed(names), nodes, strict=False):
+        made = pod(name, "load", "", node=node)
+        made["spec"]["containers"][0]["command"] = ["python3", "-c", LOAD, name, other]
+        box.apply(made)
+
+    def state(name: str) -> tuple[int, float]:
+        """Files read, and the longest round."""
+        assert work.phase(name) != "Failed", work.logs(name)[-2000:]
+        words = box.kubectl("logs", name, "-n", DEFAULT, "--tail=1").split()
+        return (int(words[1]), float(words[2])) if len(words) == 3 and words[0].isdigit() else (0, 0.0)
+
+    def goes_on(after: str) -> None:
+        before = {name: state(name)[0] for name in names}
+        box.wait(f"I/O goes on after {after}", lambda: all(state(n)[0] > before[n] + 3 for n in names), 240, every=1)
+        print(f"after {after}: longest round so far {max(state(name)[1] for name in names):.1f} s")
+
+    box.wait("both pods run", lambda: all(map(work.ready, names)), 180)
+    goes_on("the start")
+    for component, node in (("node", nodes[0]), ("volumehost", nodes[0]), ("metaserver", ""), ("objectserver", "")):
+        box.kubectl("delete", "pod", "-n", NAMESPACE, pod_name(pods(box, component, node)[0]), timeout=150)
+        goes_on(f"the deletion of a pod of {component}")
+    box.wait("driver ready again", installation.driver_ready, 180)
+    work.delete("pod/left", "pod/right", "pvc/load")
+
+
+def test_quota_growth_and_sub_paths(box: Box, work: Workload) -> None:
+    made = pod("small", "small", "sleep 600")
+    made["spec"]["containers"][0]["volumeMounts"] += [
+        {"name": "data", "mountPath": "/part", "subPath": "a/b"},
+        {"name": "data", "mountPath": "/look", "readOnly": True},
+    ]
+    box.apply(many("small", "8Mi"), made)
+    box.wait("pod ready", lambda: work.ready("small"), 180)
+
+    def size() -> int:
+        return int(work.run("small", "df", "-B1M", "--output=size", "/data").split()[1])
+
+    write = ("dd", "if=/dev/urandom", "of=/part/file", "bs=1M", "count=12", "conv=fsync")
+    assert size() == 8
+    with pytest.raises(CommandFailed, match=r"No space|quota"):
+        work.run("small", *write)
+    box.kubectl("patch", "pvc", "small", "--type=merge", "-p", '{"spec":{"resources":{"requests":{"storage":"32Mi"}}}}')
+    box.wait("claim grown", lambda: box.get("pvc", "small", "-n", DEFAULT)["status"]["capacity"]["storage"] == "32Mi")
+    assert size() == 32
+    work.run("small", *write)
+    work.run("small", "cmp", "/part/file", "/look/a/b/file")
+    with pytest.raises(CommandFailed, match="Read-only"):
+        work.run("small", "touch", "/look/file")
+    work.delete("pod/small", "pvc/small")
+
+
+def test_deleted_claims_leave_nothing(box: Box, work: Workload) -> None:
+    own = {
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "StorageClass",
+        "metadata": {"name": "own"},
+        "provisioner": "fs.csi.curve.io",
+        "parameters": {"filesystem": FILESYSTEM, "dedicated": "true"},
+    }
+    script = "head -c 1M /dev/urandom > /data/file; grep ' /data ' /proc/mounts"
+    box.apply(
+        own, many("own", storage_class="own"), many("tree"), pod("own", "own", script), pod("tree", "tree", script)
+    )
+    try:
+        assert work.finish("own").startswith("curve:csi.pvc-")
+        assert work.finish("tree").startswith(f"curve:{FILESYSTEM}:")
+        work.remove_all()
+    finally:
+        box.kubectl("delete", "storageclass", "own")
+    assert [each["name"] for each in curve(box, "fs", "list")] == [FILESYSTEM]
+    box.wait("no node has it mounted", lambda: not curve(box, "fs", "mounts", FILESYSTEM), every=2)
+    box.wait("its space is free", lambda: curve(box, "fs", "usage", FILESYSTEM)["bytes"] == 0, 180, every=5)

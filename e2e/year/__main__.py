@@ -1,3 +1,0 @@
-from e2e.year.cli import main
-
-main()

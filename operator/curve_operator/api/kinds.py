@@ -1,0 +1,101 @@
+"""The kinds of resources that the operator looks after. Watches, API paths, definitions and rounds read this table."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from curve_operator import names
+from curve_operator.api import cluster_spec as spec
+from curve_operator.api import filesystem
+from curve_operator.api.base import ApiModel, Rule
+from curve_operator.api.cluster_status import ClusterStatus
+
+Column = tuple[str, str, str, int]
+"""Of `kubectl get`: title, type, path, priority (1: only with -o wide)."""
+
+
+@dataclass(frozen=True)
+class Resource:
+    """label: `app.kubernetes.io/name` of what is made for one; rules: of the whole resource."""
+
+    kind: str
+    plural: str
+    description: str
+    label: str
+    spec: type[ApiModel]
+    status: type[ApiModel]
+    columns: tuple[Column, ...]
+    rules: tuple[Rule, ...]
+    short_names: tuple[str, ...] = ()
+
+
+def _short(what: str) -> Rule:
+    return {
+        "rule": f"size(self.metadata.name) <= {names.MAX_CLUSTER_NAME}",
+        "message": f"a {what}'s name has at most {names.MAX_CLUSTER_NAME} characters: "
+        "the names of its pods are made from it",
+    }
+
+
+_PHASE: Column = ("Phase", "string", ".status.phase", 0)
+_DAEMONS: tuple[Column, ...] = (("Health", "string", ".status.health", 0), ("Ready", "string", ".status.ready", 0))
+_VERSION: Column = ("Version", "string", ".status.version", 0)
+_LAST: tuple[Column, ...] = (
+    ("Message", "string", ".status.message", 1),
+    ("Age", "date", ".metadata.creationTimestamp", 0),
+)
+
+CLUSTER = Resource(
+    names.KIND,
+    names.PLURAL,
+    "A Curve storage cluster: etcd, MDS, one chunkserver per disk, and metaservers for file systems",
+    names.APPLICATION,
+    spec.ClusterSpec,
+    ClusterStatus,
+    (
+        _PHASE,
+        *_DAEMONS,
+        ("Capacity", "string", ".status.capacity.total", 0),
+        ("Used", "string", ".status.capacity.used", 0),
+        _VERSION,
+        *_LAST,
+    ),
+    (_short("cluster"), *spec.AFTER_THE_POOL, spec.KEEP_ETCD, *spec.AFTER_THE_META_POOL),
+    ("curve",),
+)
+CURVEFS = Resource(
+    names.CURVEFS_KIND,
+    "curvefs",
+    "A Curve cluster for file systems alone, as the earlier operator spelled it: etcd, MDS and metaservers",
+    names.APPLICATION,
+    spec.CurvefsSpec,
+    ClusterStatus,
+    (_PHASE, *_DAEMONS, _VERSION, *_LAST),
+    (_short("cluster"), spec.KEEP_ETCD, *spec.AFTER_THE_META_POOL),
+)
+FILESYSTEM = Resource(
+    names.FILESYSTEM_KIND,
+    "curvefilesystems",
+    "A shared file system of a Curve cluster, and the store of its data",
+    names.STORE_APPLICATION,
+    filesystem.FilesystemSpec,
+    filesystem.FilesystemStatus,
+    (
+        _PHASE,
+        ("Used", "string", ".status.used", 0),
+        ("Files", "integer", ".status.files", 0),
+        ("Mounts", "integer", ".status.mounts", 0),
+        ("Store", "string", ".status.store", 1),
+        *_LAST,
+    ),
+    (
+        _short("file system"),
+        {
+            "rule": "self.metadata.name.matches('^[a-z][a-z0-9-]*$')",
+            "message": "a file system's name begins with a letter and has no dots: it becomes the name of a Service",
+        },
+    ),
+)
+
+CLUSTERS = (CLUSTER, CURVEFS)
+ALL = (*CLUSTERS, FILESYSTEM)

@@ -1,0 +1,146 @@
+"""Speaking to the members of etcd, each at the address of its pod: one look, and the changes that a plan asks for."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import grpc
+from aetcd import rpc
+from grpc import aio
+
+from curve_operator import names
+from curve_operator.kube.secrets import data
+from curve_operator.model.actions import ChangeEtcd
+from curve_operator.model.etcd_status import NO_ETCD, Answer, EtcdView, Listed
+from curve_operator.model.observed import Observed
+from curve_operator.model.settings import Settings
+from curve_storage.errors import Unavailable
+from curve_storage.telemetry import logs
+
+log = logs.get("curve_operator.etcd")
+
+LOOK_TIMEOUT = 2.0
+CHANGE_TIMEOUT = 10.0
+DEFRAGMENT_TIMEOUT = 120.0
+NOT_YET = ("unhealthy cluster", "in sync with leader", "not enough started members", "not leader")
+"""etcd's own checks: members must have been connected for five seconds, a learner must have caught up."""
+
+
+class _Reply(NamedTuple):
+    """members: none from a learner, which may not be asked for them."""
+
+    address: str
+    status: Any
+    members: Any
+    alarms: Any
+
+
+async def look(settings: Settings, observed: Observed, members: list[str]) -> EtcdView:
+    """Asks the pods of these members. Never an exception."""
+    hosts = {name: (pod.get("status") or {}).get("podIP") for name in members for pod in observed.pods_of(name)}
+    port = settings.etcd.client_port
+    asked = {name: f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for name, host in hosts.items() if host}
+    if not asked or (settings.tls and not _secret(settings, observed)):
+        return NO_ETCD
+    found = await asyncio.gather(*(_ask(settings, observed, address) for address in asked.values()))
+    replies = {name: reply for name, reply in zip(asked, found, strict=True) if isinstance(reply, _Reply)}
+    if not any(reply.members for reply in replies.values()):
+        return EtcdView(error=next((each for each in found if isinstance(each, str)), "no majority answers"))
+    return _view(settings, replies)
+
+
+def _view(settings: Settings, replies: Mapping[str, _Reply]) -> EtcdView:
+    """A pod may run on the directory of another cluster, or of another member: its word does not count."""
+    voters = [reply for reply in replies.values() if reply.members]
+    ((cluster, _),) = Counter(reply.status.header.cluster_id for reply in voters).most_common(1)
+    ours = [reply for reply in voters if reply.status.header.cluster_id == cluster]
+    newest = max(ours, key=lambda reply: int(reply.status.raftAppliedIndex))
+    members, answers = [], {}
+    for each in newest.members:
+        name = each.name or member_at(str(urlsplit(each.peerURLs[0]).hostname))
+        if not name.startswith(f"{settings.etcd_service}-"):
+            return EtcdView(error=f"its member {name} was added by hand: remove it with etcdctl")
+        members.append(Listed(each.ID, name, each.isLearner, bool(each.clientURLs)))
+        if reply := replies.get(name):
+            status = reply.status
+            if (status.header.cluster_id, status.header.member_id) == (cluster, each.ID) and status.leader:
+                answers[name] = Answer(reply.address, status.leader == each.ID, status.dbSize, status.dbSizeInUse)
+    alarms = tuple((each.memberID, each.alarm) for each in newest.alarms)
+    return EtcdView(members=tuple(members), answers=answers, alarms=alarms)
+
+
+def member_at(host: str) -> str:
+    """etcd learns a member's name only when it starts."""
+    return host.partition(".")[0].removesuffix("-0")
+
+
+async def _ask(settings: Settings, observed: Observed, address: str) -> _Reply | str:
+    try:
+        async with _channel(settings, observed, address) as channel:
+            maintenance = rpc.MaintenanceStub(channel)
+            status = await maintenance.Status(rpc.StatusRequest(), timeout=LOOK_TIMEOUT)
+            if status.isLearner or not status.leader:
+                return _Reply(address, status, (), ())
+            request = rpc.MemberListRequest(linearizable=True)
+            listed = await rpc.ClusterStub(channel).MemberList(request, timeout=LOOK_TIMEOUT)
+            alarms = ()
+            if status.errors:  # asking for them is a write
+                alarms = (await maintenance.Alarm(rpc.AlarmRequest(), timeout=LOOK_TIMEOUT)).alarms
+            return _Reply(address, status, listed.members, alarms)
+    except aio.AioRpcError as error:
+        return f"{address}: {error.code().name.lower().replace('_', ' ')}"
+
+
+async def change(settings: Settings, observed: Observed, action: ChangeEtcd) -> bool:
+    """False: etcd says that it is too early. Raises Unavailable; the next look tells whether it has happened."""
+    view, addresses = observed.etcd, [action.address]
+    if action.step in ("add", "remove"):
+        # A member goes on taking a peer for unconnected when a late error came from that peer's former address.
+        voters = [each.name for each in view.members if not each.learner and each.name != action.member]
+        addresses += [view.answers[name].address for name in voters if name in view.answers]
+    for address in dict.fromkeys(addresses):
+        if await _ask_for(settings, observed, action, address):
+            return True
+    return False
+
+
+async def _ask_for(settings: Settings, observed: Observed, action: ChangeEtcd, address: str) -> bool:
+    try:
+        async with _channel(settings, observed, address) as channel:
+            cluster, maintenance, number = rpc.ClusterStub(channel), rpc.MaintenanceStub(channel), action.id
+            disarm = rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=number, alarm=action.alarm)
+            url = settings.etcd_url(action.member, settings.etcd.peer_port)
+            call, request = {
+                "add": (cluster.MemberAdd, rpc.MemberAddRequest(peerURLs=[url], isLearner=True)),
+                "promote": (cluster.MemberPromote, rpc.MemberPromoteRequest(ID=number)),
+                "remove": (cluster.MemberRemove, rpc.MemberRemoveRequest(ID=number)),
+                "elect": (maintenance.MoveLeader, rpc.MoveLeaderRequest(targetID=number)),
+                "defragment": (maintenance.Defragment, rpc.DefragmentRequest()),
+                "disarm": (maintenance.Alarm, disarm),
+            }[action.step]
+            await call(request, timeout=DEFRAGMENT_TIMEOUT if action.step == "defragment" else CHANGE_TIMEOUT)
+    except aio.AioRpcError as error:
+        said = error.details() or error.code().name
+        if not any(words in said for words in NOT_YET):
+            raise Unavailable(said, where=f"etcd {address}") from error
+        log.info("etcd is not ready for it", step=action.step, member=action.member, answer=said)
+        return False
+    return True
+
+
+def _secret(settings: Settings, observed: Observed) -> Mapping[str, Any] | None:
+    return observed.get("Secret", settings.tls_secret(names.ETCD_CLIENT))
+
+
+def _channel(settings: Settings, observed: Observed, address: str) -> aio.Channel:
+    options = [("grpc.enable_http_proxy", 0), ("grpc.enable_retries", 0), ("grpc.use_local_subchannel_pool", 1)]
+    if not settings.tls:
+        return aio.insecure_channel(address, options=options)
+    files = (data(_secret(settings, observed), name) for name in ("ca.crt", "tls.key", "tls.crt"))
+    # the one name that every certificate of the members has had
+    named = [*options, ("grpc.ssl_target_name_override", "localhost")]
+    return aio.secure_channel(address, grpc.ssl_channel_credentials(*files), options=named)

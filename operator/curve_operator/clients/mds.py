@@ -1,0 +1,162 @@
+"""The MDS as the operator sees it: one look, with a deadline, never an exception."""
+
+from __future__ import annotations
+
+import tempfile
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from curve_operator import names
+from curve_operator.kube.secrets import data
+from curve_operator.model.observed import ChunkserverView, MdsView, PoolView
+from curve_operator.model.settings import Settings
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
+from curve_storage.config import TlsFiles
+from curve_storage.errors import CurveError, NotFound
+from curve_storage.objectstore.api import VOLUME_LABEL
+from curve_storage.proto import filesystems_pb2
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc.mds_client import MdsClient
+
+TIMEOUT = 5.0
+POOL_TIMEOUT = 60.0
+NAMES_SHOWN = 6
+
+_DISK_STATES = {
+    pb.DISK_STATE_NORMAL: "normal",
+    pb.DISK_STATE_ERROR: "error",
+    pb.DISK_STATE_FULL: "full",
+    pb.DISK_STATE_FORMATTING: "formatting",
+}
+
+
+class MdsConnection:
+    """To one cluster; its TLS files live in a private folder and follow the Secret."""
+
+    def __init__(self) -> None:
+        self._directory = tempfile.TemporaryDirectory(prefix="curve-operator-")
+        self._cluster: Cluster | None = None
+        self._key: tuple[object, ...] = ()
+
+    async def close(self) -> None:
+        if self._cluster is not None:
+            await self._cluster.close()
+            self._cluster = None
+        self._directory.cleanup()
+
+    async def client(self, settings: Settings, secret: object) -> MdsClient:
+        return (await self.cluster(settings, secret)).mds
+
+    async def cluster(self, settings: Settings, secret: object) -> Cluster:
+        """The connection, made anew when addresses or certificates changed."""
+        files = {name: data(secret, name) for name in ("ca.crt", "tls.crt", "tls.key")} if settings.tls else {}  # type: ignore[arg-type]
+        key = (tuple(settings.mds_addresses), tuple(sorted(files.items())))
+        if self._cluster is not None and key == self._key:
+            return self._cluster
+        if self._cluster is not None:
+            await self._cluster.close()
+        tls = None
+        if settings.tls:
+            base = Path(self._directory.name)
+            for name, content in files.items():
+                path = base / name
+                path.touch(mode=0o600)
+                path.write_bytes(content)
+            tls = TlsFiles(ca=base / "ca.crt", cert=base / "tls.crt", key=base / "tls.key")
+        self._cluster = Cluster(ClientConfig(mds=settings.mds_addresses, tls=tls), deadline=TIMEOUT)
+        self._key = key
+        return self._cluster
+
+
+async def look(client: MdsClient, *, want_names: bool, volumes: bool = True) -> MdsView:
+    """want_names: also the paths of some volumes, for a deletion that must say what blocks it.
+
+    volumes False: the cluster is meant to have no pool for them."""
+    try:
+        # in this order: what is said of copysets is then at least as new as the zones of their members
+        servers = await client.topology.ListChunkServers(pb.ListChunkServersRequest(), timeout=TIMEOUT)
+        status = await client.admin.GetStatus(pb.Empty(), timeout=TIMEOUT)
+        for reason in status.reasons:
+            if reason.code in ("metadata_restoring", "metadata_outdated"):  # its disks are those of a backup
+                return MdsView(error=reason.message)
+        paths: tuple[str, ...] = ()
+        if want_names and status.volumes:
+            listing = await client.namespace.ListDirectory(
+                pb.ListDirectoryRequest(path="/", recursive=True), timeout=TIMEOUT
+            )
+            paths = tuple(entry.path for entry in listing.entries if not entry.directory)[:NAMES_SHOWN]
+        filesystems: tuple[str, ...] = ()
+        stores: tuple[str, ...] = ()
+        if any(pool.kind == pb.POOL_KIND_META for pool in status.pools):  # an older MDS knows of none
+            listed = await client.filesystems.List(filesystems_pb2.ListRequest(), timeout=TIMEOUT)
+            filesystems = tuple(item.name for item in listed.filesystems)
+            with suppress(NotFound):
+                request = pb.ListDirectoryRequest(path=names.STORE_FOLDER)
+                entries = (await client.namespace.ListDirectory(request, timeout=TIMEOUT)).entries
+                stores = tuple(entry.path for entry in entries if VOLUME_LABEL in entry.labels)
+    except CurveError as error:
+        return MdsView(error=str(error))
+    found = replace(view(status, servers, paths), filesystems=filesystems, store_volumes=stores)
+    if volumes:
+        return found
+    reasons = tuple(reason.message for reason in status.reasons if reason.code != "no_pool")
+    return replace(found, reasons=reasons, health=found.health if reasons else "healthy")
+
+
+def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple[str, ...] = ()) -> MdsView:
+    return MdsView(
+        cluster_id=status.cluster_id,
+        health=status.health,
+        reasons=tuple(reason.message for reason in status.reasons),
+        leader=next((member.name for member in status.mds if member.leader), ""),
+        pools=tuple(
+            PoolView(
+                pool.name,
+                pool.replicas,
+                pool.copysets,
+                pool.copysets_healthy,
+                pool.capacity,
+                pool.used,
+                pool.kind == pb.POOL_KIND_META,
+                pool.copysets_crowded if pool.HasField("copysets_crowded") else None,
+            )
+            for pool in status.pools
+        ),
+        chunkservers=tuple(
+            ChunkserverView(
+                id=item.id,
+                address=item.address,
+                server=item.server,
+                zone=item.zone,
+                physical_pool=item.physical_pool,
+                online=item.online != pb.ONLINE_STATE_OFFLINE and item.last_heartbeat_ms > 0,
+                state=_DISK_STATES.get(item.disk, "error"),
+                format_percent=item.format_percent,
+                disk_path=item.disk_path,
+                version=item.version,
+                silent=item.online != pb.ONLINE_STATE_ONLINE,
+                meta=item.kind == pb.POOL_KIND_META,
+                draining=item.admin == pb.ADMIN_STATE_PENDING,
+                copysets=item.copysets,
+                capacity=item.capacity,
+            )
+            for item in servers.chunkservers
+            if item.admin != pb.ADMIN_STATE_RETIRED  # the MDS lists it for good
+        ),
+        retired=frozenset(item.id for item in servers.chunkservers if item.admin == pb.ADMIN_STATE_RETIRED),
+        copysets=status.copysets,
+        copysets_healthy=status.copysets_healthy,
+        copysets_available=status.copysets_available,
+        volumes=status.volumes,
+        volume_names=paths,
+        volume_bytes=status.volume_bytes,
+        capacity=status.capacity,
+        used=status.used,
+        versions=tuple(status.versions),
+        lost=any(reason.code == "metadata_lost" for reason in status.reasons),
+        level=status.feature_level.level,
+        next_level=status.feature_level.next,
+        level_note=status.feature_level.note,
+    )

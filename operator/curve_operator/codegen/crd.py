@@ -1,0 +1,102 @@
+"""The CustomResourceDefinitions, generated from the models.
+
+`python -m curve_operator.codegen.crd [REPOSITORY]` writes them and what else follows from the models; a test fails on drift.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from curve_operator import names
+from curve_operator.api import kinds
+from curve_operator.api.kinds import CLUSTER, Resource
+from curve_operator.api.openapi import structural
+from curve_operator.codegen import values_schema
+
+HEADER = "# Generated from the models of curve_operator: change those, then run `make crds`.\n"
+UNSEEN = {
+    "observedGeneration": 0,
+    "phase": "Pending",
+    "message": "no operator has seen this yet. If it stays so, none serves this namespace: "
+    "add it to value watchNamespaces of the chart curve-operator",
+}
+"""The status until an operator writes one; the API server says it where no operator may."""
+
+
+def definition(resource: Resource = CLUSTER) -> dict[str, Any]:
+    schema = {
+        "type": "object",
+        "required": ["spec"],
+        "description": resource.description,
+        "properties": {
+            "apiVersion": {"type": "string"},
+            "kind": {"type": "string"},
+            "metadata": {"type": "object"},
+            "spec": structural(resource.spec),
+            "status": {**structural(resource.status, defaults=False), "default": UNSEEN},
+        },
+        "x-kubernetes-validations": list(resource.rules),
+    }
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {
+            "name": f"{resource.plural}.{names.GROUP}",
+            "annotations": {"helm.sh/resource-policy": "keep"},
+        },
+        "spec": {
+            "group": names.GROUP,
+            "scope": "Namespaced",
+            "names": {
+                "kind": resource.kind,
+                "listKind": f"{resource.kind}List",
+                "plural": resource.plural,
+                "singular": resource.kind.lower(),
+                **({"shortNames": list(resource.short_names)} if resource.short_names else {}),
+                "categories": ["storage"],
+            },
+            "versions": [
+                {
+                    "name": names.VERSION,
+                    "served": True,
+                    "storage": True,
+                    "subresources": {"status": {}},
+                    "additionalPrinterColumns": [
+                        {"name": name, "type": kind, "jsonPath": path, **({"priority": priority} if priority else {})}
+                        for name, kind, path, priority in resource.columns
+                    ],
+                    "schema": {"openAPIV3Schema": schema},
+                }
+            ],
+        },
+    }
+
+
+def render(resource: Resource = CLUSTER) -> str:
+    return HEADER + yaml.safe_dump(definition(resource), sort_keys=False, width=110)
+
+
+def files() -> dict[Path, str]:
+    """Every generated file of the repository, by its path in it."""
+    found = {Path("charts/curve-cluster/values.schema.json"): values_schema.render()}
+    for resource in kinds.ALL:
+        text = render(resource)
+        for folder in ("crds", "charts/curve-operator/files"):
+            found[Path(folder) / f"{names.GROUP}_{resource.plural}.yaml"] = text
+    return found
+
+
+def main() -> None:
+    root = Path(sys.argv[1]) if len(sys.argv) > 1 else Path()
+    for path, text in files().items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_text(text)
+        print(root / path)
+
+
+if __name__ == "__main__":
+    main()

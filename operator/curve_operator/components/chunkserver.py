@@ -1,0 +1,213 @@
+"""Chunkservers: one for each disk or directory of `spec.storage`, and the pool of volumes on them. Pure."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+
+from curve_operator.api.cluster_spec import Device, Directory, Storage
+from curve_operator.api.cluster_status import DaemonCount
+from curve_operator.components.base import Certificate, Progress, Situation
+from curve_operator.components.replica_server import PoolWish, Replicas
+from curve_operator.model.actions import CreatePool, Plan
+from curve_operator.model.placement import Layout
+from curve_operator.model.settings import DiskRequest, NodeRequest, Settings, StorageSettings, options_of
+from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, Reader
+from curve_operator.planning.manifests import Manifest
+from curve_operator.planning.scale_in import Disks, plan_scale_in
+
+NAME = "chunkserver"
+USUAL_COPYSETS = 24
+"""Per chunkserver: the MDS's default."""
+WIPE = "--directory"
+REQUESTS = {"requests": {"cpu": "200m", "memory": "512Mi"}}
+EARLIER_DIRECTORY = "/var/lib/curve/disk0"
+"""What the chart named for every cluster before a directory could be left out."""
+
+
+def _replicas(settings: Settings) -> Replicas:
+    storage = settings.storage
+    return Replicas(
+        settings,
+        NAME,
+        "ChunkserverReady",
+        storage.port,
+        storage.http_port,
+        storage.pool.name,
+        storage.pods,
+        REQUESTS,
+        storage.wipe_devices,
+    )
+
+
+def certificates(settings: Settings) -> list[Certificate]:
+    return [_replicas(settings).certificate()] if settings.storage.wanted else []
+
+
+def objects(here: Situation) -> list[Manifest]:
+    if not here.settings.storage.wanted:
+        return []
+    return _replicas(here.settings).objects(here, here.where.slots)
+
+
+def pool_of(storage: StorageSettings) -> CreatePool:
+    pool = storage.pool
+    return CreatePool(
+        pool.name, pool.replicas, pool.zones or pool.replicas, pool.copysets or 0, pool.scatter_width or 0
+    )
+
+
+def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    storage, where = here.settings.storage, here.where
+    if not storage.wanted:
+        return Progress(True, True)
+    if not where.slots:
+        plan.wait("a node that can hold data: none matches spec.storage, or all are tainted or cordoned")
+    daemons = _replicas(here.settings)
+    first = "" if all(each.done for each in earlier.values()) else "etcd and MDS come first"
+    wanted = PoolWish(
+        pool_of(storage),
+        "PoolReady",
+        "add disks or nodes in spec.storage, or make a smaller pool in spec.storage.pool",
+        storage.copysets_per_chunkserver,
+    )
+    disks = Disks("DisksRemoved", where.slots, where.removed, wanted.pool, where.missing_nodes)
+    progress = daemons.roll(here, plan, where.slots, plan_scale_in(here.observed, disks, here.now, plan), first)
+    daemons.plan_pool(here, plan, where.slots, wanted, mds_serves=earlier["mds"].serves)
+    return progress
+
+
+def count(here: Situation) -> DaemonCount:
+    return DaemonCount(ready=here.ready([slot.name for slot in here.where.slots]), desired=len(here.where.slots))
+
+
+def host_paths(settings: Settings, where: Layout) -> list[tuple[str, str]]:
+    return [(slot.node, slot.disk.path) for slot in where.slots]
+
+
+def none(reader: Reader) -> StorageSettings:
+    """Of a cluster without volumes."""
+    empty = Storage()
+    pods = options_of(empty, reader.common, {})
+    return StorageSettings(False, {}, (), (), empty.port, empty.http_port, 0, False, empty.pool, pods, wanted=False)
+
+
+def read(reader: Reader) -> StorageSettings:
+    storage = reader.spec.storage
+    older = reader.spec.chunkserver
+    copysets = reader.one_of(
+        "storage.copySets",
+        storage.copy_sets,
+        ("storage.copysets", storage.copysets),
+        ("copysets", reader.spec.copysets),
+    )
+    if copysets and copysets > 2 * USUAL_COPYSETS:
+        reader.notes.append(
+            f"{copysets} copysets per chunkserver are many: there are {USUAL_COPYSETS} unless storage.copySets is "
+            "given, and each is a raft group that costs memory and processor time. It is read when the pool is made"
+        )
+    port = storage.port
+    if older and older.port and older.port != port:
+        port = older.port
+        reader.notes.append("chunkserver.port is an older spelling of storage.port")
+    if port == storage.http_port:
+        reader.problems.append(f"storage.port and storage.httpPort are both {port}: give two ports")
+    disks = _disks(reader, "storage", storage.devices, storage.directories)
+    if older and not disks and not storage.selected_nodes:
+        given = reader.given_data_dir()
+        base = f"{DEFAULT_DATA_DIR}/{reader.folder}" if given is None else given
+        disks = tuple(
+            DiskRequest(
+                f"{base}/chunkserver{index}",
+                device=False,
+                earlier=f"{DEFAULT_DATA_DIR}/chunkserver{index}" if given is None else "",
+            )
+            for index in range(older.instances or 1)
+        )
+        reader.notes.append(f"chunkserver.instances: {len(disks)} directories under {base} on each node")
+    requests = _requests(reader, storage, disks)
+    if not storage.use_all_nodes and not requests:
+        reader.problems.append(
+            "no storage nodes: list them in storage.nodes or storage.selectedNodes, or set storage.useAllNodes"
+        )
+    if not disks and not any(request.disks for request in requests):
+        reader.problems.append(
+            "no disks: list block devices in storage.devices or directories in storage.directories "
+            "(on each node), or per node in storage.selectedNodes"
+        )
+    pool = storage.pool
+    if (pool.zones or pool.replicas) > pool.replicas:
+        reader.problems.append(
+            f"storage.pool.zones {pool.zones} exceeds replicas {pool.replicas}: give at most replicas"
+        )
+    return StorageSettings(
+        all_nodes=storage.use_all_nodes,
+        node_selector=dict(storage.node_selector or {}),
+        requests=requests,
+        disks=disks,
+        port=port,
+        http_port=storage.http_port,
+        copysets_per_chunkserver=copysets or 0,
+        wipe_devices=storage.wipe_devices,
+        pool=pool,
+        pods=options_of(
+            storage,
+            reader.common,
+            reader.config("storage", older.config if older else None, storage.config),
+        ),
+    )
+
+
+def _requests(reader: Reader, storage: Storage, disks: tuple[DiskRequest, ...]) -> tuple[NodeRequest, ...]:
+    selected = {item.node: item for item in storage.selected_nodes or ()}
+    if len(selected) < len(storage.selected_nodes or ()):
+        reader.problems.append("storage.selectedNodes names a node twice: give each node one entry")
+    if storage.use_selected_nodes or (selected and not storage.nodes and not storage.use_all_nodes):
+        chosen = list(selected)
+    elif storage.use_all_nodes:
+        chosen = list(selected)  # entries refine single nodes; the others come from the cluster
+    else:
+        chosen = list(dict.fromkeys(storage.nodes or reader.spec.nodes or ()))
+    requests = []
+    for node in chosen:
+        entry = selected.get(node)
+        own = _disks(reader, f"storage.selectedNodes[{node}]", entry.devices, entry.directories) if entry else ()
+        requests.append(NodeRequest(node, (entry and entry.zone) or "", own or disks))
+    return tuple(requests)
+
+
+def _disks(
+    reader: Reader, where: str, devices: list[Device] | None, directories: list[Directory] | None
+) -> tuple[DiskRequest, ...]:
+    found: dict[str, DiskRequest] = {}
+    for device in devices or ():
+        path = device.name if device.name.startswith("/") else f"/dev/{device.name}"
+        if not path.startswith("/dev/"):
+            reader.problems.append(f"{where}.devices: {path} is not under /dev: use directories for a directory")
+            continue
+        if path in found:
+            reader.problems.append(f"{where}.devices: {path} is listed twice: list it once")
+        found[path] = DiskRequest(path, device=True, percent=device.percentage)
+    named = {(directory.path or "").rstrip("/") for directory in directories or ()}
+    for directory in directories or ():
+        given = directory.path
+        path = (given or f"{reader.own_directory}/disk0").rstrip("/")
+        if path in SYSTEM_DIRECTORIES:
+            reader.problems.append(
+                f"{where}.directories: {directory.path} belongs to the system: use a folder of its own"
+            )
+            continue
+        if path in found:
+            reader.problems.append(f"{where}.directories: {path} is listed twice: list it once")
+        found[path] = DiskRequest(
+            path,
+            device=False,
+            percent=directory.percentage or 0,
+            size=directory.size or "",
+            earlier="" if given or EARLIER_DIRECTORY in named else EARLIER_DIRECTORY,
+        )
+    paths = sorted(item.path for item in found.values() if not item.device)
+    for shorter, longer in itertools.pairwise(paths):
+        if longer.startswith(shorter + "/"):
+            reader.problems.append(f"{where}.directories: {longer} lies inside {shorter}: give separate directories")
+    return tuple(found.values())

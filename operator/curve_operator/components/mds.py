@@ -1,0 +1,161 @@
+"""The MDS: one StatefulSet, without data of its own. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from curve_operator import names
+from curve_operator.api.cluster_status import DaemonCount
+from curve_operator.components.base import Certificate, Progress, Situation, names_of, report
+from curve_operator.model.actions import Delete, Finding, Plan
+from curve_operator.model.daemon_config import ETCD_TLS, KEYRING, TLS, dump, merge
+from curve_operator.model.observed import component_of
+from curve_operator.model.placement import Layout, Spread
+from curve_operator.model.settings import MdsSettings, Settings, options_of
+from curve_operator.model.spec_reader import Reader
+from curve_operator.planning import legacy_certificate, manifests
+from curve_operator.planning.manifests import Manifest
+from curve_operator.planning.mds_spread import plan_mds_spread
+from curve_operator.planning.rollout import roll
+from curve_operator.planning.zone_spread import MOVING
+from curve_storage.rpc.caller_identity import ADMINISTRATOR
+
+NAME = "mds"
+WIPE = ""
+HTTP_PORT = 6701
+NO_ETCD = "etcd does not answer at "
+"""How an MDS begins to name its endpoints. One of an older release reads them only when it starts."""
+REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
+
+
+def read(reader: Reader) -> MdsSettings:
+    mds = reader.spec.mds
+    http = reader.one_of("mds.httpPort", mds.http_port, ("mds.dummyPort", mds.dummy_port)) or HTTP_PORT
+    if http == mds.port:
+        reader.problems.append(f"mds.port and mds.httpPort are both {http}: give two ports")
+    return MdsSettings(
+        count=mds.instances or mds.count,
+        port=mds.port,
+        http_port=http,
+        pods=options_of(mds, reader.common, reader.config("mds", mds.config)),
+    )
+
+
+def certificates(settings: Settings) -> list[Certificate]:
+    service = f"{settings.mds_service}.{settings.namespace}.svc"
+    hosts = [*(settings.mds_host(index) for index in range(settings.mds.count)), service, f"*.{service}"]
+    return [Certificate(NAME, [*names_of(hosts), ADMINISTRATOR.uri])]  # it passes calls on, and has etcd anyway
+
+
+def objects(here: Situation) -> list[Manifest]:
+    settings = here.settings
+    return [
+        manifests.service(settings, NAME, {"rpc": settings.mds.port, "http": settings.mds.http_port}),
+        manifests.disruption_budget(settings, NAME),
+        manifests.config_map(
+            settings, settings.mds_service, NAME, {"mds.yaml": configuration(settings, here.etcd_endpoints)}
+        ),
+    ]
+
+
+def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    settings, observed = here.settings, here.observed
+    known = {node.name for node in observed.nodes}
+    ready = count(here).ready
+    require_role = settings.tls and not legacy_certificate.wanted(settings, observed)
+    done = roll(
+        plan,
+        "MDS",
+        [
+            workload(
+                settings,
+                tuple(name for name in settings.nodes if name in known),
+                here.roster.origin + here.roster.told,
+                require_role=require_role,
+            )
+        ],
+        here.workload,
+        gate="" if earlier["etcd"].done else "etcd comes first",
+        may_create="" if earlier["etcd"].serves else "etcd to have a quorum before the MDS starts",
+        unseen=lambda name: observed.unseen([pod for pod in observed.pods if component_of(pod) == NAME], here.now),
+    )
+    if plan_mds_spread(settings, observed, here.now, plan, may_act=done and earlier["etcd"].done):
+        plan.spread.append(Spread(MOVING, "MDS pods that share a node move to others, one at a time"))
+    if earlier["etcd"].serves and not settings.etcd.external:
+        for pod, text in observed.answers.items():
+            if text.startswith(NO_ETCD) and not any(endpoint in text for endpoint in here.etcd_endpoints):
+                plan.add(Delete("v1", "Pod", pod, f"{pod} knows none of etcd's present members"))
+    if not ready and settings.etcd.external and observed.answers:
+        endpoints = ", ".join(settings.etcd.external)
+        todo = f"if etcd at {endpoints} is not reachable, start it or correct spec.etcd.endpoints"
+    else:
+        todo = ""
+    report(plan, observed, "MdsReady", NAME, "MDS", ready, settings.mds.count, ready > 0, todo)
+    if observed.another_cluster:
+        plan.findings.append(Finding("MdsReady", False, "AnotherCluster", observed.another_cluster))
+    return Progress(ready > 0, done)
+
+
+def count(here: Situation) -> DaemonCount:
+    return DaemonCount(ready=here.ready([here.settings.mds_service]), desired=here.settings.mds.count)
+
+
+def host_paths(settings: Settings, where: Layout) -> list[tuple[str, str]]:
+    return []
+
+
+def workload(settings: Settings, nodes: tuple[str, ...], origin: str = "", *, require_role: bool = False) -> Manifest:
+    """nodes: where the resource wants the MDS; empty: anywhere. origin: of etcd; another one restarts it."""
+    options = settings.mds
+    labels = names.labels(settings.name, "mds")
+    config = configuration(settings, list(settings.etcd.external)) + origin  # it follows our members while it runs
+    own = settings.tls_secret(names.ETCD_CLIENT) if settings.tls and not settings.etcd.external else ""
+    return manifests.render(
+        settings,
+        "mds.yaml.j2",
+        name=settings.mds_service,
+        labels=labels,
+        pod_labels=labels,
+        pod_annotations={f"{names.GROUP}/config-hash": names.short_hash(config, 16)},
+        selector=labels,
+        annotations={},
+        service=settings.mds_service,
+        domain=f"{settings.mds_service}.{settings.namespace}.svc",
+        replicas=options.count,
+        image=settings.image,
+        pods=options.pods,
+        affinity=manifests.affinity(settings, "mds", options.pods, *nodes),
+        resources=options.pods.resources or REQUESTS,
+        require_role=legacy_certificate.REQUIRE_ROLE if require_role else "",
+        port=options.port,
+        http_port=options.http_port,
+        sources=manifests.sources(settings, f"{settings.name}-mds", "mds.yaml", "mds"),
+        etcd_secret=own or settings.etcd.external_secret,
+        # not in the file: pods from before etcd had its own authority read that too, and lack the volume
+        etcd_files=ETCD_TLS if own else {},
+    )
+
+
+def configuration(settings: Settings, endpoints: list[str]) -> str:
+    etcd: dict[str, Any] = {"endpoints": endpoints}
+    if settings.etcd.external:
+        etcd["prefix"] = f"/curve/{settings.namespace}/{settings.name}/"
+        if settings.etcd.external_secret:
+            etcd["tls"] = ETCD_TLS
+    elif settings.tls:
+        etcd["tls"] = dict(TLS)  # no alias in YAML: the variables that change these files would change the others
+    config: dict[str, Any] = {
+        "name": settings.mds_service,
+        "listen": f"0.0.0.0:{settings.mds.port}",
+        "advertise": settings.mds_addresses[0],
+        "http": f"0.0.0.0:{settings.mds.http_port}",
+        "etcd": etcd,
+        "keyring": KEYRING,
+        "log_level": settings.log_level,
+    }
+    if settings.tls:
+        config["tls"] = TLS
+    if settings.storage.copysets_per_chunkserver:
+        config["copysets_per_chunkserver"] = settings.storage.copysets_per_chunkserver
+    return dump(merge(config, settings.mds.pods.config))

@@ -1,0 +1,242 @@
+"""What chunkservers and metaservers share: a StatefulSet for each disk, restarts while all is healthy, a pool. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from typing import Any
+
+from curve_operator import names
+from curve_operator.components.base import Certificate, Progress, Situation, names_of, report
+from curve_operator.model import daemon_config
+from curve_operator.model.actions import CreatePool, Finding, Plan
+from curve_operator.model.daemon_config import DATA, KEYRING, TLS
+from curve_operator.model.daemon_ids import identities
+from curve_operator.model.observed import Observed, component_of, ready_since
+from curve_operator.model.placement import Existing, Slot
+from curve_operator.model.settings import DiskRequest, PodOptions, Settings
+from curve_operator.planning import manifests
+from curve_operator.planning.manifests import Manifest
+from curve_operator.planning.rollout import keep, roll, template_of
+
+CATCH_UP = timedelta(seconds=15)
+"""From a daemon's readiness to the next one's restart: the MDS has noticed by then whatever the restart did."""
+PATIENCE = timedelta(minutes=10)
+"""After this time a pool is made without the disks that are still missing, when the others suffice."""
+
+
+@dataclass(frozen=True)
+class Replicas:
+    """The daemons of one role. condition: that tells of them; pool: their physical pool; resources: the default."""
+
+    settings: Settings
+    role: str
+    condition: str
+    port: int
+    http_port: int
+    pool: str
+    pods: PodOptions
+    resources: dict[str, Any]
+    wipe_devices: bool = False
+
+    def certificate(self) -> Certificate:
+        return Certificate(self.role, names_of([f"*.{self.settings.name}-{self.role}.{self.settings.namespace}.svc"]))
+
+    def objects(self, here: Situation, slots: Sequence[Slot]) -> list[Manifest]:
+        settings, cluster_id = self.settings, here.observed.cluster_id
+        service = manifests.service(settings, self.role, {"data": self.port, "http": self.http_port})
+        served = {name for name, each in identities(here.observed).items() if each.id} if self.wipe_devices else ()
+        return [service, *(self.config_map(slot, cluster_id, served=slot.name in served) for slot in slots)]
+
+    def config_map(self, slot: Slot, cluster_id: str, *, served: bool) -> Manifest:
+        files = {
+            f"{self.role}.yaml": self.configuration(slot),
+            manifests.OWNER: daemon_config.owner_json(self.settings, cluster_id, served=served),
+        }
+        return manifests.config_map(self.settings, slot.name, self.role, files)
+
+    def configuration(self, slot: Slot) -> str:
+        config: dict[str, Any] = {
+            "name": slot.name,
+            "data": f"{DATA}/store",  # beside the marker that `disk prepare` leaves
+            "listen": f"0.0.0.0:{self.port}",
+            "advertise": f"127.0.0.1:{self.port}",
+            "http": f"0.0.0.0:{self.http_port}",
+            "mds": self.settings.mds_addresses,
+            "server": slot.told[1],
+            "zone": slot.told[0],
+            "physical_pool": self.pool,
+            "keyring": KEYRING,
+            "log_level": self.settings.log_level,
+        }
+        if slot.disk.size:
+            config["pool"] = {"size": slot.disk.size}
+        elif slot.disk.percent:
+            config["pool"] = {"size": f"{min(slot.disk.percent, daemon_config.MAX_PERCENT)}%"}
+        if self.settings.tls:
+            config["tls"] = TLS
+        return daemon_config.dump(daemon_config.merge(config, self.pods.config))
+
+    def workload(self, slot: Slot) -> Manifest:
+        settings, role = self.settings, self.role
+        labels = names.labels(settings.name, role)
+        device = slot.disk.device
+        serve = [f"curve-{role}", "--config", f"/etc/curve/{role}.yaml"]
+        prepare = ["curve-operator", "disk", "prepare", "--cluster", settings.uid, "--mount", DATA]
+        mounts: list[dict[str, Any]] = [
+            {"name": "config", "mountPath": "/etc/curve", "readOnly": True},
+            {"name": "data", "mountPath": DATA},
+            {"name": "tmp", "mountPath": "/tmp"},
+        ]
+        if device:
+            prepare += ["--device", slot.disk.path, *(["--wipe"] if self.wipe_devices else [])]
+            serve = ["curve-operator", "disk", "serve", "--device", slot.disk.path, "--mount", DATA, "--", *serve]
+            mounts.append({"name": "dev", "mountPath": "/dev"})
+        # mounting a disk needs the whole of it; a directory needs only its owner, root
+        security = {"privileged": True} if device else manifests.OWNER_OF_FILES
+        # optional: a pod must also start with the ConfigMap of an older operator, after a way back
+        owner = {"name": slot.name, "items": [{"key": manifests.OWNER, "path": manifests.OWNER}], "optional": True}
+        return manifests.render(
+            settings,
+            "replicas.yaml.j2",
+            name=slot.name,
+            role=role,
+            labels=labels,
+            pod_labels={**labels, names.LABEL_DAEMON: slot.name},
+            pod_annotations={f"{names.GROUP}/config-hash": names.short_hash(self.configuration(slot), 16)},
+            selector={**labels, names.LABEL_DAEMON: slot.name},
+            annotations={
+                names.ANNOTATION_NODE: slot.node,
+                names.ANNOTATION_PATH: slot.disk.path,
+                names.ANNOTATION_ZONE: slot.zone,
+                names.ANNOTATION_SERVER: slot.server,
+                **({names.ANNOTATION_JOINS: slot.joins} if slot.joins else {}),
+            },
+            service=f"{settings.name}-{role}",
+            image=settings.image,
+            pods=self.pods,
+            affinity=manifests.affinity(settings, role, self.pods, slot.node),
+            prepare=prepare,
+            command=serve,
+            security=security,
+            mounts=mounts,
+            resources=self.pods.resources or self.resources,
+            port=self.port,
+            http_port=self.http_port,
+            device=device,
+            path=slot.disk.path,
+            sources=[*manifests.sources(settings, slot.name, f"{role}.yaml", role), {"configMap": owner}],
+        )
+
+    def roll(
+        self, here: Situation, plan: Plan, slots: Sequence[Slot], removed: Sequence[Existing], first: str
+    ) -> Progress:
+        """removed: those that run on until they are drained.
+
+        first: who must be upgraded before these, as a sentence; empty: nobody."""
+        observed = here.observed
+        leaving = [self._leaving(here, plan, item) for item in removed]
+        ready = here.ready([slot.name for slot in slots])
+        # one node alone that is not ready takes its cure at once; of several, those that the MDS hears take turns
+        domains = {slot.name: (slot.node, slot.zone) for slot in slots}
+        domains |= {item.name: (item.node, item.zone) for item in removed}
+        several = len({domains[name] for name in domains if not here.ready([name])}) > 1
+        done = roll(
+            plan,
+            f"{self.role}(s)",
+            [*(self.workload(slot) for slot in slots), *leaving],
+            here.workload,
+            gate=first or self._gate(observed, here.now),
+            pods=observed.pods_of,
+            unseen=lambda name: observed.unseen(observed.pods_of(name), here.now),
+            serving={name for name in domains if several and (view := observed.view_of(name)) and view.serving},
+        )
+        good = ready == len(slots) > 0
+        report(plan, observed, self.condition, self.role, f"{self.role}s", ready, len(slots), good)
+        return Progress(good, done)
+
+    def _leaving(self, here: Situation, plan: Plan, item: Existing) -> Manifest:
+        """The workload of one that is no longer in the resource, with its disk as it was. Plans its ConfigMap."""
+        live: Any = here.workload(item.name)
+        pod = live["spec"]["template"]["spec"]
+        pool = here.observed.configuration(item.name, self.role).get("pool")
+        size = pool.get("size", "") if isinstance(pool, dict) else ""
+        disk = DiskRequest(item.path, device=any(each["name"] == "dev" for each in pod["volumes"]), size=size)
+        slot = Slot(item.name, item.node, disk, item.zone, item.server or item.node, item.joins)
+        keep(plan, [self.config_map(slot, here.observed.cluster_id, served=self.wipe_devices)], here.observed.get)
+        same = self.workload(slot)
+        if template_of(same) == template_of(live):
+            return same
+        # it must start again where its data are, whatever nodes are wanted by now; and its device is not ours to wipe
+        pods = replace(self.pods, node_selector={}, node_affinity={}, tolerations=pod.get("tolerations") or [])
+        return replace(self, pods=pods, wipe_devices=False).workload(slot)
+
+    def _gate(self, observed: Observed, now: datetime) -> str:
+        """Why a healthy one must not be restarted now."""
+        mds = observed.mds
+        if not mds.known:
+            return f"the MDS must answer first ({mds.error})"
+        if mds.copysets_healthy < mds.copysets:
+            return f"{mds.copysets - mds.copysets_healthy} of {mds.copysets} copysets are not healthy"
+        offline = [item for item in mds.chunkservers if not item.online]
+        if offline:
+            return f"{'metaserver' if offline[0].meta else 'chunkserver'} {offline[0].id} is offline"
+        for pod in observed.pods:
+            since = ready_since(pod)
+            if since is not None and now - since < CATCH_UP and component_of(pod) == self.role:
+                return f"{pod['metadata']['name']} became ready a moment ago: its copysets catch up first"
+        return ""
+
+    def plan_pool(
+        self, here: Situation, plan: Plan, slots: Sequence[Slot], wanted: PoolWish, *, mds_serves: bool
+    ) -> None:
+        mds, pool = here.observed.mds, wanted.pool
+
+        def found(ok: bool | None, reason: str, text: str) -> None:
+            plan.findings.append(Finding(wanted.condition, ok, reason, text))
+
+        if not mds_serves or not mds.known:
+            found(None, "NoMds", f"pool {pool.name}: {mds.error}")
+            if mds_serves:
+                plan.wait(f"the MDS to answer: {mds.error}")
+            return
+        present = mds.pool(pool.name)
+        if present is not None:
+            healthy = present.copysets_healthy == present.copysets
+            text = f"{present.copysets_healthy} of {present.copysets} copysets healthy"
+            found(True, "Healthy" if healthy else "CopysetsDegraded", text)
+            return
+        views = {slot.name: here.observed.view_of(slot.name) for slot in slots}
+        online = {name: view for name, view in views.items() if view is not None and view.online}
+        missing = [slot.name for slot in slots if slot.name not in online]
+        zones = {view.zone for view in online.values()}
+        enough = len(online) >= pool.replicas and len(zones) >= pool.zones
+        many = f"{self.role}s"
+        if missing and not (enough and here.now - here.observed.created > PATIENCE):
+            text = f"pool {pool.name}: {len(online)} of {len(slots)} {many} registered; missing {missing[0]}"
+            plan.wait(text)
+            found(False, f"WaitingFor{many.capitalize()}", text)
+            return
+        if not enough:
+            text = (
+                f"pool {pool.name} needs {pool.replicas} {many} in {pool.zones} zones, there are {len(online)} in "
+                f"{len(zones)}: {wanted.todo}"
+            )
+            plan.wait(text)
+            found(False, f"TooFew{many.capitalize()}", text)
+            return
+        copysets = pool.copysets or max(wanted.each * len(online) // pool.replicas, 1 if wanted.each else 0)
+        why = f"{len(online)} {many} in {len(zones)} zones are registered"
+        plan.add(replace(pool, copysets=copysets, reason=why))
+        found(False, "Creating", f"pool {pool.name} is made")
+
+
+@dataclass(frozen=True)
+class PoolWish:
+    """condition: that tells of it. todo: when daemons are too few. each: copysets of a daemon, 0: the MDS chooses."""
+
+    pool: CreatePool
+    condition: str
+    todo: str
+    each: int = 0

@@ -1,0 +1,219 @@
+"""Carry out a plan. One failed action does not stop the others; what failed goes into the status."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any
+
+from curve_operator import names
+from curve_operator.clients import etcd
+from curve_operator.clients.mds import POOL_TIMEOUT, TIMEOUT, MdsConnection
+from curve_operator.controllers.cluster.secrets import authority_data
+from curve_operator.kube.client import Kube
+from curve_operator.kube.secrets import encode
+from curve_operator.model.actions import (
+    Action,
+    Apply,
+    ChangeEtcd,
+    ConfirmDeletion,
+    CreatePool,
+    Delete,
+    Disown,
+    IssueCertificate,
+    MarkClaim,
+    Plan,
+    RaiseFeatureLevel,
+    Scale,
+    SetAdminState,
+    SetFinalizers,
+    StoreAuthority,
+    StoreKeyring,
+)
+from curve_operator.model.observed import Observed
+from curve_operator.model.settings import Settings
+from curve_operator.pki import authority as tls
+from curve_operator.pki import keyring
+from curve_operator.planning import manifests
+from curve_storage.errors import CurveError
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.telemetry import logs
+
+log = logs.get("curve_operator.act")
+
+_ADMIN_STATES = {
+    "active": pb.ADMIN_STATE_READWRITE,
+    "draining": pb.ADMIN_STATE_PENDING,
+    "retired": pb.ADMIN_STATE_RETIRED,
+}
+
+
+async def act(
+    kube: Kube, mds: MdsConnection, settings: Settings, observed: Observed, plan: Plan, now: datetime
+) -> tuple[list[str], bool]:
+    """Returns the errors, each with what was tried, and whether anything became different by it."""
+    if plan.actions:
+        current = await kube.get(names.API, settings.kind, settings.name, settings.namespace)
+        if current is None or current["metadata"]["uid"] != settings.uid:
+            log.info("the resource is gone", cluster=f"{settings.namespace}/{settings.name}")
+            return [], True
+    errors = []
+    different = False
+    for action in plan.actions:
+        log.info("action", cluster=f"{settings.namespace}/{settings.name}", do=_title(action), reason=action.reason)
+        try:
+            different |= await _do(kube, mds, settings, observed, action, now)
+        except CurveError as error:
+            log.warning("action failed", do=_title(action), error=str(error))
+            errors.append(f"{_title(action)}: {error}")
+            if isinstance(action, SetFinalizers):
+                break  # the resource may be gone, and what is made for it would stay for good
+    return errors, different
+
+
+def _title(action: Action) -> str:
+    match action:
+        case Apply(manifest=manifest):
+            return f"apply {manifest['kind']} {manifest['metadata']['name']}"
+        case Delete(kind=kind, name=name):
+            return f"delete {kind} {name}"
+        case MarkClaim(name=name):
+            return f"annotate PersistentVolumeClaim {name}"
+        case Disown(kind=kind, name=name):
+            return f"keep {kind} {name} from garbage collection"
+        case ConfirmDeletion():
+            return "confirm the deletion"
+        case Scale(name=name, replicas=replicas):
+            return f"scale StatefulSet {name} to {replicas}"
+        case IssueCertificate(secret=secret):
+            return f"write Secret {secret}"
+        case StoreAuthority():
+            return "write the certificate authority"
+        case StoreKeyring():
+            return "write the token keyring"
+        case CreatePool(name=name):
+            return f"create pool {name}"
+        case RaiseFeatureLevel():
+            return "raise the feature level"
+        case SetAdminState(id=number, state=state, workload=workload):
+            return f"set number {number} of {workload} to {state}" if state else f"annotate StatefulSet {workload}"
+        case ChangeEtcd(step=step, member=member):
+            return f"{step} member {member} of etcd"
+        case SetFinalizers():
+            return "set finalizers"
+
+
+async def _do(
+    kube: Kube, mds: MdsConnection, settings: Settings, observed: Observed, action: Action, now: datetime
+) -> bool:
+    """False: the API server found nothing to change."""
+    match action:
+        case Apply(manifest=manifest):
+            before = observed.get(manifest["kind"], manifest["metadata"]["name"]) or {}
+            after = await kube.apply(dict(manifest), names.FIELD_MANAGER)
+            return _version(before) != _version(after)
+        case Delete(api=api, kind=kind, name=name, version=version):
+            await kube.delete(api, kind, name, settings.namespace, version=version)
+        case Disown(api=api, kind=kind, name=name, owners=owners):
+            await kube.disown(api, kind, name, settings.namespace, owners, names.KEEP)
+        case ConfirmDeletion():
+            # with the uid: one that was made anew meanwhile has not been confirmed
+            mark = {"metadata": {"uid": settings.uid, "annotations": {names.ANNOTATION_CONFIRM: settings.name}}}
+            await kube.patch(names.API, settings.kind, settings.name, settings.namespace, mark)
+        case Scale(name=name, replicas=replicas):
+            scale = {"spec": {"replicas": replicas}}
+            await kube.patch("apps/v1", "StatefulSet", name, settings.namespace, scale)
+        case StoreAuthority(authority=authority):
+            values = authority_data(authority or tls.new_authority(action.secret or settings.name, now, action.retired))
+            await _secret(kube, settings, action.secret or settings.ca_secret, "ca", values)
+        case IssueCertificate():
+            if action.keep is None:
+                pair = tls.issue(action.authority, action.common_name, list(action.sans), now)
+            else:
+                pair = tls.KeyPair(*action.keep)
+            values = {"ca.crt": action.authority.bundle(), "tls.crt": pair.cert, "tls.key": pair.key}
+            values = {key: value for key, value in values.items() if value}
+            await _secret(kube, settings, action.secret, action.component, values)
+        case StoreKeyring(document=document, history=history):
+            if not document:
+                ring = keyring.generate(now, secrets.token_bytes)
+            else:
+                ring = keyring.parse(document, history, now)
+                ring, _ = keyring.rotate(ring, now, secrets.token_bytes)
+            values = {"keyring.json": ring.document()}
+            annotations = {names.ANNOTATION_KEYRING: ring.history()}
+            await _secret(kube, settings, settings.keyring_secret, "keyring", values, annotations)
+        case CreatePool():
+            secret = observed.get("Secret", settings.client_secret)
+            client = await mds.client(settings, secret)
+            await client.topology.CreatePool(
+                pb.CreatePoolRequest(
+                    name=action.name,
+                    physical_pool=action.name,
+                    poolset="default",
+                    replicas=action.replicas,
+                    zones=action.zones,
+                    copysets=action.copysets,
+                    scatter_width=action.scatter_width,
+                    kind=pb.POOL_KIND_META if action.meta else pb.POOL_KIND_BLOCK,
+                ),
+                timeout=POOL_TIMEOUT,
+            )
+        case RaiseFeatureLevel():
+            client = await mds.client(settings, observed.get("Secret", settings.client_secret))
+            await client.admin.RaiseFeatureLevel(pb.Empty())
+        case SetAdminState():
+            await _set_admin_state(kube, mds, settings, observed, action)
+        case ChangeEtcd():
+            return await etcd.change(settings, observed, action)
+        case SetFinalizers(finalizers=finalizers):
+            await kube.set_finalizers(settings.kind, observed.resource["metadata"], finalizers)
+    return True
+
+
+async def _set_admin_state(
+    kube: Kube, mds: MdsConnection, settings: Settings, observed: Observed, action: SetAdminState
+) -> None:
+    """A drain is noted before it begins and until it has ended: whatever fails between, it is known to be ours."""
+
+    async def note() -> None:
+        if action.drained is not None:
+            annotations = {names.ANNOTATION_DRAINED: ",".join(map(str, action.drained)) or None}
+            patch = {"metadata": {"annotations": annotations}}
+            await kube.patch("apps/v1", "StatefulSet", action.workload, settings.namespace, patch)
+
+    if action.state == "draining":
+        await note()
+    if action.state:
+        client = await mds.client(settings, observed.get("Secret", settings.client_secret))
+        request = pb.SetChunkServerStateRequest(chunkserver_id=action.id, admin=_ADMIN_STATES[action.state])
+        await client.topology.SetChunkServerState(request, timeout=TIMEOUT)
+    if action.state != "draining":
+        await note()
+
+
+def _version(item: Mapping[str, Any]) -> str:
+    return str((item.get("metadata") or {}).get("resourceVersion", ""))
+
+
+async def _secret(
+    kube: Kube,
+    settings: Settings,
+    name: str,
+    component: str,
+    values: dict[str, bytes],
+    annotations: dict[str, str] | None = None,
+) -> None:
+    manifest: dict[str, Any] = {
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "type": "Opaque",
+        "metadata": {
+            "name": name,
+            "labels": names.labels(settings.name, component),
+            "annotations": annotations or {},
+        },
+        "data": encode(values),
+    }
+    await kube.apply(manifests.complete(settings, manifest), names.FIELD_MANAGER)

@@ -1,0 +1,68 @@
+"""Read what lives on a cluster: its CurveFilesystems, their stores, and the PersistentVolumes of everybody else."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from curve_operator import names
+from curve_operator.kube.client import Kube
+from curve_operator.model.observed import FilesystemView, Observed, StoreView
+from curve_operator.model.settings import Settings
+
+
+def of_cluster(volume: Mapping[str, Any], cluster_id: str) -> bool:
+    """Does this PersistentVolume name the cluster? By its id, since drivers can be renamed."""
+    csi = (volume.get("spec") or {}).get("csi") or {}
+    attributes = csi.get("volumeAttributes") or {}
+    return bool(cluster_id) and (cluster_id in str(csi.get("volumeHandle", "")) or cluster_id in attributes.values())
+
+
+async def with_dependents(kube: Kube, settings: Settings, observed: Observed) -> Observed:
+    """All PersistentVolumes are read only for a deletion."""
+    filesystems: list[FilesystemView] = []
+    claims: list[Mapping[str, Any]] = []
+    if settings.metaserver is not None:
+        filesystems = [
+            FilesystemView(
+                item["metadata"]["name"],
+                in_use=str((item.get("status") or {}).get("inUse") or ""),
+                deleting=bool(item["metadata"].get("deletionTimestamp")),
+            )
+            for item in await kube.list_known(names.FILESYSTEM_KIND, settings.namespace)
+            if item["spec"].get("clusterName") == settings.name
+            and names.FILESYSTEM_FINALIZER in (item["metadata"].get("finalizers") or ())
+        ]
+        selector = f"{names.LABEL_CLUSTER}={settings.name}"
+        claims = [*await kube.list("v1", "PersistentVolumeClaim", settings.namespace, selector)]
+    if observed.deleting and observed.cluster_id:
+        volumes = await kube.list("v1", "PersistentVolume")
+    else:
+        bound = [name for claim in claims if (name := claim["spec"].get("volumeName"))]
+        volumes = [found for name in bound if (found := await kube.get("v1", "PersistentVolume", name))]
+    staying = {claim["metadata"]["name"] for claim in claims if not claim["metadata"].get("deletionTimestamp")}
+    kept = {names.store_claim(item.name) for item in filesystems}
+    stores, others = [], []
+    for volume in volumes:
+        if not of_cluster(volume, observed.cluster_id):
+            continue
+        name, spec = volume["metadata"]["name"], volume["spec"]
+        claim = spec.get("claimRef") or {}
+        store = claim.get("namespace") == settings.namespace and claim["name"].startswith(names.store_claim(""))
+        if store and claim["name"] in staying and claim["name"] in kept:
+            stores.append(StoreView(name))
+        elif store and spec.get("persistentVolumeReclaimPolicy") == "Delete" and await _is_going(kube, claim):
+            driver = await kube.get("storage.k8s.io/v1", "CSIDriver", spec["csi"]["driver"])
+            stores.append(StoreView(name, leaving=True, stranded=driver is None))
+        else:
+            others.append(name)
+    return replace(
+        observed, filesystems=tuple(filesystems), stores=tuple(stores), persistent_volumes=tuple(sorted(others))
+    )
+
+
+async def _is_going(kube: Kube, reference: Mapping[str, Any]) -> bool:
+    """By its name: a claim without this cluster's labels may be the store of another cluster's file system."""
+    claim = await kube.get("v1", "PersistentVolumeClaim", reference["name"], reference["namespace"])
+    return claim is None or bool(claim["metadata"].get("deletionTimestamp"))

@@ -1,0 +1,51 @@
+"""What former members of etcd leave behind: their StatefulSets go, then their data. Pure."""
+
+from __future__ import annotations
+
+from curve_operator.components import etcd
+from curve_operator.controllers.cluster.deletion import wipe_job
+from curve_operator.etcd import member_list as rosters
+from curve_operator.etcd.member_list import Roster
+from curve_operator.model.actions import Apply, Delete, Plan, Scale
+from curve_operator.model.observed import Observed, component_of
+from curve_operator.model.settings import Settings
+
+RETRY = 3600
+"""Seconds after which a Job that has failed goes, and is made again."""
+
+
+def plan_leftovers(settings: Settings, observed: Observed, roster: Roster, plan: Plan) -> None:
+    """Only of those that the stored roster calls former, too: that is what a later round will go by.
+
+    Data are removed only while etcd is whole and has this cluster's metadata: till then they may be the last copy."""
+    before = {each.name for each in (rosters.stored(settings, observed) or Roster()).former}
+    ready = {node.name for node in observed.nodes if node.ready}
+    whole = len(roster.voters) >= settings.etcd.count and all(
+        one.name in observed.etcd.answers for one in roster.voters
+    )
+    safe = whole and bool(observed.mds.pools)
+    for each in roster.former:
+        if each.name not in before:
+            continue
+        why, job = f"{each.name} is no member of etcd any more", rosters.wipe_job(each.name)
+        workload = observed.get("StatefulSet", each.name)
+        if workload is not None and workload["spec"].get("replicas") != 0:
+            plan.add(Scale(each.name, 0, why))
+        elif observed.pods_of(each.name):
+            continue  # on a dead node; a pod without its StatefulSet would upset the disruption budget
+        elif workload is not None:
+            plan.add(Delete("apps/v1", "StatefulSet", each.name, why))
+        elif each.kept or not safe:
+            continue
+        elif not each.node:
+            plan.add(Delete("v1", "PersistentVolumeClaim", rosters.claim(each.name), why))
+        elif each.node in ready and observed.get("Job", job) is None:
+            places = [(etcd.WIPE, rosters.directory(settings, each.name))]
+            manifest = wipe_job(settings, observed, each.node, places, job)
+            manifest["spec"]["ttlSecondsAfterFinished"] = RETRY
+            plan.add(Apply(manifest, why))
+    needed = {rosters.wipe_job(name) for name in (*before, *(each.name for each in roster.former))}
+    for (kind, name), item in sorted(observed.objects.items()):
+        ours = kind == "Job" and component_of(item) == "wipe" and name.startswith(f"{settings.etcd_service}-")
+        if ours and name not in needed:
+            plan.add(Delete("batch/v1", "Job", name, "the directory of a former member of etcd is gone"))

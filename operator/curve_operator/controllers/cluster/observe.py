@@ -1,0 +1,134 @@
+"""Read everything a plan needs, in parallel, with deadlines."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from curve_operator import names
+from curve_operator.api import kinds
+from curve_operator.clients import etcd, readyz
+from curve_operator.clients.mds import MdsConnection, look
+from curve_operator.controllers.cluster import backup, path_conflicts
+from curve_operator.controllers.cluster.dependents import with_dependents
+from curve_operator.etcd.member_list import recalled
+from curve_operator.kube.client import Kube
+from curve_operator.model.observed import NO_MDS, MdsView, Observed, component_of, ready_replicas, ready_since
+from curve_operator.model.placement import Node
+from curve_operator.model.settings import Settings
+from curve_operator.planning import legacy_certificate
+from curve_storage.errors import CurveError
+
+KINDS = (
+    ("v1", "ConfigMap"),
+    ("v1", "Secret"),
+    ("v1", "Service"),
+    ("apps/v1", "StatefulSet"),
+    ("policy/v1", "PodDisruptionBudget"),
+    ("batch/v1", "CronJob"),
+    ("batch/v1", "Job"),
+)
+
+
+async def observe(kube: Kube, mds: MdsConnection, settings: Settings, resource: Mapping[str, Any]) -> Observed:
+    selector = names.selector(settings.name)
+    *groups, pods, nodes = await asyncio.gather(
+        *(kube.list(api, kind, settings.namespace, selector, keep=_needed) for api, kind in KINDS),
+        kube.list("v1", "Pod", settings.namespace, selector, keep=_needed),
+        kube.list("v1", "Node", keep=_needed),
+    )
+    objects = {(item["kind"], item["metadata"]["name"]): item for group in groups for item in group}
+    deleting = bool(resource["metadata"].get("deletionTimestamp"))
+    mds_pods = [pod for pod in pods if component_of(pod) == "mds"]
+    view, answers = await asyncio.gather(
+        _mds(mds, settings, objects, want_names=deleting),
+        readyz.complaints(mds_pods, settings.mds.http_port),
+    )
+    claims: tuple[str, ...] = ()
+    if settings.etcd.claim is not None:
+        found = await kube.list("v1", "PersistentVolumeClaim", settings.namespace, selector)
+        claims = tuple(item["metadata"]["name"] for item in found if not item["metadata"].get("deletionTimestamp"))
+    observed = Observed(
+        resource=resource,
+        objects=objects,
+        pods=pods,
+        nodes=[node_of(item) for item in nodes],
+        mds_view=view,
+        answers=answers,
+        claims=claims,
+    )
+    observed = replace(observed, etcd=await etcd.look(settings, observed, recalled(settings, observed).names))
+    if settings.tls and settings.shared_certificate is None and legacy_certificate.in_force(settings, observed):
+        observed = replace(observed, other_pods=await kube.list("v1", "Pod", settings.namespace, keep=_with_volumes))
+    return await with_dependents(kube, settings, await backup.with_claim(kube, settings, observed))
+
+
+def _needed(item: dict[str, Any], of_pods: Container[str] = ("nodeName",)) -> dict[str, Any]:
+    """Without what no plan reads, which is most of the memory of a round with many nodes."""
+    item["metadata"].pop("managedFields", None)
+    if item["kind"] == "Pod" and "spec" in item:
+        item["spec"] = {key: value for key, value in item["spec"].items() if key in of_pods}
+    if item["kind"] == "Node" and "status" in item:
+        item["status"].pop("images", None)
+    return item
+
+
+def _with_volumes(pod: dict[str, Any]) -> dict[str, Any]:
+    return _needed(pod, ("nodeName", "volumes"))
+
+
+async def conflicts(
+    kube: Kube, settings: Settings, observed: Observed, namespaces: Sequence[str]
+) -> dict[tuple[str, str], str]:
+    """(node, path) that another CurveCluster has → a sentence on it. namespaces: those served; none: all.
+
+    Nodes are shared by all namespaces: of a cluster in another one, spec and status tell what it has.
+    Looks at the others only while this cluster is about to take something new."""
+    wanted = path_conflicts.claims(settings, observed)
+    if all(claim.held for claim in wanted):
+        return {}
+    found = [item for each in kinds.CLUSTERS for item in await kube.list_known(each.kind)]
+    # one of the other kind with this very name is refused
+    others = [
+        item
+        for item in found
+        if (item["metadata"]["namespace"], item["metadata"]["name"]) != (settings.namespace, settings.name)
+    ]
+    if not others:
+        return {}
+    selector = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
+    places = namespaces or ("",)
+    workloads = [item for place in places for item in await kube.list("apps/v1", "StatefulSet", place, selector)]
+    return path_conflicts.conflicts(observed.resource, wanted, others, workloads, observed.nodes)
+
+
+async def _mds(
+    connection: MdsConnection, settings: Settings, objects: Mapping[tuple[str, str], Any], *, want_names: bool
+) -> MdsView:
+    if ready_replicas(objects.get(("StatefulSet", settings.mds_service))) == 0:
+        return NO_MDS
+    secret = objects.get(("Secret", settings.client_secret))
+    if secret is None and "tls.key" in (shared := objects.get(("Secret", settings.shared_secret), {})).get("data", ()):
+        secret = shared  # the first round after an upgrade
+    if settings.tls and secret is None:
+        return NO_MDS
+    try:
+        client = await connection.client(settings, secret)
+    except CurveError as error:
+        return MdsView(error=str(error))
+    return await look(client, want_names=want_names, volumes=settings.storage.wanted)
+
+
+def node_of(item: Mapping[str, Any]) -> Node:
+    spec = item.get("spec") or {}
+    conditions = {entry["type"]: entry["status"] for entry in (item.get("status") or {}).get("conditions") or []}
+    return Node(
+        name=item["metadata"]["name"],
+        labels=item["metadata"].get("labels") or {},
+        taints=tuple(spec.get("taints") or ()),
+        unschedulable=bool(spec.get("unschedulable")),
+        ready=conditions.get("Ready") == "True",
+        ready_since=ready_since(item),
+    )

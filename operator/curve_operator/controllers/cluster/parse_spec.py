@@ -1,0 +1,128 @@
+"""A resource as users write it, in any generation of spellings → `Settings`, with notes and problems in plain words."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from curve_operator import names
+from curve_operator.api.cluster_spec import ClusterSpec
+from curve_operator.components import chunkserver, etcd, mds, metaserver
+from curve_operator.model.settings import Settings
+from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, Reader
+from curve_storage.errors import InvalidArgument
+
+_EARLIER_IMAGE = re.compile(r"(^|/)(opencurvedocker|curve2operator|curve)/curve[bf]s:")
+_PLACEHOLDER = re.compile(r"\s*(<[^<>]*>)?\s*")
+
+M = TypeVar("M", bound=BaseModel)
+
+
+def interpret(resource: Mapping[str, Any], *, default_image: str) -> Settings:
+    """Raises InvalidArgument only when the resource does not fit the model at all; bad combinations are `problems`."""
+    metadata = resource["metadata"]
+    kind = resource.get("kind", names.KIND)
+    given = resource.get("spec") or {}
+    spec = validated(ClusterSpec, {"metaserver": {}, **given} if kind == names.CURVEFS_KIND else given, kind, metadata)
+    return _Reader(spec, default_image, f"{metadata['namespace']}_{metadata['name']}").settings(kind, metadata)
+
+
+def validated(model: type[M], spec: Mapping[str, Any], kind: str, metadata: Mapping[str, Any]) -> M:
+    """Raises InvalidArgument that names the first field that does not fit."""
+    try:
+        return model.model_validate(spec)
+    except ValidationError as error:
+        first = error.errors()[0]
+        field = ".".join(str(part) for part in first["loc"])
+        raise InvalidArgument(
+            f"spec.{field}: {first['msg']}",
+            where=f"{kind} {metadata['namespace']}/{metadata['name']}",
+            todo="Correct the field with kubectl edit or kubectl apply",
+        ) from error
+
+
+class _Reader(Reader):
+    def __init__(self, spec: ClusterSpec, default_image: str, folder: str) -> None:
+        super().__init__(spec, folder)
+        self.default_image = default_image
+
+    def settings(self, kind: str, metadata: Mapping[str, Any]) -> Settings:
+        spec = self.spec
+        annotations = metadata.get("annotations") or {}
+        wipe = (spec.cleanup_confirm or "").lower() == "confirm"
+        version = spec.curve_version
+        settings = Settings(
+            name=metadata["name"],
+            namespace=metadata["namespace"],
+            uid=metadata["uid"],
+            generation=metadata.get("generation", 0),
+            image=self._image(),
+            pull_policy=spec.image_pull_policy or (version and version.image_pull_policy) or "IfNotPresent",
+            pull_secrets=tuple(spec.image_pull_secrets or ()),
+            nodes=tuple(dict.fromkeys(spec.nodes or ())),
+            data_dir=self._data_dir(),
+            tls=spec.tls.enabled,
+            shared_certificate=spec.tls.shared_certificate,
+            log_level=spec.log_level,
+            confirm_deletion=wipe or annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
+            wipe_data=wipe,
+            paused=names.paused(annotations),
+            etcd=etcd.read(self, annotations),
+            mds=mds.read(self),
+            storage=(storage := chunkserver.none(self) if kind == names.CURVEFS_KIND else chunkserver.read(self)),
+            metaserver=metaserver.read(self, storage),
+            backup=spec.etcd.backup,
+            kind=kind,
+        )
+        self._unused(storage=storage.wanted)
+        if len(settings.name) > names.MAX_CLUSTER_NAME:
+            self.problems.append(f"the name has {len(settings.name)} characters: use at most {names.MAX_CLUSTER_NAME}")
+        return replace(settings, notes=tuple(dict.fromkeys(self.notes)), problems=tuple(dict.fromkeys(self.problems)))
+
+    def _image(self) -> str:
+        if self.spec.image:
+            return self.spec.image
+        older = self.spec.curve_version.image if self.spec.curve_version else None
+        if older and _EARLIER_IMAGE.search(older):
+            self.notes.append(
+                f"curveVersion.image {older} is of the earlier C++ daemons: {self.default_image} is used. "
+                "Set spec.image to choose another"
+            )
+            return self.default_image
+        return older or self.default_image
+
+    def _data_dir(self) -> str:
+        spec = self.spec
+        chosen = self.one_of(
+            "dataDir", spec.data_dir, ("hostDataDir", spec.host_data_dir), ("dataDirHostPath", spec.data_dir_host_path)
+        )
+        return (chosen or DEFAULT_DATA_DIR).rstrip("/") or "/"
+
+    def _unused(self, *, storage: bool) -> None:
+        spec = self.spec
+        clone = spec.snap_shot_clone or spec.snapshotclone
+        if clone and clone.enable:
+            self.notes.append("snapShotClone.enable is not acted on: this version has no snapshot service yet")
+        configs = [each for each in (clone.s3_config, clone.s3) if each] if clone else []
+        if any(key and not _PLACEHOLDER.fullmatch(key) for each in configs for key in (each.ak, each.sk)):
+            self.notes.append(
+                "snapShotClone holds S3 keys in clear text, readable by everyone who may read the resource"
+            )
+        if spec.monitor and spec.monitor.enable:
+            self.notes.append("monitor.enable is not acted on: scrape the daemons by the charts' PodMonitors")
+        if spec.curve_version:
+            self.notes.append(
+                "daemons use the network of pods, not that of their nodes as with the earlier operator: "
+                "clients outside Kubernetes do not reach the MDS at a node's address"
+            )
+        if spec.log_dir or spec.log_dir_host_path:
+            self.notes.append("logDir is not used: daemons log to standard error, read them with kubectl logs")
+        if spec.copysets and not storage:
+            self.notes.append("copysets is not used: the number of copysets in all is metaserver.pool.copysets")
+        devices = [*(spec.storage.devices or ())]
+        if any(device.mount_path for device in devices):
+            self.notes.append("devices[].mountPath is not used: the disk is mounted inside its pod only")

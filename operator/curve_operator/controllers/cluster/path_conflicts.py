@@ -1,0 +1,107 @@
+"""Which paths on the nodes belong to which CurveCluster, and whether this one asks for another's. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from curve_operator import names
+from curve_operator.components import ROLES, etcd
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.plan import place
+from curve_operator.model.observed import Observed, host_path
+from curve_operator.model.placement import Node
+from curve_operator.model.settings import Settings
+from curve_storage.errors import InvalidArgument
+
+Manifest = Mapping[str, Any]
+NODES_SHOWN = 3
+
+
+@dataclass(frozen=True)
+class Claim:
+    """held: a daemon has the path, or had it and will again; otherwise its cluster only asks for it."""
+
+    node: str
+    path: str
+    held: bool
+
+
+def claims(settings: Settings | None, observed: Observed) -> list[Claim]:
+    """Of one cluster. settings None: the resource is not readable, so that only what runs is known."""
+    held = {
+        found for (kind, _), item in observed.objects.items() if kind == "StatefulSet" and (found := host_path(item))
+    }
+    # somebody may have deleted a StatefulSet: the data are still there
+    held |= {(item.node, item.path) for role in ("chunkserver", "metaserver") for item in observed.remembered(role)}
+    asked: list[tuple[str, str]] = []
+    if settings is not None:
+        where = place(settings, observed)
+        asked = [each for role in reversed(ROLES) for each in role.host_paths(settings, where)]
+        if observed.ever_ran:
+            held.update(etcd.host_paths(settings, where))
+    return [Claim(*each, held=each in held) for each in dict.fromkeys((*sorted(held), *asked))]
+
+
+def conflicts(
+    resource: Manifest,
+    wanted: Sequence[Claim],
+    others: Sequence[Manifest],
+    workloads: Sequence[Manifest],
+    nodes: Sequence[Node],
+) -> dict[tuple[str, str], str]:
+    """(node, path) that `resource` is about to take from another cluster → a sentence on it; whoever has a path, or
+    asked first, keeps it.
+
+    wanted: its claims; others: the other resources; workloads: the StatefulSets of them all."""
+    found: dict[tuple[str, str, str], list[str]] = {}
+    new: dict[str, list[Claim]] = {}
+    for claim in wanted:
+        if not claim.held:
+            new.setdefault(claim.node, []).append(claim)
+    for other in others:
+        first = _age(other) < _age(resource)
+        for theirs in _claims_of(other, workloads, nodes):
+            if not theirs.held and not first:
+                continue
+            for claim in new.get(theirs.node, ()):
+                if _overlap(claim.path, theirs.path):
+                    found.setdefault((claim.path, theirs.path, _name(other)), []).append(claim.node)
+    return {(node, key[0]): _sentence(*key, on) for key, on in found.items() for node in on}
+
+
+def _sentence(path: str, theirs: str, cluster: str, nodes: Sequence[str]) -> str:
+    more = f" and {len(nodes) - NODES_SHOWN} more" if len(nodes) > NODES_SHOWN else ""
+    relation = "belongs to" if path == theirs else f"overlaps {theirs} of"
+    return (
+        f"{path} on {', '.join(nodes[:NODES_SHOWN])}{more} {relation} {cluster}: "
+        "name another path in spec, or delete that cluster first"
+    )
+
+
+def _claims_of(resource: Manifest, workloads: Sequence[Manifest], nodes: Sequence[Node]) -> list[Claim]:
+    metadata = resource["metadata"]
+    mine = {
+        (item["kind"], item["metadata"]["name"]): item
+        for item in workloads
+        if item["metadata"].get("namespace") == metadata["namespace"]
+        and (item["metadata"].get("labels") or {}).get(names.LABEL_INSTANCE) == metadata["name"]
+    }
+    try:
+        settings = interpret(resource, default_image="")
+    except InvalidArgument:
+        settings = None
+    return claims(settings, Observed(resource, mine, nodes=nodes))
+
+
+def _age(resource: Manifest) -> tuple[str, str]:
+    return str(resource["metadata"].get("creationTimestamp", "")), str(resource["metadata"]["uid"])
+
+
+def _name(resource: Manifest) -> str:
+    return f"{resource.get('kind', names.KIND)} {resource['metadata']['namespace']}/{resource['metadata']['name']}"
+
+
+def _overlap(one: str, other: str) -> bool:
+    return one == other or one.startswith(f"{other}/") or other.startswith(f"{one}/")

@@ -1,0 +1,109 @@
+"""One round for one cluster: observe → plan → act → report. Called for every reason there is; always does the same."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import Any
+
+from curve_operator import names
+from curve_operator.api import kinds
+from curve_operator.api.cluster_status import ClusterStatus
+from curve_operator.clients.mds import MdsConnection
+from curve_operator.controllers.cluster.apply import act
+from curve_operator.controllers.cluster.observe import conflicts, observe
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.plan import make_plan
+from curve_operator.controllers.cluster.status import make_status
+from curve_operator.kube.client import Kube
+from curve_operator.kube.work_queue import ACTED, SETTLED, WAITING, Outcome
+from curve_operator.status.publisher import Teller, unreadable
+from curve_storage.errors import InvalidArgument
+
+
+async def cluster_named(kube: Kube, namespace: str, name: str) -> dict[str, Any] | None:
+    """Of whatever kind. Two of one name would have the same objects: it is the one that has made them, or the older."""
+
+    def rank(resource: Mapping[str, Any]) -> tuple[bool, str, str]:
+        metadata = resource["metadata"]
+        started = names.FINALIZER in (metadata.get("finalizers") or ())
+        return not started, metadata.get("creationTimestamp", ""), metadata["uid"]
+
+    found = [await kube.get(names.API, each.kind, name, namespace) for each in kinds.CLUSTERS]
+    return min((item for item in found if item is not None), key=rank, default=None)
+
+
+@dataclass
+class Reconciler:
+    kube: Kube
+    image: str
+    identity: str
+    leading: Callable[[], bool]
+    wall: Callable[[], float] = time.time
+    namespaces: Sequence[str] = ()
+    """Those that are served; none: all."""
+    kind: str = names.KIND
+    _connections: dict[str, MdsConnection] = field(default_factory=dict)
+
+    @property
+    def _teller(self) -> Teller:
+        return Teller(self.kube, self.kind, self.identity, self.leading, self.wall)
+
+    async def close(self) -> None:
+        for connection in self._connections.values():
+            await connection.close()
+        self._connections.clear()
+
+    async def round(self, namespace: str, name: str) -> Outcome:
+        """Raises what kept it from its end, after telling the resource; the caller tries again later."""
+        resource = await self.kube.get(names.API, self.kind, name, namespace)
+        if resource is None:
+            connection = self._connections.pop(f"{namespace}/{name}", None)
+            if connection is not None:
+                await connection.close()
+            return Outcome(0, gone=True)
+        return Outcome(await self._teller.guarded(ClusterStatus, resource, lambda now: self._round(resource, now)))
+
+    async def _round(self, resource: dict[str, Any], now: datetime) -> float:
+        namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
+        holder = await cluster_named(self.kube, namespace, name)
+        if holder is not None and holder["kind"] != self.kind:
+            return await self._refuse(resource, holder["kind"], now)
+        try:
+            settings = interpret(resource, default_image=self.image)
+        except InvalidArgument as error:
+            await self._teller.tell(resource, unreadable(ClusterStatus, resource, str(error), now))
+            return SETTLED
+        mds = self._connections.setdefault(f"{namespace}/{name}", MdsConnection())
+        observed = await observe(self.kube, mds, settings, resource)
+        taken = await conflicts(self.kube, settings, observed, self.namespaces)
+        if observed.ever_ran:  # it must go on with what it has
+            observed = replace(observed, taken=taken)
+        else:
+            settings = replace(settings, problems=(*settings.problems, *dict.fromkeys(taken.values())))
+        # in a thread: with many nodes and a busy processor it takes seconds, and the Lease must be renewed meanwhile
+        plan, where = await asyncio.to_thread(make_plan, settings, observed, now)
+        if not self.leading():
+            return WAITING
+        errors, different = await act(self.kube, mds, settings, observed, plan, now)
+        await self._teller.tell(resource, make_status(settings, observed, plan, where, now, errors))
+        if errors:
+            return WAITING
+        if different:
+            return ACTED
+        return WAITING if plan.waiting else SETTLED
+
+    async def _refuse(self, resource: dict[str, Any], other: str, now: datetime) -> float:
+        """Without a finalizer: its deletion must not take the other one's daemons."""
+        if not self.leading():
+            return WAITING
+        metadata = resource["metadata"]
+        if names.FINALIZER in (metadata.get("finalizers") or ()):
+            rest = [each for each in metadata["finalizers"] if each != names.FINALIZER]
+            await self.kube.set_finalizers(self.kind, metadata, rest)
+        text = f"a {other} in this namespace has the same name: delete this resource, and make it with another one"
+        await self._teller.tell(resource, unreadable(ClusterStatus, resource, text, now))
+        return SETTLED

@@ -1,0 +1,176 @@
+"""The store on a claim that nothing owns: one pod and its Service. Also what every object server needs. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from curve_operator import names
+from curve_operator.api.cluster_spec import Daemon
+from curve_operator.controllers.filesystem import adoption
+from curve_operator.controllers.filesystem.actions import FilesystemPlan
+from curve_operator.controllers.filesystem.observed import Seen, made_for
+from curve_operator.controllers.filesystem.settings import HTTP_PORT, PORT, Wanted
+from curve_operator.model import daemon_config
+from curve_operator.model.actions import Apply, Finding
+from curve_operator.model.observed import ready_replicas, trouble
+from curve_operator.model.settings import PodOptions, Settings, options_of
+from curve_operator.planning import manifests
+from curve_operator.planning.manifests import Manifest
+from curve_operator.planning.rollout import keep, roll
+from curve_storage.errors import InvalidArgument
+from curve_storage.units import parse_size
+
+FILE = "objectserver.yaml"
+REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
+
+
+def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPlan) -> Finding | None:
+    """What is wrong with it; None: its pod is ready."""
+    name, claim_name = names.store_name(wanted.name), names.store_claim(wanted.name)
+    claim = seen.get("PersistentVolumeClaim", claim_name)
+    has_data = seen.has_data(wanted.store)
+    if claim is None and has_data:
+        text = (
+            f"PersistentVolumeClaim {claim_name} with the file system's data is gone. If its volume is left, make the "
+            f"claim again with that volumeName and the labels of StatefulSet {name}; else delete this resource"
+        )
+        return Finding("StoreReady", False, "ClaimLost", text)
+    if claim is None and not wanted.spec.object_server.storage_class_name:
+        text = f"StatefulSet {name} is left of a store on a claim: bring back {claim_name}, or delete the StatefulSet"
+        return Finding("StoreReady", False, "ClaimLost", text)
+    if claim is None and seen.answers.error:  # an empty one would stand in the way of the one that is being restored
+        return Finding("StoreReady", False, "Starting", f"PersistentVolumeClaim {claim_name} waits for the cluster")
+    if claim is None and (text := adoption.adoption(wanted, seen)):
+        text += f". If it had a claim, bring that back first: PersistentVolumeClaim {claim_name}"
+        return Finding("StoreReady", False, "Restored", text)
+    if claim is not None and claim["metadata"].get("deletionTimestamp"):
+        if not has_data and not seen.answers.error:
+            return Finding("StoreReady", False, "Starting", f"the earlier PersistentVolumeClaim {claim_name} is going")
+        text = (
+            f"PersistentVolumeClaim {claim_name} was deleted: all data are lost when pod {name}-0 ends. Set "
+            f"persistentVolumeReclaimPolicy of PersistentVolume {claim['spec'].get('volumeName')} to Retain now"
+        )
+        return Finding("StoreReady", False, "ClaimDeleted", text)
+    owner = made_for(claim) or seen.cluster_id
+    if owner != seen.cluster_id:  # objects are named by numbers that each cluster counts from the start
+        text = (
+            f"PersistentVolumeClaim {claim_name} has data of cluster {owner}: make that cluster again from its disks, "
+            "give this file system another name, or delete the claim with its data"
+        )
+        return Finding("StoreReady", False, "ClaimOfAnother", seen.answers.error or text)
+    _plan_claim(wanted, cluster, claim, owner, plan)
+    labels = names.store_labels(cluster.name, wanted.name)
+    config = configuration(wanted, cluster, {"data": daemon_config.DATA})
+    ports = [{"name": "data", "port": PORT}, {"name": "http", "port": HTTP_PORT}]
+    service = manifests.render(cluster, "service.yaml.j2", name=name, labels=labels, selector=labels, ports=ports)
+    keep(plan, [files(wanted, cluster, config), service], seen.get)
+    values = pod_values(wanted, cluster, pod_options(wanted, seen), config)
+    roll(
+        plan,
+        "object server",
+        [manifests.render(cluster, "objectserver.yaml.j2", **values, claim=claim_name)],
+        lambda each: seen.get("StatefulSet", each),
+        gate=gate(cluster, seen),
+        pods=lambda _: seen.pods,
+    )
+    if ready_replicas(seen.get("StatefulSet", name)):
+        return None
+    why = next((text for pod in seen.pods if (text := trouble(pod))), "")
+    if claim is None or (claim.get("status") or {}).get("phase") != "Bound":
+        why = (
+            f"PersistentVolumeClaim {claim_name} is not bound. It needs StorageClass "
+            f"{_class_of(wanted, claim)}, its driver, and room for "
+            f"{wanted.spec.object_server.size}: kubectl describe pvc {claim_name} -n {wanted.namespace}"
+        ) + (f" ({why})" if why else "")
+    return Finding("StoreReady", False, "NotReady", f"pod {name}-0 is not ready" + (f": {why}" if why else ""))
+
+
+def _class_of(wanted: Wanted, claim: Mapping[str, Any] | None) -> str | None:
+    return wanted.spec.object_server.storage_class_name or (claim["spec"].get("storageClassName") if claim else None)
+
+
+def _plan_claim(
+    wanted: Wanted, cluster: Settings, claim: Mapping[str, Any] | None, owner: str, plan: FilesystemPlan
+) -> None:
+    server, name = wanted.spec.object_server, names.store_claim(wanted.name)
+    spec = {
+        "accessModes": ["ReadWriteOnce"],
+        "storageClassName": _class_of(wanted, claim),
+        "resources": {"requests": {"storage": server.size}},
+    }
+    labels = names.store_labels(cluster.name, wanted.name)
+    metadata = {"name": name, "labels": labels, "annotations": {names.ANNOTATION_CLUSTER_ID: owner}}
+    manifest = manifests.complete(
+        cluster, {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}
+    )
+    if claim is None:
+        plan.add(Apply(manifest, f"PersistentVolumeClaim {name} does not exist yet"))
+        return
+    present = claim["spec"]["resources"]["requests"]["storage"]
+    try:
+        more = parse_size(server.size) - parse_size(present)
+    except InvalidArgument:  # Kubernetes has more spellings, such as thousandths of a byte
+        return
+    if more and (claim.get("status") or {}).get("phase") != "Bound":
+        plan.notes.append(
+            f"objectServer.size {server.size}: the claim keeps its {present} until it is bound. If that is too much, "
+            "delete this resource and make it again"
+        )
+    elif more < 0:
+        plan.notes.append(
+            f"objectServer.size {server.size} is not acted on: the claim has {present}, and cannot shrink"
+        )
+    elif more:
+        plan.add(Apply(manifest, f"PersistentVolumeClaim {name} grows to {server.size}"))
+
+
+def configuration(wanted: Wanted, cluster: Settings, place: Mapping[str, Any]) -> str:
+    """place: the keys that say where the objects lie."""
+    config: dict[str, Any] = {
+        "name": names.store_name(wanted.name),
+        **place,
+        "listen": f"0.0.0.0:{PORT}",
+        "http": f"0.0.0.0:{HTTP_PORT}",
+        "keyring": daemon_config.KEYRING,
+        "log_level": cluster.log_level,
+    }
+    if cluster.tls:
+        config["tls"] = daemon_config.TLS
+    return daemon_config.dump(daemon_config.merge(config, wanted.config))
+
+
+def files(wanted: Wanted, cluster: Settings, config: str) -> Manifest:
+    metadata = {"name": names.store_name(wanted.name), "labels": names.store_labels(cluster.name, wanted.name)}
+    manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {FILE: config}}
+    return manifests.complete(cluster, manifest)
+
+
+def gate(cluster: Settings, seen: Seen) -> str:
+    """Why no object server may be restarted now; empty: they may."""
+    busy = cluster.paused or seen.cluster_status.get("phase") == "Updating"
+    behind = seen.cluster_status.get("observedGeneration") != cluster.generation
+    return "the cluster's daemons come first" if busy or behind else ""
+
+
+def pod_options(wanted: Wanted, seen: Seen) -> PodOptions:
+    common = Daemon.model_validate({"placement": (seen.cluster_resource or {}).get("spec", {}).get("placement")})
+    return options_of(wanted.spec.object_server, common, wanted.config)
+
+
+def pod_values(wanted: Wanted, cluster: Settings, pods: PodOptions, config: str) -> dict[str, Any]:
+    """For the template, but for `claim`."""
+    name, labels = names.store_name(wanted.name), names.store_labels(cluster.name, wanted.name)
+    return {
+        "name": name,
+        "labels": labels,
+        "pod_labels": labels,
+        "pod_annotations": {f"{names.GROUP}/config-hash": names.short_hash(config, 16)},
+        "image": cluster.image,
+        "pods": pods,
+        "affinity": {"nodeAffinity": pods.node_affinity} if pods.node_affinity else {},
+        "resources": pods.resources or REQUESTS,
+        "port": PORT,
+        "http_port": HTTP_PORT,
+        "sources": manifests.sources(cluster, name, FILE, names.OBJECT_SERVER),
+    }

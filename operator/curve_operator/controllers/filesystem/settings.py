@@ -1,0 +1,91 @@
+"""A `CurveFilesystem` as users write it → what it means. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from curve_operator import names
+from curve_operator.api.cluster_spec import ClusterSpec
+from curve_operator.api.filesystem import FilesystemSpec
+from curve_operator.controllers.cluster.parse_spec import validated
+from curve_operator.kube.secrets import data
+from curve_operator.model.spec_reader import Reader
+from curve_storage.errors import InvalidArgument, NotFound
+from curve_storage.units import parse_size
+
+PORT = 6900
+HTTP_PORT = 6901
+CREDENTIALS = {"access_key_id": "AWS_ACCESS_KEY_ID", "secret_access_key": "AWS_SECRET_ACCESS_KEY"}
+"""Option of the store → key of the Secret."""
+
+
+@dataclass(frozen=True)
+class Wanted:
+    """config: extra keys of the object server's file. confirmed: its deletion may lose data."""
+
+    name: str
+    namespace: str
+    spec: FilesystemSpec
+    config: dict[str, Any]
+    confirmed: bool
+    paused: bool
+    problems: tuple[str, ...]
+
+    @property
+    def service(self) -> str:
+        """host:port of its object servers."""
+        return f"{names.store_name(self.name)}.{self.namespace}.svc:{PORT}"
+
+    @property
+    def store(self) -> str:
+        """As the MDS has it."""
+        s3 = self.spec.s3
+        if s3 is None:
+            return f"curve://{self.service}"
+        return f"s3://{s3.bucket}/{(s3.path or '').strip('/')}".rstrip("/")
+
+    @property
+    def limits(self) -> tuple[int, int]:
+        """Bytes and files, the root among them; 0: none."""
+        quota = self.spec.quota
+        return (parse_size(quota.size or 0), quota.files + 1 if quota.files else 0) if quota else (0, 0)
+
+    def options(self, secret: Mapping[str, Any] | None) -> dict[str, str]:
+        """Of the store. secret: the one that `s3.secretRef` names. Raises NotFound, InvalidArgument."""
+        s3 = self.spec.s3
+        if s3 is None:
+            return {}
+        found = {key: value for key, value in (("endpoint", s3.endpoint), ("region", s3.region)) if value}
+        found |= s3.connection_options()
+        if s3.secret_ref is None:
+            return found
+        where = f"Secret {self.namespace}/{s3.secret_ref.name}"
+        todo = f"Make it with the keys {' and '.join(CREDENTIALS.values())}, or correct spec.s3.secretRef"
+        if secret is None:
+            raise NotFound("it does not exist", where=where, todo=todo)
+        for option, key in CREDENTIALS.items():
+            found[option] = data(secret, key).decode(errors="replace").strip()
+            if not found[option]:
+                raise InvalidArgument(f"it has no {key}", where=where, todo=todo)
+        if token := data(secret, "AWS_SESSION_TOKEN").decode(errors="replace").strip():
+            found["session_token"] = token
+        return found
+
+
+def read(resource: Mapping[str, Any]) -> Wanted:
+    """Raises InvalidArgument when the resource does not fit the model at all."""
+    metadata = resource["metadata"]
+    annotations = metadata.get("annotations") or {}
+    spec = validated(FilesystemSpec, resource.get("spec") or {}, names.FILESYSTEM_KIND, metadata)
+    reader = Reader(ClusterSpec(), "")
+    return Wanted(
+        name=metadata["name"],
+        namespace=metadata["namespace"],
+        spec=spec,
+        config=reader.config("objectServer", spec.object_server.config),
+        confirmed=annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
+        paused=names.paused(annotations),
+        problems=tuple(reader.problems),
+    )

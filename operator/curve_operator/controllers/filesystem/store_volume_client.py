@@ -1,0 +1,81 @@
+"""Ask the MDS about the volume of a store, and change it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from curve_operator import names
+from curve_operator.controllers.filesystem.actions import GrowVolume, MakeVolume, MarkVolume, RemoveVolume, VolumeCall
+from curve_operator.controllers.filesystem.observed import Answers, Volume
+from curve_storage.errors import CurveError, NotFound, Unimplemented
+from curve_storage.objectstore.api import VOLUME_LABEL
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.proto import metadata_pb2
+from curve_storage.rpc.mds_client import MdsClient
+
+DATA_LABEL = "filesystem-id"
+
+
+async def with_volume(mds: MdsClient, answers: Answers, name: str, known: int) -> Answers:
+    """name: of the file system. known: the id that its volume had, or 0. Raises CurveError."""
+    path = names.store_volume(name)
+    if volume := await _get(mds, pb.VolumeRef(path=path)):
+        answers = replace(answers, volume=_volume(volume))
+        if known in (0, volume.id):
+            return answers
+    if known:
+        stray = await _get(mds, pb.VolumeRef(id=known))
+    else:
+        recycled = (await mds.namespace.ListRecycleBin(pb.ListRecycleBinRequest())).entries
+        stray = max((each for each in recycled if each.original_path == path), key=lambda e: e.deleted_ms, default=None)
+    return replace(answers, stray=_volume(stray) if stray and stray.status != pb.VOLUME_STATUS_DELETING else None)
+
+
+async def with_findings(mds: MdsClient, answers: Answers) -> Answers:
+    """Of a restore. Raises CurveError."""
+    try:
+        findings = (await mds.metadata.GetState(metadata_pb2.Empty())).findings
+    except Unimplemented:  # of release 0.1.0, which restores nothing
+        return answers
+    return replace(
+        answers,
+        found=tuple(each.id for each in findings if each.kind == "volume_found"),
+        found_filesystems=tuple(each.id for each in findings if each.kind == "filesystem_found"),
+    )
+
+
+async def change(mds: MdsClient, call: VolumeCall) -> None:
+    """Raises CurveError."""
+    service, labels = mds.namespace, {VOLUME_LABEL: call.name}
+    match call:
+        case MakeVolume():
+            path = names.store_volume(call.name)
+            await service.CreateVolume(
+                pb.CreateVolumeRequest(path=path, size=call.size, labels=labels, create_parents=True)
+            )
+        case GrowVolume():
+            await service.ExtendVolume(pb.ExtendVolumeRequest(volume=pb.VolumeRef(id=call.id), size=call.size))
+        case MarkVolume():
+            labels[DATA_LABEL] = call.data
+            await service.UpdateVolume(pb.UpdateVolumeRequest(volume=pb.VolumeRef(id=call.id), labels=labels))
+        case RemoveVolume():
+            volume = pb.VolumeRef(id=call.id)
+            # ends the session of a server that was killed or cut off; without chunkservers that has to run out
+            with suppress(CurveError):
+                await service.AttachVolume(pb.AttachVolumeRequest(volume=volume, node=names.FIELD_MANAGER, force=True))
+            await service.ReleaseVolume(pb.ReleaseVolumeRequest(volume=volume))
+            await service.DeleteVolume(pb.DeleteVolumeRequest(volume=volume))
+
+
+async def _get(mds: MdsClient, reference: pb.VolumeRef) -> pb.Volume | None:
+    try:
+        volume: pb.Volume = (await mds.namespace.GetVolume(pb.GetVolumeRequest(volume=reference))).volume
+    except NotFound:
+        return None
+    return volume
+
+
+def _volume(item: pb.Volume) -> Volume:
+    store_of, data = (item.labels.get(key, "") for key in (VOLUME_LABEL, DATA_LABEL))
+    return Volume(item.id, item.path, item.size, store_of, data, item.attached_node, bool(item.deleted_ms))

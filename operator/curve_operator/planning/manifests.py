@@ -1,0 +1,181 @@
+"""Desired Kubernetes objects from settings and layout, through the YAML templates. Pure: no clock, no cluster."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import OrderedDict
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import jinja2
+import yaml
+
+from curve_operator import names
+from curve_operator.model import daemon_config
+from curve_operator.model.settings import PodOptions, Settings
+
+Manifest = dict[str, Any]
+
+# the C parser where it was built: ten times faster, which counts with hundreds of disks
+_LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+
+OWNER = "owner.json"
+OWNER_OF_FILES: Manifest = {
+    "allowPrivilegeEscalation": False,
+    "readOnlyRootFilesystem": True,
+    "capabilities": {"drop": ["ALL"], "add": ["DAC_OVERRIDE", "FOWNER"]},
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
+"""securityContext of a container that works in a directory of its node, whoever has made that."""
+REMEMBERED = 10_000
+_rendered: OrderedDict[bytes, str] = OrderedDict()
+"""As JSON, the least recently used first: every round wants the same again, and YAML would be most of its time."""
+
+
+@cache
+def _environment() -> jinja2.Environment:
+    return jinja2.Environment(
+        loader=jinja2.PackageLoader("curve_operator", "templates"),
+        undefined=jinja2.StrictUndefined,
+        autoescape=False,  # values pass through tojson; this is YAML
+        trim_blocks=False,
+    )
+
+
+def render(settings: Settings, template: str, **values: Any) -> Manifest:
+    """values: plain data, told apart by their repr."""
+    values |= {"pull_policy": settings.pull_policy, "pull_secrets": [{"name": name} for name in settings.pull_secrets]}
+    key = hashlib.sha256(repr((template, values)).encode()).digest()
+    text = _rendered.pop(key, None)
+    if text is None:
+        text = json.dumps(yaml.load(_environment().get_template(template).render(**values), Loader=_LOADER))
+    _rendered[key] = text
+    if len(_rendered) > REMEMBERED:
+        _rendered.popitem(last=False)
+    return complete(settings, json.loads(text))
+
+
+def complete(settings: Settings, manifest: Manifest) -> Manifest:
+    """Namespace, and what keeps others from deleting it.
+
+    Daemons and Secrets have no owner: the garbage collector would take them as soon as somebody deletes the cluster in
+    the foreground, whatever the finalizer says. `deletion` removes them. Its Jobs are what remains for the collector.
+    """
+    metadata = manifest["metadata"]
+    metadata["namespace"] = settings.namespace
+    if manifest["kind"] == "Job":
+        owner = {"apiVersion": names.API, "kind": settings.kind}
+        metadata["ownerReferences"] = [{**owner, "name": settings.name, "uid": settings.uid}]
+    else:
+        metadata["annotations"] = {**(metadata.get("annotations") or {}), **names.KEEP}
+    template = manifest.get("spec", {}).get("template")
+    if template:
+        encoded = json.dumps(template, sort_keys=True).encode()
+        metadata.setdefault("annotations", {})[names.ANNOTATION_TEMPLATE] = hashlib.sha256(encoded).hexdigest()[:16]
+    return manifest
+
+
+def service(settings: Settings, component: str, ports: dict[str, int]) -> Manifest:
+    labels = names.labels(settings.name, component)
+    return render(
+        settings,
+        "service.yaml.j2",
+        name=f"{settings.name}-{component}",
+        labels=labels,
+        selector=labels,
+        ports=[{"name": name, "port": port} for name, port in ports.items()],
+    )
+
+
+def disruption_budget(
+    settings: Settings, component: str, away: int = 1, free: Sequence[str] = (), roles: Sequence[str] = ()
+) -> Manifest:
+    """roles: whose pods it is for, unless those of `component`. free: daemons of them that it leaves out."""
+    labels = names.labels(settings.name, component)
+    selector: dict[str, Any] = {"matchLabels": names.labels(settings.name) if roles else labels}
+    if roles:
+        how = {"operator": "NotIn", "values": list(free)} if free else {"operator": "Exists"}
+        selector["matchExpressions"] = [
+            {"key": names.LABEL_DAEMON, **how},
+            {"key": names.LABEL_COMPONENT, "operator": "In", "values": list(roles)},
+        ]
+    name = f"{settings.name}-{component}"
+    return render(settings, "disruption.yaml.j2", name=name, labels=labels, selector=selector, away=away)
+
+
+def config_map(settings: Settings, name: str, component: str, files: dict[str, str]) -> Manifest:
+    return complete(
+        settings,
+        {
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": name, "labels": names.labels(settings.name, component)},
+            "data": files,
+        },
+    )
+
+
+def access(settings: Settings) -> Manifest:
+    """What CSI and volume host mount to find the cluster."""
+    return config_map(settings, settings.client_config, "client", {"client.yaml": daemon_config.client_yaml(settings)})
+
+
+def sources(settings: Settings, config: str, file: str, role: str) -> list[dict[str, Any]]:
+    """One volume at /etc/curve: configuration, keyring and certificates, renewed in place by the kubelet."""
+    found: list[dict[str, Any]] = [
+        {"configMap": {"name": config, "items": [{"key": file, "path": file}]}},
+        {
+            "secret": {
+                "name": settings.keyring_secret,
+                "items": [{"key": "keyring.json", "path": "keyring/keyring.json"}],
+            }
+        },
+    ]
+    if settings.tls:
+        found.append(
+            {
+                "secret": {
+                    "name": settings.tls_secret(role),
+                    "items": [{"key": key, "path": f"tls/{key}"} for key in ("ca.crt", "tls.crt", "tls.key")],
+                }
+            }
+        )
+    return found
+
+
+def affinity(settings: Settings, component: str, options: PodOptions, *nodes: str) -> dict[str, Any]:
+    """Pinned to `nodes` when given; members of a role prefer separate nodes, and never require them."""
+    found: dict[str, Any] = {
+        "podAntiAffinity": {
+            "preferredDuringSchedulingIgnoredDuringExecution": [
+                {
+                    "weight": 100,
+                    "podAffinityTerm": {
+                        "topologyKey": "kubernetes.io/hostname",
+                        "labelSelector": {"matchLabels": names.labels(settings.name, component)},
+                    },
+                }
+            ]
+        }
+    }
+    node_affinity = json.loads(json.dumps(options.node_affinity))
+    pinned = [node for node in nodes if node]
+    if pinned:
+        required = node_affinity.setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
+        terms = required.setdefault("nodeSelectorTerms", [{}])
+        field = {"key": "metadata.name", "operator": "In", "values": pinned}
+        if len(pinned) == 1:
+            for term in terms:
+                term.setdefault("matchFields", []).append(field)
+        else:
+            # matchFields takes a single value: one term per node
+            required["nodeSelectorTerms"] = [
+                {**term, "matchFields": [*term.get("matchFields", []), {**field, "values": [node]}]}
+                for term in terms
+                for node in pinned
+            ]
+    if node_affinity:
+        found["nodeAffinity"] = node_affinity
+    return found

@@ -1,7 +1,0 @@
-"""The kinds of daemons that a cluster runs, one module each; `base.Role` says what such a module has."""
-
-from curve_operator.roles import chunkserver, etcd, mds, metaserver
-from curve_operator.roles.base import Role
-
-ROLES: tuple[Role, ...] = (etcd, mds, chunkserver, metaserver)
-"""In the order of an upgrade."""

@@ -1,0 +1,34 @@
+"""The conditions `Reconciling` and `Stalled`, by which Flux, Helm and all else that uses kstatus wait. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from curve_operator.api.cluster_status import ClusterStatus
+from curve_operator.api.filesystem import FilesystemStatus
+from curve_operator.model.actions import Finding
+
+TYPES = ("Reconciling", "Stalled")
+
+
+def standing(before: Mapping[str, Any], after: ClusterStatus | FilesystemStatus) -> list[Finding]:
+    """Never both True. Reconciling lasts from a change of spec until nothing of it is left to do; trouble that comes
+    later is a matter of `Ready` and `health`."""
+    now = {item.type: item for item in after.conditions}
+    failed = [now[name] for name in ("Accepted", "Reconciled") if name in now and now[name].status == "False"]
+    stuck = next((item for item in failed if item.type == "Accepted" or item.reason == "InternalError"), None)
+    if stuck:
+        return [Finding("Reconciling", False, "Stalled"), Finding("Stalled", True, stuck.reason, stuck.message)]
+    was = {item["type"]: item["status"] for item in before.get("conditions") or []}
+    unfinished = before.get("observedGeneration") != after.observed_generation or "True" in map(was.get, TYPES)
+    busy = bool(after.waiting_for) or ("Progressing" in now and now["Progressing"].status == "True")
+    if failed:
+        working = Finding("Reconciling", True, failed[0].reason, failed[0].message)
+    elif after.phase in ("Pending", "Creating", "Updating", "Deleting"):
+        working = Finding("Reconciling", True, after.phase, after.message)
+    elif unfinished and busy:
+        working = Finding("Reconciling", True, "SpecChanged", "; ".join(after.waiting_for[:3]))
+    else:
+        working = Finding("Reconciling", False, "Settled")
+    return [working, Finding("Stalled", False, "NotStalled")]

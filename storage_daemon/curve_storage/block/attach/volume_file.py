@@ -1,0 +1,129 @@
+"""A FUSE file system whose one file, `volume`, is the volume: a loop device over it is the block device.
+
+Only root can enter. Reads and writes bypass the page cache and run in parallel; the loop device above caches.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Sequence
+from typing import Final
+
+from curve_storage.block.attach.device import BlockDevice
+from curve_storage.fuse import abi
+from curve_storage.fuse.ops import (
+    Attributes,
+    Buffer,
+    Caching,
+    DirectoryEntry,
+    Done,
+    FilesystemSpace,
+    Opened,
+    Operations,
+)
+from curve_storage.fuse.request import Request
+from curve_storage.units import BLOCK_SIZE
+
+FILE_NAME: Final = "volume"
+FILE_INODE: Final = 2
+
+_NAME: Final = FILE_NAME.encode()
+_ROOT: Final = Attributes(inode=abi.ROOT_INODE, mode=stat.S_IFDIR | 0o500, links=2)
+_OPENED: Final = Opened(flags=abi.Open.DIRECT_IO | abi.Open.NOFLUSH | abi.Open.PARALLEL_DIRECT_WRITES)
+"""NOFLUSH: a write is durable when it is answered. And a new process closes its copies of its parent's descriptors
+before it begins: if it had to wait for the volume's data process, it could not be started to replace that one. Kernels
+without it learn from the first answer, ENOSYS."""
+_DISCARDING: Final = (abi.Fallocate.PUNCH_HOLE, abi.Fallocate.ZERO_RANGE)
+
+
+class VolumeFile(Operations):
+    """The size changes only through `resized`, which the kernel is then told of: so attributes may be cached long.
+
+    A cached attribute also means that the kernel answers stat without us, even while no process serves the file.
+    """
+
+    caching = Caching(entry=86400, attributes=86400)
+
+    def __init__(self, device: BlockDevice) -> None:
+        self._device = device
+        self._read = device.read
+        self._write = device.write
+        self._size = device.size
+        self._mode = stat.S_IFREG | (0o400 if device.read_only else 0o600)
+
+    def resized(self) -> None:
+        self._size = self._device.size
+
+    def _attributes(self) -> Attributes:
+        return Attributes(inode=FILE_INODE, mode=self._mode, size=self._size)
+
+    async def lookup(self, request: Request, parent: int, name: bytes) -> Attributes:
+        if parent != abi.ROOT_INODE or name != _NAME:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+        return self._attributes()
+
+    async def getattr(self, request: Request, inode: int) -> Attributes:
+        return _ROOT if inode == abi.ROOT_INODE else self._attributes()
+
+    async def setattr(self, request: Request, inode: int, valid: abi.SetAttr, wanted: Attributes) -> Attributes:
+        if valid & abi.SetAttr.SIZE and wanted.size != self._size:
+            raise PermissionError(errno.EPERM, "the size of a volume is changed by expanding it")
+        return await self.getattr(request, inode)
+
+    async def open(self, request: Request, inode: int, flags: int) -> Opened:
+        if self._device.read_only and flags & os.O_ACCMODE != os.O_RDONLY:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+        return _OPENED
+
+    async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
+        if offset + size > self._size:
+            size = max(0, self._size - offset)
+            if size == 0:
+                return b""
+        return await self._read(offset, size)
+
+    async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
+        if offset + len(data) > self._size:
+            raise OSError(errno.ENOSPC, "beyond the end of the volume")
+        await self._write(offset, data)
+        return len(data)
+
+    def start_read(self, inode: int, handle: int, offset: int, size: int, done: Done) -> bool:
+        return offset + size <= self._size and self._device.start_read(offset, size, done)
+
+    def start_write(self, inode: int, handle: int, offset: int, data: memoryview, done: Done) -> bool:
+        return offset + len(data) <= self._size and self._device.start_write(offset, data, done)
+
+    def push(self) -> None:
+        self._device.push()
+
+    async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:
+        """Where each write is durable when it is answered: ENOSYS. The kernel takes that for success, and from then on
+        ends this mount's flushes by itself. The loop device still says "write back": "write through" would outlast our
+        use of it (since Linux 6.11), and its next user's flushes would be dropped."""
+        if self._device.flushed:
+            raise OSError(errno.ENOSYS, "nothing is ever left to flush")
+        await self._device.flush()
+
+    async def fallocate(
+        self, request: Request, inode: int, handle: int, offset: int, length: int, mode: abi.Fallocate
+    ) -> None:
+        if offset + length > self._size:
+            raise OSError(errno.ENOSPC, "beyond the end of the volume")
+        if any(mode & kind for kind in _DISCARDING):
+            await self._device.discard(offset, length)
+        elif int(mode) & ~int(abi.Fallocate.KEEP_SIZE):  # as numbers: unknown bits count
+            raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+
+    async def readdir(self, request: Request, inode: int, offset: int) -> Sequence[DirectoryEntry]:
+        entries = [
+            DirectoryEntry(b".", abi.ROOT_INODE, stat.S_IFDIR),
+            DirectoryEntry(b"..", abi.ROOT_INODE, stat.S_IFDIR),
+            DirectoryEntry(_NAME, FILE_INODE, stat.S_IFREG),
+        ]
+        return entries[offset:]
+
+    async def statfs(self, request: Request, inode: int) -> FilesystemSpace:
+        return FilesystemSpace(blocks=self._size // BLOCK_SIZE, free=0, files=1)

@@ -1,0 +1,68 @@
+"""The replicas of a chunkserver: directories of chunk files, which come from its pool and go back to it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+from curve_storage.block.chunkserver.copyset import checkpoint
+from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
+from curve_storage.block.chunkserver.copyset.chunk_directory import PREFIX
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, Surroundings
+from curve_storage.replica_server.copysets import Copysets
+from curve_storage.system.atomic_file import fsync_directory, write_atomic
+
+
+def create_directory(path: Path, group: int) -> None:
+    """An empty copyset on the disk, durably. Raises OSError."""
+    path.mkdir(parents=True, exist_ok=True)
+    write_atomic(path / checkpoint.FILE, checkpoint.encode(CopysetMeta(group)))
+    fsync_directory(path.parent)
+
+
+class ChunkReplicas:
+    """Implements replica.copysets.Machines. The pool must be scanned before anything is loaded."""
+
+    def __init__(self, around: Surroundings) -> None:
+        self._around = around
+
+    def create(self, path: Path, group: int) -> None:
+        create_directory(path, group)
+
+    def load(self, path: Path, group: int) -> Copyset:
+        return Copyset(path, group, self._around)
+
+    async def end(self, machine: Copyset, take_away: Callable[[], None]) -> None:
+        async with machine.exchange:
+            machine.chunks.remove()
+            self._around.crowded.discard(machine)
+            take_away()
+
+    def discard(self, path: Path) -> None:
+        self._around.pool.left.discard(path)
+
+
+class BlockCopysets(Copysets[Copyset]):
+    def __init__(self, data: Path, around: Surroundings, *, trash_retention: float) -> None:
+        super().__init__(data, ChunkReplicas(around), trash_retention=trash_retention)
+        self._around = around
+        self.crowded = around.crowded
+
+    def _make_room(self) -> None:
+        self._around.pool.give_up_one()
+
+    def count_chunk_files(self) -> int:
+        """Chunk files outside the pool. Raises OSError."""
+        return sum(
+            name.startswith(PREFIX)
+            for parent in (self.root, self.trash)
+            for directory in parent.iterdir()
+            if directory.is_dir()
+            for name in os.listdir(directory)
+        )
+
+    def suspect(self) -> set[int]:
+        """Groups with chunk files of which blocks are known to be bad."""
+        closed = {group for group, copyset in self.by_group.items() if copyset.chunks.missing}
+        return self._around.files.suspect() | closed

@@ -1,0 +1,115 @@
+"""A chunkserver assembled: a disk's pool of chunk files and copysets on what every daemon with replicas has.
+
+Start: lock and identity, pool (formatting goes on in the background), data port bound, registration (a disk that is
+registered already serves at once and tells its address meanwhile), log replay, copysets, heartbeats.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from curve_storage.block.chunkserver import inventory
+from curve_storage.block.chunkserver.config import ChunkServerConfig
+from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
+from curve_storage.block.chunkserver.copyset.state_machine import Surroundings
+from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
+from curve_storage.block.chunkserver.integrity.repair import RemoteReplicas, Repairer
+from curve_storage.block.chunkserver.integrity.scrub import Scrubber
+from curve_storage.block.chunkserver.metrics import ChunkServerGauges
+from curve_storage.block.chunkserver.service import ChunkService
+from curve_storage.block.chunkserver.space.deferred_drain import Relief
+from curve_storage.block.chunkserver.statistics import Statistics
+from curve_storage.block.chunkserver.store import ChunkStore
+from curve_storage.clock import Clock
+from curve_storage.consensus.host.pause import pause
+from curve_storage.consensus.host.raft_host import Host
+from curve_storage.errors import CurveError
+from curve_storage.proto import mds_pb2
+from curve_storage.replica_server.daemon import Daemon
+from curve_storage.replica_server.disk import identity as identity_file
+from curve_storage.replica_server.inventory import InventoryService
+from curve_storage.units import CHUNK_SIZE
+
+
+class ChunkServer:
+    """start, then wait for `daemon.failure` or a signal, then stop. on_failed: the disk cannot be trusted any more;
+    called on the event loop, once."""
+
+    def __init__(
+        self,
+        config: ChunkServerConfig,
+        *,
+        clock: Clock | None = None,
+        on_failed: Callable[[CurveError], None] | None = None,
+    ) -> None:
+        self.config = config
+        self.daemon = Daemon(
+            config, "chunkserver", mds_pb2.POOL_KIND_BLOCK, missing=self._missing, clock=clock, on_failed=on_failed
+        )
+
+    async def start(self) -> None:
+        """Raises CurveError: a foreign or used directory, a refused registration, an address in use …"""
+        await self.daemon.open()
+        self._open_disk()
+        await self.daemon.connect()
+        await self.daemon.join(lambda: self.pool.status().usable * CHUNK_SIZE)
+        host = self._serve()
+        await self._run(host)
+
+    def _open_disk(self) -> None:
+        config, daemon = self.config, self.daemon
+        self.pool = ChunkPool(config.data / "pool", config.pool, self._failed_in_thread, log_size=config.log.max_size)
+        self.disk = DiskMonitor(config.data, self.pool, daemon.failed)
+        self._around = around = Surroundings(
+            self.pool, OpenFiles(config.open_chunks), daemon.io, self.disk, self.disk.failed
+        )
+        self.copysets = BlockCopysets(config.data, around, trash_retention=config.trash_retention)
+        self.pool.scan(self.copysets.count_chunk_files())
+        self.pool.start()
+        daemon.closing.callback(self.pool.stop)
+
+    def _serve(self) -> Host:
+        """Everything that needs the id. No await: requests find either no route or all of them."""
+        daemon = self.daemon
+        host = daemon.make_host(self.disk.failed)
+        self.statistics = Statistics()
+        self.repairer = self._around.others = Repairer(host.node_id, RemoteReplicas(daemon.channels, daemon.book))
+        self.service = ChunkService(
+            host, self.copysets, self.pool, self.disk, self.repairer, self.statistics, daemon.level
+        )
+        self.service.register(daemon.server)
+        InventoryService(daemon, self.copysets.by_group, inventory.take).register()
+        daemon.closing.push_async_callback(self.service.stop)
+        daemon.serve()
+        return host
+
+    async def _run(self, host: Host) -> None:
+        config, daemon = self.config, self.daemon
+        await daemon.replay(self.copysets)
+        self.service.loading = False
+        daemon.publish(ChunkServerGauges(host, self.copysets, self.pool, self.disk))
+        daemon.beat(self.copysets, ChunkStore(self.copysets, self.pool, self.disk, self.statistics, daemon.clock))
+        scrubber = Scrubber(
+            self.copysets, self.repairer, self.disk, config.scrub, daemon.clock,
+            small_files=lambda: identity_file.check(config.data, daemon.identity),
+        )  # fmt: skip
+        daemon.start(scrubber.run())
+        relief = Relief(self.copysets, self.repairer, self.disk, daemon.clock, pause=partial(pause, host))
+        self._around.deferring = relief.deferring
+        daemon.start(relief.run())
+        daemon.started(self.copysets)
+
+    def _failed_in_thread(self, error: CurveError) -> None:
+        self.daemon.loop.call_soon_threadsafe(self.disk.failed, error)
+
+    def _missing(self) -> str | None:
+        if not self.pool.first_batch_ready:
+            return f"the chunk pool is being made: {self.pool.status().format_percent} %"
+        return None
+
+    async def stop(self) -> None:
+        """Hands leaderships over (bounded in time), then ends everything. Safe after a failed start."""
+        await self.daemon.stop()

@@ -1,0 +1,184 @@
+"""Reading verified bytes of a chunk: page cache first, a thread when that would block, another replica when bad."""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from collections.abc import Sequence
+from typing import Final
+
+from crc32c import crc32c
+
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
+from curve_storage.consensus.api import Buffer
+from curve_storage.errors import ChunkNotExist, Corruption, Unavailable
+from curve_storage.units import BLOCK_SIZE
+
+_ATTEMPTS: Final = 5
+
+
+def read_now(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Buffer | None:
+    """Verified bytes if they are at hand; None: use `read`. Raises ChunkNotExist, DiskFailed."""
+    if copyset.crowded and chunk_id in copyset.deferred:
+        return None  # a file that came with a snapshot does not know which of its blocks are out of date
+    try:
+        chunk = copyset.chunks.get(chunk_id, False)
+    except BlockingIOError:
+        return None
+    if chunk is None:
+        if chunk_id in copyset.chunks.hollow or copyset.crowded:
+            return None
+        raise ChunkNotExist("the chunk was never written", where=f"chunk {chunk_id}")
+    data = chunk.read_now(offset, length)
+    if data is None or chunk.check(offset, data):
+        return None
+    return data
+
+
+def read_into(copyset: Copyset, chunk_id: int, offset: int, target: memoryview) -> bool:
+    """Fills `target` with verified bytes if they are at hand, zeros where the chunk was never written; False: use
+    `read`. Raises DiskFailed."""
+    if copyset.crowded and chunk_id in copyset.deferred:
+        return False
+    chunks = copyset.chunks
+    try:
+        chunk = chunks.get(chunk_id, False)
+    except BlockingIOError:
+        return False
+    if chunk is None:
+        if chunk_id in chunks.hollow or copyset.crowded:
+            return False
+        target[:] = bytes(len(target))
+        return True
+    return chunk.read_into(offset, target) and not chunk.check(offset, target)
+
+
+async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer) -> Buffer:
+    """Verified bytes, whatever it takes. Raises ChunkNotExist, Corruption, Unavailable, DiskFailed."""
+    await copyset.chunks.ready(chunk_id, copyset.around.io)
+    for _ in range(_ATTEMPTS):
+        if copyset.crowded and chunk_id in copyset.deferred:
+            found, bad = await _read_deferred(copyset, chunk_id, offset, length, repairer)
+            if not bad:
+                return found
+            await repairer.repair(copyset, chunk_id, bad)
+            continue
+        chunk = await present(copyset, chunk_id, repairer, offset, length)
+        if not isinstance(chunk, ChunkFile):
+            return chunk
+        data, bad = await read_checked(copyset, chunk, offset, length)
+        if data is None:
+            continue
+        if not bad:
+            return data
+        await repairer.repair(copyset, chunk_id, bad)
+    raise Corruption(
+        "the bytes still do not match their checksums after repair",
+        where=f"chunk {chunk_id} offset {offset}",
+        todo="Check the disk and the memory of this node",
+    )
+
+
+async def _read_deferred(
+    copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer
+) -> tuple[Buffer, list[int]]:
+    """(bytes, bad blocks) of a chunk with changes that are not in its file yet, if it has one at all."""
+    data: Buffer | None = None
+    bad: list[int] = []
+    changes = copyset.deferred.of(chunk_id)
+    while data is None:
+        chunk = copyset.chunks.get(chunk_id)
+        if chunk is not None:
+            data, bad = await read_checked(copyset, chunk, offset, length)
+        elif chunk_id in copyset.chunks.hollow:
+            blocks = range(offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE)
+            found, unknown = copyset.deferred.overlay(chunk_id, offset, bytes(length), blocks)
+            if not unknown:
+                return found, []
+            # Those may lack the changes, and these may be left to them meanwhile.
+            data = await _from_others(copyset, chunk_id, offset, length, repairer)
+            return copyset.deferred.overlay(chunk_id, offset, data, (), changes)
+        else:
+            data = bytes(length)
+    return copyset.deferred.overlay(chunk_id, offset, data, bad)
+
+
+async def settled(copyset: Copyset, asked: FetchRequest) -> Copyset:
+    """The same, when what is asked for is durable, if it has to be. Raises StoreReadOnly, DiskFailed."""
+    if asked.durable and asked.chunk in copyset.chunks.fetched:
+        await copyset.checkpoint()
+    return copyset
+
+
+async def show_deferred(copyset: Copyset, asked: FetchRequest, where: str) -> tuple[bytes, Buffer]:
+    """For another replica: checksums, 0 for unwritten blocks, and bytes of a chunk with changes that wait for space.
+    Raises Unavailable, Corruption, DiskFailed."""
+    first, count = asked.offset // BLOCK_SIZE, asked.length // BLOCK_SIZE
+    if not asked.deferred:
+        raise Unavailable("this replica has no space for the chunk's content yet", where=where, todo="Retry later")
+    chunk = copyset.chunks.get(asked.chunk)
+    data: Buffer | None = bytes(asked.length)
+    bad: Sequence[int] = range(first, first + count) if asked.chunk in copyset.chunks.hollow else ()
+    if chunk is not None:
+        data, bad = await read_checked(copyset, chunk, asked.offset, asked.length)
+    if data is None:
+        raise Unavailable("the chunk was closed while it was read", where=where, todo="Retry")
+    # No await from here on: checksums and bytes belong together.
+    data, unknown = copyset.deferred.overlay(asked.chunk, asked.offset, data, bad)
+    if unknown:
+        raise Corruption(f"blocks {unknown[:8]} are bad here too", where=where)
+    entries = array("I", chunk.entries(first, count) if chunk is not None else bytes(4 * count))
+    written = {block: change.data is not None for change in copyset.deferred.of(asked.chunk) for block in change.blocks}
+    for block in written.keys() & range(first, first + count):
+        start = (block - first) * BLOCK_SIZE
+        entries[block - first] = (crc32c(data[start : start + BLOCK_SIZE]) or 1) if written[block] else 0
+    return entries.tobytes(), data
+
+
+async def present(copyset: Copyset, chunk_id: int, repairer: Repairer, offset: int, length: int) -> ChunkFile | Buffer:
+    """The chunk's file, or for a hollow chunk that cannot have one now, the bytes from another replica."""
+    chunk = copyset.chunks.get(chunk_id)
+    if chunk is not None:
+        return chunk
+    if chunk_id not in copyset.chunks.hollow:
+        raise ChunkNotExist("the chunk was never written", where=f"chunk {chunk_id}")
+    if copyset.chunks.materialize(chunk_id):
+        chunk = copyset.chunks.get(chunk_id)
+        if chunk is not None:
+            return chunk
+    return await _from_others(copyset, chunk_id, offset, length, repairer)
+
+
+async def _from_others(copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer) -> Buffer:
+    parts = bytearray()
+    first, count = offset // BLOCK_SIZE, length // BLOCK_SIZE
+    for block in range(first, first + count, 256):
+        window = min(256, first + count - block)
+        try:
+            parts += (await repairer.fetch(copyset, chunk_id, block, window))[1]
+            continue
+        except Corruption:
+            pass
+        for each in range(block, block + window):  # from whoever has it
+            parts += (await repairer.fetch(copyset, chunk_id, each, 1))[1]
+    if not copyset.chunks.exists(chunk_id):
+        raise Unavailable("the chunk was deleted while it was read", where=f"chunk {chunk_id}", todo="Retry")
+    return parts
+
+
+async def read_checked(copyset: Copyset, chunk: ChunkFile, offset: int, length: int) -> tuple[Buffer | None, list[int]]:
+    """(bytes, bad blocks); no bytes: the chunk was closed or deleted meanwhile."""
+    data = chunk.read_now(offset, length)
+    if data is None:
+        loop = asyncio.get_running_loop()
+        data = await loop.run_in_executor(copyset.around.io, chunk.read_blocking, offset, length)
+        if chunk.stale:
+            return None, []
+    bad = chunk.check(offset, data)
+    # A write may have run beside the thread's read: what is really bad is so when read again alone.
+    if bad and not any(copyset.is_bad(chunk, block) for block in bad):
+        data = chunk.read_blocking(offset, length)
+        bad = chunk.check(offset, data)
+    return data, bad

@@ -1,0 +1,28 @@
+"""What a copyset of chunks holds, for an MDS whose metadata were restored."""
+
+from __future__ import annotations
+
+from array import array
+
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.wire.inventory import Allocations, Inventory, InventoryRequest, VolumeWriter
+
+
+async def take(copyset: Copyset, wish: InventoryRequest) -> Inventory:
+    """Raises DiskFailed, Unavailable."""
+    if wish.owners:
+        owners = []
+        for chunk in wish.owners:
+            await copyset.chunks.ready(chunk, copyset.around.io)
+            owners.append(copyset.owner(chunk))
+        return Inventory(owners=owners)
+    table = copyset.writers.dump()
+    allocations = copyset.allocations.dump()
+    return Inventory(
+        allocations=Allocations(**allocations) if allocations else None,
+        chunks=array("Q", {*copyset.chunks.ids(), *copyset.deferred.chunks()}).tobytes(),
+        writers=[
+            VolumeWriter(volume, fence, *table["writers"].get(volume, (0, 0))[:2])
+            for volume, fence in table["fences"].items()
+        ],
+    )

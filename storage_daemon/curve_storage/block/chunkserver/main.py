@@ -1,0 +1,15 @@
+"""`curve-chunkserver --config FILE`. Exit codes: see `replica.program`."""
+
+from __future__ import annotations
+
+from curve_storage.block.chunkserver.config import ChunkServerConfig
+from curve_storage.block.chunkserver.daemon import ChunkServer
+from curve_storage.replica_server import entrypoint
+
+
+def main() -> None:
+    entrypoint.run("chunkserver", "Serves one disk of a Curve cluster", ChunkServerConfig, ChunkServer)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,599 @@
+"""The data port: chunk requests become proposals or reads.
+
+Writes go to the raft host with the request's own payload buffer; the reply is sent from the proposal's callback,
+without a task per request. Reads with a valid lease and cached pages are answered in the handler; only what must wait
+(for a read barrier, the disk, another replica) becomes a task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from time import perf_counter
+from typing import Any, Final
+
+import msgspec
+
+from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.copyset.pending_owners import PendingOwners
+from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, fenced, not_allocated
+from curve_storage.block.chunkserver.copyset.writer_table import MAX_WINDOW
+from curve_storage.block.chunkserver.disk.chunk_file import read_buffer
+from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
+from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
+from curve_storage.block.chunkserver.integrity.verified_read import (
+    read,
+    read_checked,
+    read_into,
+    read_now,
+    settled,
+    show_deferred,
+)
+from curve_storage.block.chunkserver.messages import (
+    AllocateMeta,
+    ChunkOfGroup,
+    DeleteVolumeMeta,
+    FenceMeta,
+    GroupMeta,
+    decode,
+)
+from curve_storage.block.chunkserver.space.admission import NewChunks
+from curve_storage.block.chunkserver.space.peer_chunks import PlacedChunks
+from curve_storage.block.chunkserver.space.peer_space import AbsentMembers, SpaceNotices
+from curve_storage.block.chunkserver.statistics import Statistics
+from curve_storage.consensus.api import Buffer, ConsensusHost, Ended
+from curve_storage.errors import (
+    Aborted,
+    ChunkNotExist,
+    Corruption,
+    CurveError,
+    DiskFailed,
+    Internal,
+    InvalidArgument,
+    NotFound,
+    NotLeader,
+    Overloaded,
+    PermissionDenied,
+    Unavailable,
+)
+from curve_storage.feature_level import Feature, FeatureLevel
+from curve_storage.telemetry import logs
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
+from curve_storage.wire.messages import (
+    MAX_PAYLOAD,
+    ChunkMeta,
+    Extent,
+    MessageType,
+    VectorMeta,
+    split_group,
+    unpack_chunk,
+    unpack_vector,
+)
+from curve_storage.wire.server import Request, Server
+from curve_storage.wire.token import VOLUME
+
+_LONGEST: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
+_MASK: Final = BLOCK_SIZE - 1
+_TABLE_ENTRIES: Final = CHUNK_SIZE // BLOCK_SIZE
+
+log: Final = logs.get("service")
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class ChunkService:
+    def __init__(
+        self,
+        host: ConsensusHost,
+        copysets: BlockCopysets,
+        pool: ChunkPool,
+        disk: DiskMonitor,
+        repairer: Repairer,
+        statistics: Statistics,
+        level: FeatureLevel,
+    ) -> None:
+        self._host = host
+        self._level = level
+        self._copysets = copysets
+        self._groups = copysets.by_group
+        self._pool = pool
+        self._new_chunks = NewChunks(pool)
+        self._pending = PendingOwners()
+        self._notices = host.notices
+        self._crowded = copysets.crowded
+        self._placed = PlacedChunks(repairer.has_file)
+        absent = AbsentMembers(host.last_notices, copysets.by_group)
+        self._space = SpaceNotices(pool, host.notices, copysets.crowded, self._placed, absent)
+        host.notice = self._space.own
+        self._disk = disk
+        self._repairer = repairer
+        self._statistics = statistics
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.loading = True
+
+    def register(self, server: Server) -> None:
+        kind = MessageType
+        server.handle(kind.CHUNK_WRITE, self.write, scope="volume")
+        server.handle(kind.CHUNK_READ, self.read, scope="volume")
+        server.handle(kind.CHUNK_WRITEV, self.write_vector, scope="volume")
+        server.handle(kind.CHUNK_READV, self.read_vector, scope="volume")
+        server.handle(kind.CHUNK_DISCARD, self.discard, scope="volume")
+        server.handle(kind.CHUNK_DELETE, self.delete, scope="volume")
+        server.handle(kind.CHUNK_INFO, self.info, scope="any")
+        server.handle(kind.CHUNK_CHECKSUMS, self.checksums, scope="any")
+        server.handle(kind.CHUNK_FETCH, self.fetch, scope="cluster")
+        server.handle(kind.FENCE, self.fence, scope="cluster")
+        server.handle(kind.ALLOCATE, self.allocate, scope="cluster")
+        server.handle(kind.DELETE_VOLUME, self.delete_volume, scope="cluster")
+        server.handle(kind.GET_LEADER, self.get_leader, scope="any")
+
+    async def stop(self) -> None:
+        await self._placed.stop()
+        for task in list(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    # ---- mutations
+
+    def write(self, request: Request) -> None:
+        started = perf_counter()
+        meta = unpack_chunk(request.meta)
+        length = len(request.payload)
+        if length != meta.length:
+            raise InvalidArgument(f"the payload has {length} bytes, the request says {meta.length}")
+        copyset = self._check_mutation(request, meta)
+        if copyset.applied_term != copyset.term:
+            self._start(request, self._after_election(request, copyset, self.write))
+            return
+        self._check_chunk(copyset, meta.chunk, meta.volume)
+        if self._notices or self._crowded:
+            self._space.check(copyset, (meta.chunk,))
+        header = commands.WRITE_PREFIX + request.meta
+        ended = partial(self._written, request, started, 1)
+        if copyset.chunks.exists(meta.chunk):
+            self._submit(meta.group, meta.volume, (meta.chunk,), header, request.payload, ended)
+        else:
+            self._submit_new({meta.chunk}, copyset, meta.volume, (meta.chunk,), header, request.payload, ended)
+
+    def write_vector(self, request: Request) -> None:
+        """One command for all: they share a record of the log, its sync, and the messages to the other replicas."""
+        started = perf_counter()
+        meta, extents = unpack_vector(request.meta)
+        copyset = self._check_writer(request, meta)
+        if copyset.applied_term != copyset.term:
+            self._start(request, self._after_election(request, copyset, self.write_vector))
+            return
+        if self._notices or self._crowded:
+            self._space.check(copyset, (extent[0] for extent in extents))
+        exists, total = copyset.chunks.exists, 0
+        new: set[int] = set()
+        for chunk, seq, offset, length in extents:
+            _check_extent(offset, length, CHUNK_SIZE)
+            _check_number(meta.volume, seq, meta.low)
+            self._check_chunk(copyset, chunk, meta.volume)
+            if not exists(chunk):
+                new.add(chunk)
+            total += length
+        if len(request.payload) != total:
+            raise InvalidArgument(f"the payload has {len(request.payload)} bytes, the request says {total}")
+        ended = partial(self._written, request, started, len(extents))
+        header = commands.WRITEV_PREFIX + request.meta
+        touched = [extent[0] for extent in extents]
+        if new:
+            self._submit_new(new, copyset, meta.volume, touched, header, request.payload, ended)
+        else:
+            self._submit(meta.group, meta.volume, touched, header, request.payload, ended)
+
+    async def _after_election(self, request: Request, copyset: Copyset, handler: Callable[[Request], None]) -> None:
+        """Handle a request once the commands of earlier leaders are applied: they can change chunk owners."""
+        await self._host.read_barrier(copyset.group)
+        if copyset.applied_term != copyset.term:
+            raise self._not_leader(copyset.group)
+        handler(request)
+
+    def _submit(
+        self, group: int, volume: int, chunks: Sequence[int], header: bytes, payload: Buffer, ended: Ended
+    ) -> None:
+        """Propose a command, and keep other volumes from its chunks until it has been applied."""
+        if self._groups[group].allocations.complete:  # The table decides when the command is applied.
+            self._host.submit(group, header, payload, ended)
+            return
+        for chunk in chunks:
+            if self._pending.is_foreign(group, chunk, volume):
+                raise Unavailable(f"another volume is changing chunk {chunk}", where=f"volume {volume}", todo="Retry")
+        self._pending.add(group, chunks, volume)
+        try:
+            self._host.submit(group, header, payload, partial(self._command_ended, group, chunks, ended))
+        except CurveError:
+            self._pending.remove(group, chunks)
+            raise
+
+    def _command_ended(
+        self, group: int, chunks: Sequence[int], ended: Ended, result: Any, error: CurveError | None
+    ) -> None:
+        self._pending.remove(group, chunks)
+        ended(result, error)
+
+    def _submit_new(
+        self,
+        chunks: set[int],
+        copyset: Copyset,
+        volume: int,
+        touched: Sequence[int],
+        header: bytes,
+        payload: Buffer,
+        ended: Ended,
+    ) -> None:
+        """Propose a command that creates `chunks`. `touched` lists all chunks that it writes."""
+        group = copyset.group
+        if not self._new_chunks.admit(group, chunks, self._space.room(copyset)):
+            if self._pool.accepts_new_chunk(len(self._new_chunks) + len(chunks)):
+                raise self._space.no_room(copyset)
+            raise self._disk.no_space()
+        try:
+            self._submit(group, volume, touched, header, payload, partial(self._created, chunks, group, ended))
+        except CurveError:
+            self._new_chunks.release(group, chunks)
+            raise
+
+    def _created(self, chunks: set[int], group: int, ended: Ended, result: Any, error: CurveError | None) -> None:
+        self._new_chunks.release(group, chunks)
+        ended(result, error)
+
+    def _written(self, request: Request, started: float, count: int, refusal: Any, error: CurveError | None) -> None:
+        self._mutated(request, refusal, error)
+        self._statistics.wrote(len(request.payload), perf_counter() - started, count)
+
+    def discard(self, request: Request) -> None:
+        self._chunk_mutation(request, commands.DISCARD_PREFIX)
+
+    def delete(self, request: Request) -> None:
+        self._chunk_mutation(request, commands.DELETE_PREFIX)
+
+    def _chunk_mutation(self, request: Request, prefix: bytes, wait: bool = False) -> None:
+        meta = unpack_chunk(request.meta)
+        if prefix is commands.DELETE_PREFIX:
+            meta = meta._replace(offset=0, length=CHUNK_SIZE)
+        copyset = self._check_mutation(request, meta)
+        if copyset.applied_term != copyset.term:
+            self._start(request, self._after_election(request, copyset, partial(self._chunk_mutation, prefix=prefix)))
+            return
+        if not self._check_chunk(copyset, meta.chunk, meta.volume, wait):
+            self._start(request, self._mutation_later(request, prefix, copyset, meta.chunk))
+            return
+        header = commands.chunk_command(prefix, meta.pack())
+        self._submit(meta.group, meta.volume, (meta.chunk,), header, b"", partial(self._mutated, request))
+
+    async def _mutation_later(self, request: Request, prefix: bytes, copyset: Copyset, chunk: int) -> None:
+        await copyset.chunks.ready(chunk, copyset.around.io)
+        self._chunk_mutation(request, prefix, wait=True)
+
+    def fence(self, request: Request) -> None:
+        meta = decode(FenceMeta, request.meta)
+        self._group(meta.group)
+        self._host.submit(meta.group, commands.fence(meta.volume, meta.epoch), b"", partial(self._mutated, request))
+
+    def allocate(self, request: Request) -> None:
+        """Record chunk allocations. The MDS sends them only when the feature level allows it."""
+        meta = decode(AllocateMeta, request.meta)
+        self._group(meta.group)
+        header, payload = commands.allocate(meta.chunks, meta.complete)
+        self._host.submit(meta.group, header, payload, partial(self._mutated, request))
+
+    def delete_volume(self, request: Request) -> None:
+        self._start(request, self._delete_volume(request, decode(DeleteVolumeMeta, request.meta)))
+
+    async def _delete_volume(self, request: Request, meta: DeleteVolumeMeta) -> None:
+        """Delete the listed chunks, except those of other volumes: after a restore, a client has supplied the list."""
+        copyset = self._group(meta.group)
+        if not copyset.leader:
+            raise self._not_leader(meta.group)
+        await self._host.read_barrier(meta.group)
+        for chunk in meta.chunks:
+            if copyset.chunks.exists(chunk):
+                await copyset.chunks.ready(chunk, copyset.around.io)
+        own = [
+            chunk
+            for chunk in meta.chunks
+            if copyset.owner(chunk) in (0, meta.volume) and not self._pending.is_foreign(meta.group, chunk, meta.volume)
+        ]
+        self._group(meta.group)  # The replica may have been removed in the meantime.
+        forgotten = copyset.writers.too_old() if self._level.allows(Feature.FORGET_DELETED) else ()
+        header, payload = commands.delete_volume(meta.volume, own, forgotten)
+        self._submit(meta.group, meta.volume, own, header, payload, partial(self._mutated, request))
+
+    def _mutated(self, request: Request, refusal: CurveError | None, error: CurveError | None) -> None:
+        """The answer leaves at once: what the command still has to do is not waited for."""
+        error = error or refusal
+        if error is None:
+            request.reply()
+        else:
+            request.fail(error)
+        request.flush()
+
+    def _check_mutation(self, request: Request, meta: ChunkMeta) -> Copyset:
+        _check_extent(meta.offset, meta.length, CHUNK_SIZE)
+        copyset = self._check_writer(request, meta)
+        _check_number(meta.volume, meta.seq, meta.low)
+        return copyset
+
+    def _check_writer(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
+        if request.identity is not None:
+            request.identity.check(VOLUME, meta.volume, write=True, epoch=meta.epoch)
+        copyset = self._group(meta.group)
+        if not copyset.leader:
+            raise self._not_leader(meta.group)
+        if copyset.writers.fenced(meta.volume, meta.epoch, meta.generation):
+            raise fenced(meta.volume, copyset.writers.epoch(meta.volume))
+        if self._disk.read_only:
+            raise self._disk.store_read_only()
+        return copyset
+
+    def _check_chunk(self, copyset: Copyset, chunk: int, volume: int, wait: bool = True) -> bool:
+        """Raise PermissionDenied if the chunk is allocated to another volume, or another volume has written it.
+
+        Without `wait`, return False if the answer requires reading the disk. Chunks that are allocated to no volume
+        are refused when a command is applied, because this replica may not have applied the allocation yet.
+        """
+        if copyset.allocations.is_foreign(chunk, volume):
+            raise not_allocated(chunk, volume)
+        try:
+            owner = copyset.owner(chunk, wait)
+        except BlockingIOError:
+            return False
+        except DiskFailed as error:
+            self._disk.failed(error)
+            raise
+        if owner and owner != volume:
+            raise PermissionDenied(f"chunk {chunk} belongs to volume {owner}, the request is of volume {volume}")
+        return True
+
+    async def _read(self, copyset: Copyset, volume: int, chunk: int, offset: int, length: int) -> Buffer:
+        """Verified bytes, whatever it takes. Raises as `read`, PermissionDenied."""
+        await copyset.chunks.ready(chunk, copyset.around.io)
+        self._check_chunk(copyset, chunk, volume)
+        data = await read(copyset, chunk, offset, length, self._repairer)
+        self._check_chunk(copyset, chunk, volume)  # Another volume may have created the chunk during the read.
+        return data
+
+    # ---- reads
+
+    def _check_reader(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
+        if request.identity is not None:
+            request.identity.check(VOLUME, meta.volume, write=False)
+        copyset = self._group(meta.group)
+        _check_epoch(copyset, meta)
+        return copyset
+
+    def read(self, request: Request) -> None:
+        started = perf_counter()
+        meta = unpack_chunk(request.meta)
+        _check_extent(meta.offset, meta.length, _LONGEST)
+        copyset = self._check_reader(request, meta)
+        known = self._check_chunk(copyset, meta.chunk, meta.volume, False)
+        leased = self._host.lease_valid(meta.group)
+        if leased and known:
+            try:
+                data = read_now(copyset, meta.chunk, meta.offset, meta.length)
+            except DiskFailed as error:
+                self._disk.failed(error)
+                raise
+            if data is not None:
+                request.reply(b"", data)
+                self._statistics.read(meta.length, perf_counter() - started, 1)
+                return
+        elif not leased and not copyset.leader:
+            raise self._not_leader(meta.group)
+        self._start(request, self._read_later(request, copyset, meta, started, leased))
+
+    async def _read_later(
+        self, request: Request, copyset: Copyset, meta: ChunkMeta, started: float, leased: bool
+    ) -> None:
+        if not leased:
+            await self._host.read_barrier(meta.group)
+            _check_epoch(copyset, meta)
+        data = await self._read(copyset, meta.volume, meta.chunk, meta.offset, meta.length)
+        request.reply(b"", data)
+        self._statistics.read(meta.length, perf_counter() - started, 1)
+
+    def read_vector(self, request: Request) -> None:
+        started = perf_counter()
+        meta, extents = unpack_vector(request.meta)
+        total = 0
+        for _, _, offset, length in extents:
+            _check_extent(offset, length, _LONGEST)
+            total += length
+        if total > _LONGEST:
+            raise InvalidArgument(f"a vector of {total} bytes, {_LONGEST} are allowed", todo="Split the request")
+        copyset = self._check_reader(request, meta)
+        leased = self._host.lease_valid(meta.group)
+        if not leased and not copyset.leader:
+            raise self._not_leader(meta.group)
+        target = memoryview(read_buffer(total))
+        late: list[tuple[Extent, int]] = []
+        start = 0
+        for extent in extents:
+            chunk, _, offset, length = extent
+            known = self._check_chunk(copyset, chunk, meta.volume, False)
+            if not (leased and known and self._read_into(copyset, chunk, offset, target[start : start + length])):
+                late.append((extent, start))
+            start += length
+        if late:
+            self._start(request, self._read_rest(request, copyset, meta, target, late, started, len(extents), leased))
+            return
+        request.reply(b"", target)
+        self._statistics.read(total, perf_counter() - started, len(extents))
+
+    def _read_into(self, copyset: Copyset, chunk: int, offset: int, target: memoryview) -> bool:
+        try:
+            return read_into(copyset, chunk, offset, target)
+        except DiskFailed as error:
+            self._disk.failed(error)
+            raise
+
+    async def _read_rest(
+        self,
+        request: Request,
+        copyset: Copyset,
+        meta: VectorMeta,
+        target: memoryview,
+        late: list[tuple[Extent, int]],
+        started: float,
+        count: int,
+        leased: bool,
+    ) -> None:
+        """What needs the disk or another replica: side by side, into its places."""
+        if not leased:
+            await self._host.read_barrier(meta.group)
+            _check_epoch(copyset, meta)
+
+        async def fill(extent: Extent, start: int) -> None:
+            chunk, _, offset, length = extent
+            try:
+                target[start : start + length] = await self._read(copyset, meta.volume, chunk, offset, length)
+            except ChunkNotExist:
+                target[start : start + length] = bytes(length)
+
+        results = await asyncio.gather(*[fill(*each) for each in late], return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+        request.reply(b"", target)
+        self._statistics.read(len(target), perf_counter() - started, count)
+
+    def info(self, request: Request) -> None:
+        self._start(request, self._info(request, decode(ChunkOfGroup, request.meta)))
+
+    async def _info(self, request: Request, meta: ChunkOfGroup) -> None:
+        copyset = self._group(meta.group)
+        if not copyset.leader:
+            raise self._not_leader(meta.group)
+        await self._host.read_barrier(meta.group)
+        chunk = copyset.chunks.get(meta.chunk)
+        self._check_owner(request, copyset.allocations.volumes.get(meta.chunk, 0))
+        self._check_owner(request, chunk.volume if chunk is not None else 0)
+        exists = copyset.chunks.exists(meta.chunk) or meta.chunk in copyset.deferred
+        answer = {
+            "exists": exists,
+            "sn": chunk.sn if chunk is not None else 0,
+            "length": CHUNK_SIZE if exists else 0,
+            "blocks": chunk.written_blocks if chunk is not None else 0,
+        }
+        request.reply(_encode(answer))
+
+    def checksums(self, request: Request) -> None:
+        """Of the local replica, whatever its role: for comparing replicas."""
+        meta = decode(ChunkOfGroup, request.meta)
+        copyset = self._group(meta.group)
+        self._check_owner(request, copyset.allocations.volumes.get(meta.chunk, 0))
+        chunk = copyset.chunks.get(meta.chunk)
+        if chunk is None:
+            raise ChunkNotExist("there is no such chunk on this chunkserver", where=f"chunk {meta.chunk}")
+        self._check_owner(request, chunk.volume)
+        request.reply(b"", chunk.entries(0, _TABLE_ENTRIES))
+
+    def _check_owner(self, request: Request, volume: int) -> None:
+        if request.identity is not None and volume:
+            request.identity.check(VOLUME, volume, write=False)
+
+    def fetch(self, request: Request) -> None:
+        self._start(request, self._fetch(request, decode(FetchRequest, request.meta)))
+
+    async def _fetch(self, request: Request, meta: FetchRequest) -> None:
+        _check_span(meta.offset, meta.length, _LONGEST)
+        copyset = await settled(self._group(meta.group), meta)
+        where = f"chunkserver {self._host.node_id} chunk {meta.chunk}"
+        if copyset.applied < meta.applied:
+            raise Unavailable("this replica is behind", where=where, todo="Retry in a moment")
+        first, count = meta.offset // BLOCK_SIZE, meta.length // BLOCK_SIZE
+        if copyset.crowded and meta.chunk in copyset.deferred:
+            request.reply(*await show_deferred(copyset, meta, where))
+            return
+        if meta.chunk in copyset.chunks.hollow:
+            raise Corruption("this replica lacks the chunk's content itself", where=where)
+        data: Buffer | None = None
+        while data is None:
+            chunk = copyset.chunks.get(meta.chunk)
+            if chunk is None:
+                request.reply(bytes(4 * count))
+                return
+            data, bad = await read_checked(copyset, chunk, meta.offset, meta.length)
+            if data is not None and bad:
+                raise Corruption(f"blocks {bad[:8]} are bad here too", where=where)
+            # The entries belong to the bytes only while nothing was written in between: no await from here on.
+            if data is not None:
+                request.reply(chunk.entries(first, count), data)
+
+    def get_leader(self, request: Request) -> None:
+        meta = decode(GroupMeta, request.meta)
+        self._group(meta.group)
+        status = self._host.status(meta.group)
+        request.reply(_encode({"leader": status.leader, "term": status.term}))
+
+    # ---- what they share
+
+    def _group(self, group: int) -> Copyset:
+        copyset = self._groups.get(group)
+        if copyset is None:
+            pool, number = split_group(group)
+            if self.loading:
+                raise Unavailable("the chunkserver is starting", where=f"copyset {pool}/{number}", todo="Retry")
+            raise NotFound(
+                "this chunkserver holds no such copyset", where=f"copyset {pool}/{number}", todo="Ask the MDS again"
+            )
+        return copyset
+
+    def _not_leader(self, group: int) -> NotLeader:
+        leader = self._host.status(group).leader
+        hint = str(leader) if leader and leader != self._host.node_id else ""
+        return NotLeader("another chunkserver leads this copyset", leader=hint, where=f"copyset {group:#x}")
+
+    def _start(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(self._guarded(request, work))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _guarded(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
+        try:
+            await work
+        except CurveError as error:
+            if isinstance(error, DiskFailed):
+                self._disk.failed(error)
+            if not request.answered:
+                request.fail(error)
+        except asyncio.CancelledError:
+            if not request.answered:
+                request.fail(Aborted("this chunkserver is stopping", todo="Retry at the new leader"))
+            raise
+        except Exception as error:
+            log.exception("request failed", type=request.type, peer=request.peer)
+            if not request.answered:
+                request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this chunkserver's log"))
+
+
+def _check_epoch(copyset: Copyset, meta: ChunkMeta | VectorMeta) -> None:
+    if meta.epoch < copyset.writers.epoch(meta.volume):
+        raise fenced(meta.volume, copyset.writers.epoch(meta.volume))
+
+
+def _check_number(volume: int, seq: int, low: int) -> None:
+    if seq < 1 or not volume:
+        raise InvalidArgument(f"volume {volume}, number {seq}: both are counted from 1")
+    if seq - low >= MAX_WINDOW:
+        raise Overloaded(f"{MAX_WINDOW} requests of this writer are not acknowledged", todo="Wait for the oldest ones")
+
+
+def _check_extent(offset: int, length: int, longest: int) -> None:
+    if (offset | length) & _MASK or not 0 < length <= longest or offset + length > CHUNK_SIZE:
+        _check_span(offset, length, longest)
+
+
+def _check_span(offset: int, length: int, longest: int) -> None:
+    if offset < 0 or (offset | length) & _MASK or not 0 < length <= longest or offset + length > CHUNK_SIZE:
+        raise InvalidArgument(
+            f"offset {offset}, length {length}: both are multiples of {BLOCK_SIZE} within a chunk of {CHUNK_SIZE}, "
+            f"at most {longest} at once",
+            todo="Split the request",
+        )

@@ -1,0 +1,50 @@
+"""A disk with chunks, as heartbeats report it and as it is kept in order every second."""
+
+from __future__ import annotations
+
+from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
+from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
+from curve_storage.block.chunkserver.statistics import Statistics
+from curve_storage.clock import Clock
+from curve_storage.errors import CurveError
+from curve_storage.replica_server.store import Usage
+from curve_storage.units import CHUNK_SIZE
+
+
+class ChunkStore:
+    """Implements replica.usage.Store. clock: this machine's."""
+
+    def __init__(
+        self, copysets: BlockCopysets, pool: ChunkPool, disk: DiskMonitor, statistics: Statistics, clock: Clock
+    ) -> None:
+        self._copysets = copysets
+        self._pool = pool
+        self._disk = disk
+        self._statistics = statistics
+        self._clock = clock
+
+    def usage(self) -> Usage:
+        state, message = self._disk.state()
+        pool = self._pool.status()
+        rates = self._statistics.rates(self._clock.monotonic())
+        return Usage(
+            state=state,
+            message=message,
+            capacity=pool.usable * CHUNK_SIZE,
+            used=min(self._pool.used, pool.usable) * CHUNK_SIZE,
+            format_percent=pool.format_percent,
+            read_iops=rates.read_iops,
+            write_iops=rates.write_iops,
+            read_bps=rates.read_bps,
+            write_bps=rates.write_bps,
+        )
+
+    async def housekeeping(self) -> None:
+        """The trash is recycled when old enough, and at once when the pool runs out."""
+        self._disk.look_again()
+        urgent = not self._pool.accepts_new_chunk() and not self._pool.status().formatting
+        self._copysets.empty_trash(self._clock.monotonic(), urgent=urgent)
+
+    def failed(self, error: CurveError) -> None:
+        self._disk.failed(error)

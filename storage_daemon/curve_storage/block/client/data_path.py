@@ -1,0 +1,97 @@
+"""Chunk requests of one volume: each is applied once, however often it arrives, since repetitions keep their number."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from curve_storage.block.client.session import Session
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, Failure, GroupCaller
+from curve_storage.client.sequence import Attempts, Sequence
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.errors import Cancelled, CurveError, Fenced
+from curve_storage.telemetry import logs
+from curve_storage.wire.channel import Reply
+from curve_storage.wire.messages import CHUNK, MessageType
+
+_WORDS: Final[dict[int, str]] = {
+    MessageType.CHUNK_READ: "read",
+    MessageType.CHUNK_WRITE: "write",
+    MessageType.CHUNK_DISCARD: "discard",
+}
+_READ: Final = int(MessageType.CHUNK_READ)
+
+_log: Final = logs.get("client")
+
+
+class DataPath:
+    """calls: what carries the requests; it also says when nothing works any more."""
+
+    def __init__(self, cluster: Cluster, session: Session, stall: StallMonitor, *, patience: float | None) -> None:
+        self._session = session
+        self._sequences: dict[int, Sequence] = {}
+        self.calls = GroupCaller(cluster, session, stall, patience=patience, words=_WORDS, member="chunkserver")
+        self.calls.on_fenced = self._fenced
+        self.on_fenced: Callable[[Fenced], None] = lambda _error: None
+
+    @property
+    def inflight(self) -> int:
+        return self.calls.inflight
+
+    async def read(self, group: int, chunk: int, offset: int, length: int) -> memoryview:
+        """Bytes of a chunk, block-aligned. Raises ChunkNotExist (zeros), Corruption, or what `judge` lets fail."""
+        return (await self.request(_READ, group, chunk, offset, length, b"", None, 0)).payload
+
+    async def mutate(
+        self, kind: MessageType, group: int, chunk: int, offset: int, length: int, payload: Buffer
+    ) -> None:
+        """A write or discard, block-aligned, applied exactly once. `payload` must not change until this returns."""
+        sequence = self.sequence(group)
+        seq = sequence.begin()
+        try:
+            await self.request(kind, group, chunk, offset, length, payload, sequence, seq)
+        finally:
+            sequence.end(seq)
+
+    def sequence(self, group: int) -> Sequence:
+        found = self._sequences.get(group)
+        if found is None:
+            found = self._sequences[group] = Sequence()
+        return found
+
+    def request(
+        self,
+        kind: int,
+        group: int,
+        chunk: int,
+        offset: int,
+        length: int,
+        payload: Buffer,
+        sequence: Sequence | None,
+        seq: int,
+        failure: Failure | None = None,
+    ) -> Coroutine[Any, Any, Reply]:
+        """failure: as of `GroupCaller.call`."""
+        session = self._session
+        attempts: Attempts | None = None
+
+        def pack(generation: int, failed: CurveError | None) -> bytes:
+            nonlocal attempts, seq
+            low = 0
+            if sequence is not None:
+                if failed is not None:
+                    attempts = attempts or Attempts(sequence, seq)
+                    seq = attempts.failed(failed)
+                low = sequence.low
+            return CHUNK.pack(group, chunk, session.volume_id, session.epoch, generation, offset, length, 0, seq, low)
+
+        wanted = length if kind == _READ else ANY_LENGTH
+        return self.calls.call(kind, group, pack, payload, length=wanted, failure=failure)
+
+    async def close(self) -> None:
+        await self.calls.close(Cancelled("the volume is closed", where=self._session.where, todo="Open it again"))
+
+    def _fenced(self, error: Fenced) -> None:
+        _log.error("volume_fenced", volume=self._session.where, error=str(error))
+        self.on_fenced(error)

@@ -1,0 +1,501 @@
+"""`curve fs …`: shared file systems, and their mounts on this node."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+import typer
+from rich.text import Text
+
+from curve_storage.cli.commands.attach import show_upgraded
+from curve_storage.cli.commands.s3_options import (
+    CaFileOption,
+    S3Option,
+    credentials,
+    explicit_options,
+    store_options,
+    stored_options_only,
+    without_empty,
+)
+from curve_storage.cli.commands.volume import short_time
+from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, find_host_socket, run, volume_host
+from curve_storage.cli.output import Column, Format, console, plain, show_fields, show_rows, size, table, word
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import load_client_config
+from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.fs.admin import eviction, lifecycle, quotas
+from curve_storage.fs.admin.lifecycle import KEEP, LEAST_KEEP
+from curve_storage.fs.admin.lock_holders import list_locks
+from curve_storage.fs.protocol.model import LARGEST, Usage
+from curve_storage.fs.protocol.requests import Backlog, SetQuota
+from curve_storage.objectstore.location import server_of
+from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.proto import volumehost_pb2
+from curve_storage.units import format_size, parse_size
+
+app = typer.Typer(help="Shared file systems: create, mount on any number of nodes, delete.", no_args_is_help=True)
+
+T = TypeVar("T")
+HOST_TIMEOUT = 90.0
+_MOST_LINKS = 40
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Of the file system.")]
+DirectoryArgument = Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The mount point.")]
+StoreOption = Annotated[
+    str,
+    typer.Option(
+        help="For its data: s3://BUCKET/PATH, curve://HOST:PORT or a directory; empty: `file_store` of the MDS."
+    ),
+]
+EndpointOption = Annotated[str, typer.Option(help="URL of the S3 server; empty: Amazon's.")]
+RegionOption = Annotated[str, typer.Option(help="Of the bucket.")]
+PoolsetOption = Annotated[str, typer.Option(help="Of the metaservers; empty: the default one.")]
+
+COLUMNS = (
+    Column("NAME", lambda r: r["name"]),
+    Column("STATUS", lambda r: r["status"]),
+    Column("STORE", lambda r: r["store"]),
+    Column("MOUNTS", lambda r: str(len(r["mounts"])), right=True),
+    Column("CREATED", lambda r: short_time(r["created"])),
+)
+MOUNT_COLUMNS = (
+    Column("ID", lambda r: r["id"]),
+    Column("NODE", lambda r: r["node"]),
+    Column("PATH", lambda r: r["path"] + " (read-only)" * r["read_only"]),
+    Column("MOUNTED", lambda r: short_time(r["mounted"])),
+)
+LOCAL_COLUMNS = (
+    Column("NAME", lambda r: r["filesystem"]),
+    Column("PATH", lambda r: r["path"] + " (read-only)" * r["read_only"]),
+    Column("HEALTH", lambda r: word(r["health"])),
+    Column("PID", lambda r: str(r["pid"] or "-"), right=True),
+    Column("TAKEOVERS", lambda r: str(r["takeovers"]), right=True),
+    Column("MESSAGE", lambda r: r["message"]),
+)
+
+
+def on_cluster(config: Path | None, work: Callable[[Cluster], Awaitable[T]]) -> T:
+    async def connected() -> T:
+        cluster = Cluster(load_client_config(config))
+        try:
+            return await work(cluster)
+        finally:
+            await cluster.close()
+
+    return run(connected())
+
+
+def _on_host(socket: Path | None, method: str, request: Any) -> Any:
+    async def connected() -> Any:
+        async with volume_host(socket) as host:
+            return await host.call(method, request, timeout=HOST_TIMEOUT)
+
+    return run(connected())
+
+
+def _get(config: Path | None, name: str) -> pb.Filesystem:
+    return on_cluster(config, lambda cluster: cluster.mds.filesystems.Get(pb.NameRequest(name=name)))
+
+
+def _plain_mount(mount: pb.Mount | volumehost_pb2.Mount) -> dict[str, Any]:
+    return {**plain(mount), "id": f"{mount.id:016x}"}
+
+
+def _plain(filesystem: pb.Filesystem) -> dict[str, Any]:
+    return {**plain(filesystem), "mounts": [_plain_mount(each) for each in filesystem.mounts]}
+
+
+def _show(filesystem: pb.Filesystem, output: Format) -> None:
+    data = _plain(filesystem)
+    fields = (
+        ("name", data["name"]),
+        ("status", data["status"]),
+        ("objects", f"{data['store'].rstrip('/')}/{data['id' if server_of(data['store']) else 'prefix']}"),
+        ("metadata", ", ".join(f"copyset {each['pool_id']}/{each['copyset_id']}" for each in data["partitions"])),
+        ("mounts", ", ".join(f"{each['node']}:{each['path']}" for each in data["mounts"])),
+        ("created", short_time(data["created"])),
+    )
+    show_fields(data, fields, output)
+
+
+@app.command()
+def create(
+    name: NameArgument,
+    store: StoreOption = "",
+    endpoint: EndpointOption = "",
+    region: RegionOption = "",
+    ca_file: CaFileOption = None,
+    s3_option: S3Option = None,
+    poolset: PoolsetOption = "",
+    keep: Annotated[
+        int, typer.Option(min=LEAST_KEEP, max=1 << 30, help="Seconds that deleted data stay for who still reads them.")
+    ] = KEEP,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Create a file system. Repeating it is harmless.
+
+    Credentials for S3 are taken from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, and kept for its
+    mounts.
+    """
+    given = store_options(store, endpoint, region, ca_file, s3_option)
+
+    async def work(cluster: Cluster) -> tuple[pb.Filesystem, dict[str, str]]:
+        made = await lifecycle.create(cluster, name, store=store, options=given, poolset=poolset, keep=keep)
+        return made, await _stored_options(cluster, name)
+
+    with stored_options_only():
+        filesystem, stored = on_cluster(config, work)
+    if ignored := sorted(key for key, value in given.items() if stored.get(key) != value):
+        typer.echo(
+            f"warning: {name} already exists with different store options, so these were ignored: "
+            f"{', '.join(ignored)}. To change them, run `curve fs set-store {name}`",
+            err=True,
+        )
+    elif filesystem.store.startswith("s3://") and "access_key_id" not in stored:
+        typer.echo("note: no S3 key is stored, so every volume host needs its own identity for the bucket", err=True)
+    _show(filesystem, output)
+
+
+async def _stored_options(cluster: Cluster, name: str) -> dict[str, str]:
+    return dict((await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))).store_options)
+
+
+@app.command("set-store")
+def set_store(
+    name: NameArgument,
+    endpoint: Annotated[str, typer.Option(help="The new URL of the S3 server.")] = "",
+    region: RegionOption = "",
+    ca_file: CaFileOption = None,
+    s3_option: S3Option = None,
+    new_credentials: Annotated[
+        bool, typer.Option("--credentials", help="Replace the credentials with those in the AWS variables, if any.")
+    ] = False,
+    config: ConfigOption = None,
+) -> None:
+    """Change the S3 options or credentials of a file system. Mounts use them within half a minute.
+
+    Options that are not named keep their values; `--s3-option KEY=` removes one. The new options are tested first.
+    """
+    changes = explicit_options(endpoint, region, ca_file, s3_option) | (credentials() if new_credentials else {})
+    if not changes:
+        raise InvalidArgument("no change was specified", where=name, todo="Add --credentials or an S3 option")
+
+    async def work(cluster: Cluster) -> None:
+        if not (await cluster.mds.filesystems.Get(pb.NameRequest(name=name))).store.startswith("s3://"):
+            raise FailedPrecondition("cannot set S3 options: the file system does not use an S3 store", where=name)
+        options = without_empty(await _stored_options(cluster, name) | changes)
+        await lifecycle.set_store_options(cluster, name, options)
+
+    with stored_options_only():
+        on_cluster(config, work)
+    print(f"the store options of {name} were changed")
+
+
+def _refuse_unless_empty(held: Usage, where: str) -> None:
+    if held.files > 1:
+        raise FailedPrecondition(
+            f"it holds {held.files - 1} files and directories, {size(held.bytes)}",
+            where=where,
+            todo="To delete them for good, add --yes",
+        )
+
+
+@app.command()
+def delete(
+    name: NameArgument,
+    yes: Annotated[bool, typer.Option("--yes", help="Also when it holds files. There is no way back.")] = False,
+    leave_objects: Annotated[bool, typer.Option("--leave-objects", help="Do not touch its store.")] = False,
+    leave_metadata: Annotated[
+        bool, typer.Option("--leave-metadata", help="Do not ask its metaservers: for when they are lost for good.")
+    ] = False,
+    config: ConfigOption = None,
+) -> None:
+    """Delete a file system that is mounted nowhere, with its objects."""
+
+    async def work(cluster: Cluster) -> None:
+        known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
+        if not yes and known.status == pb.FILESYSTEM_STATUS_READY:
+            if leave_metadata:
+                raise FailedPrecondition(
+                    "only its metaservers know whether it holds files",
+                    where=name,
+                    todo="To delete it anyway, add --yes",
+                )
+            _refuse_unless_empty(await lifecycle.usage(cluster, name), name)
+        await lifecycle.delete(cluster, name, leave_objects=leave_objects, leave_metadata=leave_metadata)
+
+    on_cluster(config, work)
+    print(f"{name} deleted")
+
+
+@app.command("list")
+def list_(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
+    """List the file systems."""
+    reply = on_cluster(config, lambda cluster: cluster.mds.filesystems.List(pb.ListRequest()))
+    rows = [_plain(each) for each in reply.filesystems]
+    show_rows(rows, COLUMNS, output, empty="There is no file system. Make one: curve fs create NAME")
+
+
+@app.command()
+def show(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
+    """Where a file system's objects and metadata are, and who has mounted it."""
+    _show(_get(config, name), output)
+
+
+@app.command()
+def mount(
+    name: NameArgument,
+    directory: DirectoryArgument,
+    read_only: Annotated[bool, typer.Option("--read-only", help="Refuse changes.")] = False,
+    host_socket: HostOption = None,
+) -> None:
+    """Mount a file system on this node; the directory is made if it is missing. Mounting twice is harmless."""
+    missing = [each for each in (directory, *directory.parents) if not os.path.lexists(each)]
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InvalidArgument(
+            f"not a directory to mount on: {error.strerror}",
+            where=str(directory),
+            todo="Choose another one; after a crash, `curve fs umount` it first",
+        ) from error
+    request = volumehost_pb2.MountRequest(filesystem=name, path=str(directory.resolve()), read_only=read_only)
+    try:
+        mounted = _on_host(host_socket, "MountFilesystem", request)
+    except Exception:
+        with suppress(OSError):
+            for each in missing:
+                each.rmdir()
+        raise
+    print(f"{name} is mounted at {mounted.path}")
+
+
+def _mount_point(directory: str) -> Path:
+    """Without symbolic links. Only the way to it is resolved: a look at the mount point itself may hang."""
+    path = Path(os.path.abspath(directory))
+    with suppress(OSError):  # it is no link
+        for _ in range(_MOST_LINKS):
+            path = Path(os.path.abspath(path.parent.resolve() / path.readlink()))
+    return path.parent.resolve() / path.name
+
+
+@app.command()
+def umount(
+    # No Path: the parser would look at it.
+    directory: Annotated[str, typer.Argument(metavar="DIRECTORY", help="The mount point.")],
+    force: Annotated[
+        bool, typer.Option("--force", help="Even while it is in use: what was not closed or synced is lost.")
+    ] = False,
+    host_socket: HostOption = None,
+) -> None:
+    """Unmount a file system, and wait until all that was written is stored."""
+    request = volumehost_pb2.UnmountRequest(path=str(_mount_point(directory)), force=force)
+    _on_host(host_socket, "UnmountFilesystem", request)
+    print(f"{request.path} unmounted")
+
+
+@app.command()
+def kept(
+    mount: Annotated[str | None, typer.Argument(metavar="[MOUNT]", help="The ID of a mount in the list.")] = None,
+    export: Annotated[Path | None, typer.Option(help="Write the mount's data to this new directory.")] = None,
+    discard: Annotated[bool, typer.Option("--discard", help="Delete the mount's data, after any export.")] = False,
+    host_socket: HostOption = None,
+) -> None:
+    """List, export or discard the unsynced writes that were refused and kept aside on this node."""
+    from curve_storage.volumehost.fs import kept_writes
+
+    root = find_host_socket(host_socket).parent
+    folder = root / kept_writes.FOLDER
+    try:
+        os.listdir(root)  # a directory that cannot be read must not look empty
+        found = [each for each in kept_writes.find(folder) if mount in (None, each.mount)]
+        if export is None and not discard:
+            for each in found:
+                print(f"{each.mount}  {each.filesystem}  {each.path}  {format_size(each.size)}")
+            if not found:
+                print("No writes are kept aside.")
+            return
+        if mount is None or not found:
+            raise NotFound("no kept writes match", where=str(folder), todo="Name a mount that `curve fs kept` lists")
+        if export is not None and (problems := kept_writes.export(folder / mount, export)):
+            raise FailedPrecondition("; ".join(problems), where=str(export), todo="The rest has been exported")
+        if discard:
+            shutil.rmtree(folder / mount)
+    except OSError as error:
+        raise FailedPrecondition(
+            f"cannot access the kept writes: {error}", where=str(root), todo="Run the command as root on the node"
+        ) from error
+
+
+@app.command()
+def mounts(
+    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="A file system.")] = None,
+    config: ConfigOption = None,
+    host_socket: HostOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """List the mounts of this node with their health, or those of one file system on all nodes."""
+    if name is not None:
+        show_rows(_plain(_get(config, name))["mounts"], MOUNT_COLUMNS, output, empty=f"{name} is mounted nowhere.")
+        return
+    rows = [_plain_mount(each) for each in _on_host(host_socket, "ListMounts", volumehost_pb2.ListRequest()).mounts]
+    show_rows(rows, LOCAL_COLUMNS, output, empty="No file system is mounted on this node.")
+
+
+@app.command()
+def locks(
+    name: NameArgument,
+    path: Annotated[str, typer.Argument(metavar="PATH", help="The file, from the root of the file system.")],
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """List the processes that hold locks on a file, on all nodes."""
+    rows = [
+        {
+            "node": node,
+            "mount": f"{lock.session:016x}",
+            "pid": lock.pid,
+            "type": "flock" if lock.whole else "fcntl",
+            "mode": "write" if lock.exclusive else "read",
+            "range": f"{lock.start}-{'end' if lock.last == LARGEST else lock.last}",
+        }
+        for node, lock in on_cluster(config, lambda cluster: list_locks(cluster, name, path))
+    ]
+
+    def column(key: str) -> Column:
+        return Column(key.upper(), lambda row: Text(str(row[key])))
+
+    columns = [column(key) for key in ("node", "mount", "pid", "type", "mode", "range")]
+    show_rows(rows, columns, output, empty="The file has no locks.")
+
+
+@app.command()
+def release(
+    name: NameArgument,
+    mount_id: Annotated[str, typer.Argument(metavar="ID", help="Of the mount, as `curve fs mounts NAME` shows it.")],
+    config: ConfigOption = None,
+) -> None:
+    """End the mount of a node that is gone or compromised. Metaservers and object servers refuse it from now on."""
+
+    async def work(cluster: Cluster) -> None:
+        known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
+        found = next((each for each in known.mounts if f"{each.id:016x}" == mount_id), None)
+        if found is None:
+            raise NotFound(f"it has no mount {mount_id}", where=name, todo=f"See `curve fs mounts {name}`")
+        await eviction.release(cluster, name, found.id)
+
+    on_cluster(config, work)
+    print(f"mount {mount_id} released")
+
+
+@app.command()
+def publish(
+    name: NameArgument,
+    nodes: Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="None: only show them.")] = None,
+    remove: Annotated[bool, typer.Option("--remove", help="Take it back; mounts that exist go on.")] = False,
+    config: ConfigOption = None,
+) -> None:
+    """Let nodes mount it with their own certificates. On Kubernetes the driver does this, and takes the rest back."""
+    request = pb.PublishRequest(name=name, remove=nodes) if remove else pb.PublishRequest(name=name, add=nodes)
+    known = on_cluster(config, lambda cluster: cluster.mds.filesystems.Publish(request))
+    print(f"{name} is published to {', '.join(known.nodes) or 'no node'}")
+
+
+@app.command()
+def upgrade(host_socket: HostOption = None, output: OutputOption = Format.TABLE) -> None:
+    """Replace the data processes of this node's mounts by ones of the installed version, without an interruption."""
+    rows = [plain(each) for each in _on_host(host_socket, "UpgradeMounts", volumehost_pb2.Empty()).upgraded]
+    show_upgraded(rows, Column("PATH", lambda r: r["path"]), output, empty="No file system is mounted on this node.")
+
+
+def _data(held: dict[str, Any]) -> str:
+    return size(held["bytes"]) + (f" of {size(held['most_bytes'])}" if held["most_bytes"] else "")
+
+
+def _files(held: dict[str, Any]) -> str:
+    return str(held["files"]) + (f" of {held['most_files']}" if held["most_files"] else "")
+
+
+def _show_usage(held: Usage, output: Format, **more: Any) -> None:
+    data = msgspec.structs.asdict(held)
+    show_fields(data | more, (("data", _data(data)), ("files", _files(data))), output)
+
+
+@app.command()
+def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
+    """How much a file system holds, and may hold, and each of its trees. Directories count as files."""
+
+    async def work(cluster: Cluster) -> tuple[Usage, dict[str, Usage], Backlog]:
+        held = await lifecycle.usage(cluster, name)
+        return held, await quotas.usages(cluster, name), await lifecycle.backlog(cluster, name)
+
+    held, of_trees, backlog = on_cluster(config, work)
+    rows = [{"name": tree, **msgspec.structs.asdict(each)} for tree, each in of_trees.items()]
+    _show_usage(held, output, trees=rows, deletion_backlog=msgspec.structs.asdict(backlog))
+    if backlog.objects and output is Format.TABLE:
+        print(f"\n{backlog.objects} objects ({size(backlog.size)}) could not be deleted for {backlog.age_seconds} s")
+    if rows and output is Format.TABLE:
+        columns = (Column("TREE", lambda r: Text(r["name"])), Column("DATA", _data), Column("FILES", _files))
+        console().print("", table(rows, columns))
+
+
+@app.command()
+def quota(
+    name: NameArgument,
+    most: Annotated[str | None, typer.Option("--size", "-s", help="Like 10Gi; 0: no limit.")] = None,
+    files: Annotated[int | None, typer.Option(min=0, max=LARGEST, help="Files and directories; 0: no limit.")] = None,
+    tree: Annotated[
+        str | None, typer.Option(metavar="DIR", help="Of this directory directly below the root; a limit makes it.")
+    ] = None,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Limit what a file system or one of its trees may hold; what is not named stays as it is."""
+    wanted = SetQuota(None if most is None else 0 if most == "0" else min(parse_size(most), LARGEST), files)
+
+    async def work(cluster: Cluster) -> Usage:
+        if tree is None:
+            return await lifecycle.usage(cluster, name, wanted)
+        if most is None and files is None:
+            return await quotas.usage(cluster, name, tree.strip("/"))
+        await quotas.create(cluster, name, tree.strip("/"), most_bytes=wanted.most_bytes or 0, most_files=files or 0)
+        return await quotas.set_quota(cluster, name, tree.strip("/"), most_bytes=wanted.most_bytes, most_files=files)
+
+    _show_usage(on_cluster(config, work), output)
+
+
+@app.command("delete-tree")
+def delete_tree(
+    name: NameArgument,
+    tree: Annotated[str, typer.Argument(metavar="DIR", help="As `curve fs usage` lists it.")],
+    yes: Annotated[bool, typer.Option("--yes", help="Also when it holds files. There is no way back.")] = False,
+    config: ConfigOption = None,
+) -> None:
+    """Delete a directory that has a quota of its own, with all that it holds, even while it is in use."""
+
+    async def work(cluster: Cluster) -> None:
+        held = await quotas.usage(cluster, name, tree.strip("/"))
+        if not yes:
+            _refuse_unless_empty(held, f"{name}/{tree}")
+        await quotas.delete(cluster, name, tree.strip("/"))
+
+    on_cluster(config, work)
+    print(f"{tree} deleted")
+
+
+@app.command()
+def collect(name: NameArgument, config: ConfigOption = None) -> None:
+    """Delete the objects of deleted trees, and of removed files that are due. Mounts do that by themselves."""
+
+    async def work(cluster: Cluster) -> None:
+        while not await lifecycle.collect(cluster, name):
+            pass
+
+    on_cluster(config, work)
+    print("nothing more is due")

@@ -1,0 +1,191 @@
+"""`curve fs dump|import|waldump|fsck`. What does the work is imported when it is needed: it brings RocksDB."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from rich.console import Console
+from rich.text import Text
+
+from curve_storage.cli.commands import object_store
+from curve_storage.cli.commands.filesystem import (
+    EndpointOption,
+    NameArgument,
+    PoolsetOption,
+    RegionOption,
+    StoreOption,
+    on_cluster,
+)
+from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options, stored_options_only
+from curve_storage.cli.connect import ConfigOption, OutputOption
+from curve_storage.cli.output import Format, show, size
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import CurveError, InvalidArgument
+from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.protocol import wal_format
+from curve_storage.objectstore.location import open_store
+from curve_storage.wire.messages import group_id
+
+DAMAGED = 8
+"""Exit status."""
+DumpArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The dump.", dir_okay=False)]
+
+
+def register(app: typer.Typer) -> None:
+    for name, command in (("dump", dump), ("import", import_), ("waldump", waldump), ("fsck", fsck)):
+        app.command(name)(command)
+    app.command("check-store")(object_store.check_store)
+    app.command("rebuild-store")(object_store.rebuild_store)
+    app.command("repair-marker")(repair_marker)
+
+
+@contextmanager
+def _local_files(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise CurveError(
+            error.strerror or str(error),
+            where=str(error.filename or path),
+            todo="Check the path, and that there is space there and in TMPDIR",
+        ) from error
+
+
+def _printable(text: str) -> str:
+    """Names are any bytes, and those of strangers."""
+    return text if text.isprintable() else ascii(text)
+
+
+def dump(name: NameArgument, file: DumpArgument, config: ConfigOption = None) -> None:
+    """Write a file system's metadata of one moment to a file, in the format CURVEFS. Its objects are not in it."""
+    from curve_storage.fs.admin import dump as dumps
+
+    with _local_files(file):
+        pairs = on_cluster(config, lambda cluster: dumps.save(cluster, name, file))
+        print(f"{file}: {pairs} pairs, {size(file.stat().st_size)}")
+
+
+def import_(
+    name: NameArgument,
+    file: DumpArgument,
+    objects_of: Annotated[str, typer.Option(metavar="NAME", help="The file system that was dumped.")] = "",
+    objects: Annotated[str, typer.Option(help="Or where its objects are: s3://BUCKET/PATH or a directory.")] = "",
+    store: StoreOption = "",
+    endpoint: EndpointOption = "",
+    region: RegionOption = "",
+    ca_file: CaFileOption = None,
+    s3_option: S3Option = None,
+    poolset: PoolsetOption = "",
+    config: ConfigOption = None,
+) -> None:
+    """Make a new file system from a dump, with copies of the objects that it names.
+
+    Files whose objects were deleted since are listed, and the exit status is 8.
+    """
+    from curve_storage.fs.admin import dump as dumps
+
+    if objects and objects_of:
+        raise InvalidArgument("two places for the objects", todo="Say either --objects-of or --objects")
+
+    async def work(cluster: Cluster) -> list[str]:
+        async with AsyncExitStack() as closing:
+            source = None
+            if objects_of:
+                grant, _ = await closing.enter_async_context(lifecycle.administered(cluster, objects_of))
+                source = grant.store(cluster)
+            elif objects:
+                location, _, prefix = objects.rstrip("/").rpartition("/")
+                source = open_store(location or "/" * objects.startswith("/"), prefix, options(objects))
+            given = options(store)
+            with stored_options_only():
+                return await dumps.restore(
+                    cluster, name, file, source=source, store=store, options=given, poolset=poolset
+                )
+
+    def options(location: str) -> dict[str, str]:
+        return store_options(location, endpoint, region, ca_file, s3_option)
+
+    with _local_files(file):
+        lacking = on_cluster(config, work)
+    for path in lacking:
+        print(f"{_printable(path)}: some of its objects are gone")
+    print(f"{name} imported")
+    if lacking:
+        raise typer.Exit(DAMAGED)
+
+
+def waldump(
+    path: Annotated[
+        Path, typer.Argument(metavar="PATH", help="A metaserver's directory, or a file made with --to.", exists=True)
+    ],
+    copyset: Annotated[str, typer.Option(metavar="POOL/ID", help="As `curve fs show` names it.")] = "",
+    to: Annotated[Path | None, typer.Option(help="Write the records to this new file instead, as bytes.")] = None,
+) -> None:
+    """Print every SET and DEL of keys that the commands in a metaserver's log stand for, in hexadecimal.
+
+    It begins with the first command if the log still has that, else at the last checkpoint. The directory is only read.
+    """
+    from curve_storage.fs.metaserver import wal_decoder
+
+    with _local_files(path), ExitStack() as closing:
+        if not path.is_dir():
+            sys.stdout.writelines(map(_line, wal_format.read(closing.enter_context(open(path, "rb")), str(path))))
+            return
+        if (named := re.fullmatch(r"([0-9]{1,9})/([0-9]{1,9})", copyset)) is None:
+            raise InvalidArgument("which copyset?", todo="Add --copyset POOL/ID, see `curve fs show NAME`")
+        scratch = Path(closing.enter_context(tempfile.TemporaryDirectory(prefix="curvefs-")))
+        out = None if to is None else closing.enter_context(open(to, "xb"))
+        for index, changes in wal_decoder.changes(path, group_id(int(named[1]), int(named[2])), scratch):
+            if out is None:
+                sys.stdout.writelines([f"# entry {index}\n", *map(_line, changes)])
+            else:
+                out.writelines(wal_format.encode(*change) for change in changes)
+
+
+def _line(change: wal_format.Change) -> str:
+    key, value = change
+    return f"DEL {key.hex()}\n" if value is None else f"SET {key.hex()} {value.hex()}\n"
+
+
+def repair_marker(name: NameArgument, config: ConfigOption = None) -> None:
+    """Restore a file system's missing marker object, after checking the store's data against their checksums."""
+    from curve_storage.fs.admin import fsck as checking
+
+    repaired = on_cluster(config, lambda cluster: checking.repair_marker(cluster, name))
+    print(f"the marker of {name} {'was restored' if repaired else 'is intact'}")
+
+
+def fsck(
+    name: NameArgument,
+    data: Annotated[bool, typer.Option("--data", help="Also read all objects against their checksums.")] = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Check entries, link counts, parents, usage and objects of a file system, also in use. Nothing is changed.
+
+    Exit status 0: sound; 8: damage was found; any other: it could not be checked.
+    """
+    from curve_storage.fs.admin import fsck as checking
+
+    report = on_cluster(config, lambda cluster: checking.run(cluster, name, read_data=data))
+
+    def render(out: Console) -> None:
+        for each in report.findings:
+            out.print(Text(f"{_printable(each.path) or '(no path)'}, node {each.node}: {each.what}"))
+        if report.unnamed:
+            out.print(f"{report.unnamed} objects ({size(report.unnamed_bytes)}) belong to no file, or to none yet")
+        out.print(f"{report.files} files, {report.objects} objects, {report.problems} problems")
+
+    show(dataclasses.asdict(report), output, render)
+    if report.problems:
+        raise typer.Exit(DAMAGED)

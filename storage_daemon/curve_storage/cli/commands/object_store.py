@@ -1,0 +1,87 @@
+"""`curve fs check-store` and `curve fs rebuild-store`: the index of a store that object servers keep on a volume."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from curve_storage.cli.commands.filesystem import on_cluster
+from curve_storage.cli.connect import ConfigOption, OutputOption
+from curve_storage.cli.output import Format, show_fields, size
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import FailedPrecondition
+from curve_storage.fs.admin import lifecycle
+from curve_storage.units import GiB
+
+if TYPE_CHECKING:
+    from curve_storage.fs.objectserver.volume_backend.repair import Report
+
+_DAMAGED = 8
+"""Exit status, as of `curve fs fsck`."""
+VolumeArgument = Annotated[str, typer.Argument(metavar="VOLUME", help="The path of the object servers' volume.")]
+
+
+def _show(report: Report, output: Format) -> None:
+    fields = (
+        ("objects", str(report.objects)),
+        ("index", "; ".join(report.index_problems) or "consistent"),
+        ("damaged objects", ", ".join(report.damaged) or "none"),
+        ("unreadable blocks", str(report.unreadable_blocks or "")),
+    )
+    show_fields(asdict(report), fields, output)
+
+
+def check_store(
+    volume: VolumeArgument,
+    data: Annotated[bool, typer.Option("--data", help="Also read and verify every object.")] = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Check the index of the object servers' volume. File I/O waits meanwhile. Exit status 8: damage."""
+    from curve_storage.fs.objectserver import maintenance  # other commands should not have to load SQLite
+    from curve_storage.fs.objectserver.volume_backend import repair
+
+    async def work(cluster: Cluster) -> Report:
+        async with maintenance.exclusive(cluster, volume) as blocks:
+            return await repair.check(blocks, volume, data=data)
+
+    report = on_cluster(config, work)
+    _show(report, output)
+    if report.index_problems:
+        print(f"The index is damaged. Run `curve fs rebuild-store {volume}`.", file=sys.stderr)
+    elif report.damaged:
+        print("Some objects are damaged. `curve fs fsck NAME --data` names their files.", file=sys.stderr)
+    if report.index_problems or report.damaged:
+        raise typer.Exit(_DAMAGED)
+
+
+def rebuild_store(
+    volume: VolumeArgument,
+    force: Annotated[bool, typer.Option("--force", help="Also replace an index that is consistent.")] = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Rebuild the index of the object servers' volume by reading the whole volume. File I/O waits meanwhile.
+
+    Damaged objects are left out. Afterwards, `curve fs fsck` names the files that have lost data.
+    """
+    from curve_storage.fs.objectserver import maintenance
+    from curve_storage.fs.objectserver.volume_backend import repair
+
+    def progress(scanned: int) -> None:
+        if scanned % GiB == 0:
+            print(f"scanned {size(scanned)}", file=sys.stderr)
+
+    async def work(cluster: Cluster) -> Report:
+        marks = await lifecycle.marks_on_object_servers(cluster)
+        async with maintenance.exclusive(cluster, volume) as blocks:
+            if not force and not (await repair.check(blocks, volume)).index_problems:
+                raise FailedPrecondition(
+                    "the store's index is consistent", where=volume, todo="To rebuild it anyway, add --force"
+                )
+            return await repair.rebuild(blocks, volume, epoch=blocks.epoch, marks=marks, progress=progress)
+
+    _show(on_cluster(config, work), output)

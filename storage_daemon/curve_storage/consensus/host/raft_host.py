@@ -1,0 +1,500 @@
+"""The multi-raft host of a process: the engine, driven by one event loop, over wire and the shared log.
+
+Per turn of the loop: proposals and frames that arrived → one flush of the engine → one frame per peer → one log batch
+(while one is being synced, the next collects), so that all members write at the same time. Nothing polls: the only
+timer is the tick, set for the moment when an election, a heartbeat or a sign of life is due.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final
+
+from curve_storage.clock import Clock
+from curve_storage.consensus.api import Addresses, Buffer, Ended, GroupStatus, Membership, Role, StateMachine
+from curve_storage.consensus.config import ConsensusConfig
+from curve_storage.consensus.host.checkpointer import Checkpointer
+from curve_storage.consensus.host.codec import BatchHead, decode, decode_head, encode
+from curve_storage.consensus.host.context import Waiting, settle_future
+from curve_storage.consensus.host.disk_watchdog import DiskWait
+from curve_storage.consensus.host.incarnation import next_incarnation
+from curve_storage.consensus.host.metrics import HostMetrics
+from curve_storage.consensus.host.peers import REMEMBERED, Peers
+from curve_storage.consensus.host.segment_preallocator import SegmentSupply
+from curve_storage.consensus.host.snapshot_receiver import SnapshotReceiver
+from curve_storage.consensus.host.snapshot_sender import SnapshotSender
+from curve_storage.consensus.host.ticker import Ticker
+from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.multiraft.group import Group
+from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.disk import RealDisk
+from curve_storage.consensus.wal.shared_log import SharedLog
+from curve_storage.consensus.wal.writer import Finished, LogSync, LogWriter
+from curve_storage.errors import (
+    Corruption,
+    CurveError,
+    Internal,
+    InvalidArgument,
+    NotLeader,
+    Overloaded,
+    ResourceExhausted,
+    Unavailable,
+)
+from curve_storage.feature_level import FeatureLevel
+from curve_storage.telemetry import logs
+from curve_storage.wire.channel import Channel, ChannelPool
+from curve_storage.wire.messages import MessageType
+from curve_storage.wire.server import Request, Server
+
+log: Final = logs.get("consensus.host")
+_RAFT_BATCH: Final = int(MessageType.RAFT_BATCH)
+_EXIT_DISK_FAILED: Final = 70
+_LOOK: Final = 1.0
+_LOOK_BUSY: Final = 0.25
+"""Seconds between looks at checkpoints, free segments and figures; the shorter while the log grows or is full."""
+
+
+def end_process(error: CurveError) -> None:
+    """A disk that failed a sync, or a state machine that failed, must not be used one moment longer."""
+    log.error("fatal: this process ends", error=str(error), code=error.code)
+    os._exit(_EXIT_DISK_FAILED)
+
+
+class Host:
+    """Implements consensus.api.ConsensusHost. It registers its handlers: snapshots are taken from `start` on.
+
+    directory: the log's own. on_fatal: after a failed sync or apply; by default the process ends. log_sync: writes it.
+    level: what the log may hold, besides what every version reads.
+    """
+
+    def __init__(
+        self,
+        node_id: int,
+        directory: Path,
+        server: Server,
+        pool: ChannelPool,
+        addresses: Addresses,
+        *,
+        clock: Clock,
+        rng: random.Random,
+        config: ConsensusConfig | None = None,
+        on_fatal: Callable[[CurveError], None] = end_process,
+        log_sync: Callable[[Finished], LogWriter] = LogSync,
+        level: FeatureLevel | None = None,
+    ) -> None:
+        self.node_id = node_id
+        self.clock = clock
+        self.config = config or ConsensusConfig()
+        self.metrics = HostMetrics()
+        self.level = level or FeatureLevel()
+        self.fatal_error: CurveError | None = None
+        self.notice: Callable[[], int] = lambda: 0
+        self.notices: dict[int, int] = {}
+        self.last_notices: dict[int, int] = {}
+        self.engine: Engine
+        self._directory = directory
+        self._pool = pool
+        self._addresses = addresses
+        self._rng = rng
+        self._on_fatal = on_fatal
+        self._running = False
+        self._flush_due = False
+        self.syncing = False
+        self._loop: asyncio.AbstractEventLoop
+        self._peers: Peers
+        self._peers_changed = True
+        self._incarnation = 0
+        self._ticker = Ticker(clock, self.config.tick, self._due, self._pass_time)
+        self._sync = log_sync(self._batch_done)
+        self._maintenance = ThreadPoolExecutor(1, thread_name_prefix="log-maintenance")
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._inflight_requests = 0
+        self._inflight_bytes = 0
+        self._looked = 0.0
+        self._segments = SegmentSupply(self)
+        self.disk_wait = DiskWait(self.clock.monotonic, lambda: self.engine.log.stalled)
+        self._checkpointer = Checkpointer(self, self._segments)
+        self._sender = SnapshotSender(self)
+        self._receiver = SnapshotReceiver(self)
+        self._server = server
+        server.after_frames = self._turn
+        server.handle(_RAFT_BATCH, self._on_batch, scope="cluster")
+
+    # --- life ------------------------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Opens the log. Raises DiskFailed, Corruption. Damaged groups are named in the log and in their status."""
+        self._loop = asyncio.get_running_loop()
+
+        def open_log() -> SharedLog:
+            disk = RealDisk(self._directory)
+            self._incarnation = next_incarnation(self._directory / "incarnation", self.clock.wall)
+            opened = SharedLog(disk, self.config.log)
+            opened.open()
+            opened.pool.keep_reserve()
+            return opened
+
+        shared = await self.in_background(open_log)
+        for place in shared.damage:
+            log.error("the log is damaged", what=place)
+        for number, group in shared.groups.items():
+            if group.corrupt:
+                log.error(
+                    "replica is damaged and takes no part",
+                    group=number,
+                    reason=group.corrupt,
+                    todo="It is rebuilt from its peers: remove it here and add this node again",
+                )
+        self.engine = Engine(self.node_id, shared, self.config.raft, self._rng, self)
+        self._peers = Peers(self.config.raft, self.engine, self.notices, self.last_notices)
+        self._sync.start()
+        self._running = True
+        self._receiver.register(self._server)
+        self._ticker.start()
+
+    async def stop(self) -> None:
+        """Hands leaderships over, makes everything durable, and fails what still waits with Unavailable."""
+        if not self._running:
+            self._maintenance.shutdown(wait=True)
+            return
+        now = self.clock.monotonic()
+        for group in self.engine.groups.values():
+            if group.raft is not None and group.raft.role is Role.LEADER:
+                group.raft.resign(now)
+                self.engine.mark(group)
+        self._flush()
+        self._running = False
+        self._ticker.stop()
+        for task in list(self._tasks):
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        self.engine.close(self._down())
+        self._sync.settle()
+        await self.in_background(self._sync.stop)
+        with contextlib.suppress(CurveError):
+            await self.in_background(self.engine.log.seal_end)
+        self._maintenance.shutdown(wait=True)
+        self.engine.log.close()
+
+    def fatal(self, error: CurveError) -> None:
+        """Nothing more is written, acknowledged or answered."""
+        if self.fatal_error is not None:
+            return
+        self.fatal_error = error
+        self._running = False
+        log.error("consensus stops", error=str(error))
+        self.engine.close(error)
+        self._on_fatal(error)
+
+    def spawn(self, work: Any, name: str) -> asyncio.Task[None]:
+        task: asyncio.Task[None] = self._loop.create_task(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.error("background work failed", task=task.get_name(), error=f"{type(error).__name__}: {error}")
+
+    async def in_background(self, action: Callable[[], Any]) -> Any:
+        return await self.disk_wait.for_room(asyncio.get_running_loop().run_in_executor(self._maintenance, action))
+
+    # --- the turn ----------------------------------------------------------------------------------------------------
+
+    def schedule(self) -> None:
+        if not self._flush_due:
+            self._flush_due = True
+            if not self._server.receiving:  # else the server calls after the last frame
+                self._loop.call_soon(self._turn)
+
+    def _turn(self) -> None:
+        if self._flush_due:
+            self._flush()
+
+    def _flush(self) -> None:
+        self._flush_due = False
+        if not self._running:
+            return
+        engine = self.engine
+        now = self.clock.monotonic()
+        try:
+            if not engine.flush(now, self._depart):
+                self.schedule()
+            self._depart()
+            ticker = self._ticker
+            if now + self.config.tick < ticker.at and (engine.due < ticker.at or engine.log.stalled):
+                ticker.set(now)
+        except CurveError as error:
+            self.fatal(error)
+            return
+        except Exception as error:
+            log.exception("the consensus engine failed")
+            self.fatal(Internal(f"{type(error).__name__}: {error}", where=f"node {self.node_id}"))
+
+    def _depart(self) -> None:
+        """Messages first: then all members write at the same time."""
+        engine = self.engine
+        if engine.outgoing:
+            now = self.clock.monotonic()
+            outgoing, engine.outgoing = engine.outgoing, {}
+            for node, messages in outgoing.items():
+                self._post(node, messages, now)
+        if not self.syncing:
+            self._submit()
+
+    def _submit(self) -> None:
+        engine = self.engine
+        if engine.log.stalled:
+            engine.log.resume()
+        batch = engine.take_batch()
+        if batch is not None:
+            self.syncing = True
+            self.disk_wait.batch_begins()
+            self._sync.submit(batch)
+
+    def _batch_done(self, batch: Batch, error: CurveError | None, seconds: float) -> None:
+        self.syncing = False
+        self.disk_wait.batch_ends()
+        if self.fatal_error is not None:
+            return
+        if error is not None:
+            self.fatal(error)
+            return
+        self.metrics.syncs.observe(seconds)
+        self.metrics.counted_log_bytes += batch.size
+        self.engine.batch_done(batch)
+        self._flush()
+        if self._running and self.engine.log.pool.wants_more():
+            self._segments.prepare()
+
+    # --- network -----------------------------------------------------------------------------------------------------
+
+    def channel(self, node: int) -> Channel | None:
+        address = self._addresses.address(node)
+        return self._pool.channel(address) if address else None
+
+    def _post(self, node: int, messages: list[Any], now: float) -> None:
+        peer = self._peers.known.get(node)
+        channel = self.channel(node)
+        if channel is None:
+            return
+        hung = self.disk_wait.seconds(now) > REMEMBERED  # it must not hold the others up
+        head = BatchHead(self.node_id, node, self._incarnation, 0 if hung else self.notice())
+        for meta, payload in encode(head, messages, self.config.max_frame_bytes):
+            if channel.post(_RAFT_BATCH, meta, payload):
+                self.metrics.counted_sent += 1
+                if peer is not None:
+                    peer.sent = now
+            else:
+                self.metrics.counted_unsent += 1
+        channel.flush()  # the loop may be about to wait for the disk
+
+    def _on_batch(self, request: Request) -> None:
+        if not self._running:
+            return
+        head = decode_head(request.meta)
+        if head.destination != self.node_id:
+            log.warning("a frame for another node", sender=head.source, destination=head.destination)
+            return
+        now = self.clock.monotonic()
+        if not self._peers.received(head.source, head.incarnation, now, head.notice):
+            return
+        try:
+            messages = decode(request.meta, request.payload)
+        except Corruption as error:
+            log.warning("frame dropped", error=str(error))
+            return
+        peer = self._peers.known[head.source]
+        if not messages and not peer.lost_ticks and self._peers.wants_pulse(peer, now):
+            # A pulse is answered by the own ones: that spares this process a waking. Not while the connection to that
+            # peer is made anew: two looks without one hint that it is gone.
+            self._ticker.look()
+        step = self.engine.step
+        for message in messages:
+            step(message, now)
+        self.schedule()
+
+    # --- time --------------------------------------------------------------------------------------------------------
+
+    def _pass_time(self, now: float) -> None:
+        engine, peers = self.engine, self._peers
+        if self._peers_changed:
+            self._peers_changed = False
+            members: set[int] = set()
+            for group in engine.groups.values():
+                members |= group.membership.members
+            peers.retain(members, now)
+        for peer in peers.known.values():
+            channel = self.channel(peer.node)
+            if channel is not None:
+                peers.link(peer, channel.connected, now)
+        peers.tick(now)
+        engine.tick(now)
+        self._flush()
+        if not self._running:
+            return
+        # Only after the flush: what it sent is a sign of life, too.
+        for peer in list(peers.known.values()):
+            if peers.wants_pulse(peer, now):
+                self._post(peer.node, [], now)
+        if now >= self._look_at():
+            self._looked = now
+            self._slow_tick(now)
+
+    def _look_at(self, idle: float = _LOOK) -> float:
+        if self.engine.log.stalled:
+            return self._looked + self.config.tick
+        return self._looked + (_LOOK_BUSY if self.metrics.counted_log_bytes else idle)
+
+    def _due(self, now: float) -> float:
+        return min(self.engine.due, self._peers.due(now), self._look_at(2 * _LOOK))  # idle: with a pulse before that
+
+    def _slow_tick(self, now: float) -> None:
+        engine = self.engine
+        self._checkpointer.release()
+        self._checkpointer.tick(now)
+        if not self.syncing and engine.log.seal_idle():
+            self._submit()
+        self._receiver.expire(now)
+        self._sender.unpin(now)
+        if engine.log.pool.wants_more() or (engine.log.stalled and not engine.log.pool.free):
+            self._segments.prepare()
+        self.metrics.inflight.set(self._inflight_bytes)
+        self.metrics.publish(engine)
+
+    # --- Waiter ------------------------------------------------------------------------------------------------------
+
+    def done(self, token: Waiting, result: Any, error: CurveError | None = None) -> None:
+        if token.size:
+            self._inflight_requests -= 1
+            self._inflight_bytes -= token.size
+        token.end(result, error)
+
+    def failed(self, token: Waiting, error: CurveError) -> None:
+        self.done(token, None, error)
+
+    def snapshot_needed(self, group: Group, node: int) -> None:
+        self._sender.start(group, node)
+
+    def members_changed(self, group: Group) -> None:
+        self._peers_changed = True
+
+    # --- ConsensusHost -----------------------------------------------------------------------------------------------
+
+    def known_groups(self) -> list[int]:
+        return sorted(self.engine.log.groups)
+
+    def add_group(self, group: int, machine: StateMachine, membership: Membership | None = None) -> None:
+        found = self.engine.add_group(group, machine, membership, self.clock.monotonic())
+        if found.raft is None:
+            log.error("replica is damaged and takes no part", group=group, reason=found.log.corrupt)
+        self._peers_changed = True
+        machine.on_membership(found.membership)
+        self.schedule()
+
+    async def remove_group(self, group: int) -> None:
+        found = self.engine.groups.get(group)
+        if found is not None and found.raft is not None and found.raft.role is Role.LEADER:
+            found.raft.resign(self.clock.monotonic())
+            self.engine.mark(found)
+            self._flush()
+        self._receiver.drop(group)
+        self._sender.drop(group)
+        removed: asyncio.Future[None] = self._loop.create_future()
+        self.engine.remove_group(group, lambda: None if removed.done() else removed.set_result(None))
+        self._peers_changed = True
+        self.schedule()
+        await removed
+
+    def propose(self, group: int, header: bytes, payload: Buffer = b"") -> asyncio.Future[Any]:
+        future: asyncio.Future[Any] = self._loop.create_future()
+        try:
+            self.submit(group, header, payload, settle_future(future))
+        except CurveError as error:
+            future.set_exception(error)
+        return future
+
+    def submit(self, group: int, header: bytes, payload: Buffer, ended: Ended) -> None:
+        engine = self.engine
+        size = len(header) + len(payload) + 1
+        if not self._running:
+            raise self._down()
+        found = engine.group(group)
+        if not header:
+            raise InvalidArgument("a command needs a header: an empty one marks the group's own entries")
+        if (
+            self._inflight_requests >= self.config.max_queued_requests
+            or self._inflight_bytes + size > self.config.max_queued_bytes
+            or (engine.log.stalled and found.waiting_bytes > 0)  # one gets in: by it a hung disk is noticed
+            or found.waiting_bytes > engine.log.max_entry
+        ):
+            raise self._overloaded()
+        if size > engine.log.max_entry:
+            raise ResourceExhausted(f"a command of {size} bytes is too large", where=f"group {group}")
+        engine.propose(found, header, payload, Waiting(ended, size, found))
+        self._inflight_requests += 1
+        self._inflight_bytes += size
+        found.waiting_bytes += size
+        self.metrics.counted_proposals += 1
+        self.schedule()
+
+    def _down(self) -> CurveError:
+        error = self.fatal_error
+        what = f"this node has failed: {error.what}" if error else "this node is shutting down"
+        return Unavailable(what, where=f"node {self.node_id}", todo="Ask another replica")
+
+    def _overloaded(self) -> CurveError:
+        self.metrics.overloaded.inc()
+        what = f"{self._inflight_requests} commands with {self._inflight_bytes} bytes wait for a result"
+        if self.engine.log.stalled:
+            _, blockers = self.engine.log.needed()
+            what = "the log is full" + (f": group {blockers[0]} is being checkpointed" if blockers else "")
+        return Overloaded(what, where=f"node {self.node_id}", todo="Retry in a moment")
+
+    def lease_valid(self, group: int) -> bool:
+        found = self.engine.groups.get(group)
+        return found is not None and found.raft is not None and found.raft.lease_valid(self.clock.monotonic())
+
+    def read_barrier(self, group: int) -> asyncio.Future[None]:
+        future: asyncio.Future[None] = self._loop.create_future()
+        try:
+            if not self._running:
+                raise self._down()
+            self.engine.read(group, Waiting(settle_future(future), 0, self.engine.group(group)), self.clock.monotonic())
+        except CurveError as error:
+            future.set_exception(error)
+            return future
+        self.schedule()
+        return future
+
+    def status(self, group: int) -> GroupStatus:
+        return self.engine.status(self.engine.group(group))
+
+    def statuses(self) -> list[GroupStatus]:
+        return [self.engine.status(group) for group in self.engine.groups.values()]
+
+    def news(self) -> list[GroupStatus]:
+        engine = self.engine
+        touched, engine.touched = engine.touched, set()
+        return [engine.status(group) for each in touched if (group := engine.groups.get(each)) is not None]
+
+    def change_members(self, group: int, voters: tuple[int, ...]) -> None:
+        self.engine.raft_of(group).change_members(voters, self.clock.monotonic())
+        self.engine.mark(self.engine.group(group))
+        self.schedule()
+
+    def transfer_leader(self, group: int, to: int) -> None:
+        raft = self.engine.raft_of(group)
+        if raft.role is not Role.LEADER:
+            raise NotLeader("only the leader can transfer leadership", leader=str(raft.leader or ""))
+        raft.transfer(to, self.clock.monotonic())
+        self.engine.mark(self.engine.group(group))
+        self.schedule()

@@ -1,0 +1,500 @@
+"""All groups of a process and their shared log, without I/O: what the host carries out and simulations drive.
+
+One `flush` per turn: proposals queued since the last one go into the cores, their output is sorted into one log batch
+and one list of messages per peer, committed entries are applied and proposals and reads completed. Waiters are
+opaque tokens that come back through the `Waiter` methods exactly once.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from curve_storage.consensus.api import Buffer, GroupStatus, Membership, Role, StateMachine
+from curve_storage.consensus.config import RaftConfig
+from curve_storage.consensus.entry import COMMAND, Entry, check_known
+from curve_storage.consensus.multiraft.disk_stall import Stall
+from curve_storage.consensus.multiraft.group import Group, Waiter
+from curve_storage.consensus.multiraft.version_halt import Halt, Sealed
+from curve_storage.consensus.raft.core import Raft
+from curve_storage.consensus.raft.messages import APPEND, HIBERNATE, Message, Restored, RoleChange
+from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.disk import DiskFile
+from curve_storage.consensus.wal.group_index import GroupLog
+from curve_storage.consensus.wal.shared_log import SharedLog
+from curve_storage.errors import Aborted, AlreadyExists, Corruption, CurveError, NewerVersion, NotFound, NotLeader
+
+_NOTHING: Final = memoryview(b"")
+_NEVER_TICKED: Final = float("-inf")
+_LOOK_AGAIN: Final = 3600.0
+_ENTRIES: Final = (APPEND, HIBERNATE)
+
+
+class Engine:
+    def __init__(self, node: int, log: SharedLog, config: RaftConfig, rng: random.Random, waiter: Waiter) -> None:
+        self.node = node
+        self.log = log
+        self.groups: dict[int, Group] = {}
+        self.outgoing: dict[int, list[Message]] = {}
+        self._config = config
+        self._rng = rng
+        self._waiter = waiter
+        self._dirty: list[Group] = []
+        self._ticked = _NEVER_TICKED
+        self._stall = Stall(config)
+        self.due = 0.0
+        """No group has anything to do by itself before this moment."""
+        self.touched: set[int] = set()
+        """Groups that something happened to since the owner last emptied this."""
+        self.queued_requests = self.queued_bytes = 0
+        self.applied_entries = self.leaderships = 0
+
+    # --- groups ----------------------------------------------------------------------------------------------------
+
+    def add_group(self, group: int, machine: StateMachine, membership: Membership | None, now: float) -> Group:
+        """Starts a known group from its log, or a new one. Raises AlreadyExists, NotFound."""
+        if group in self.groups:
+            raise AlreadyExists(f"group {group} runs already", where=f"node {self.node}")
+        log = self.log.groups.get(group)
+        halt = machine.halt(log, now) if log is not None and isinstance(machine, Sealed) else None
+        durable = machine.durable_index()
+        if log is None:
+            if membership is None:
+                raise NotFound(f"group {group} is not in the log", where=f"node {self.node}", todo="Give a membership")
+            log = self.log.create_group(group, membership)
+            restored = log.restored(0)
+            restored.configs = [(0, membership)]
+            if durable:
+                log.corrupt = f"its state machine is at {durable}, but the log knows nothing of it"
+        else:
+            restored = self._settle_restore(log, durable) or log.restored(durable)
+            if not log.corrupt:
+                if durable < restored.base_index:
+                    log.corrupt = f"entries {durable + 1}…{restored.base_index} are no longer in the log"
+                elif durable > restored.last_index:
+                    log.corrupt = f"entries {restored.last_index + 1}…{durable} were applied but are not in the log"
+            log.released = durable
+        raft = None
+        if not log.corrupt:
+            raft = Raft(self.node, group, self._config, self._rng, log, restored, now)
+        found = self.groups[group] = Group(
+            group, machine, log, raft, restored.configs[-1][1] if restored.configs else Membership(voters=())
+        )
+        found.checkpointed_at = now
+        found.halt = halt
+        if raft is not None:
+            raft.output.hold_apply = halt is not None
+        self.mark(found)
+        return found
+
+    def _settle_restore(self, log: GroupLog, durable: int) -> Restored | None:
+        """Completes an installation that was cut before its last record, unless it was given up since."""
+        if log.pending is not None and durable >= log.pending[0] and not log.corrupt:
+            index, term, membership = log.pending
+            if not log.reached(index, term):
+                self.log.restore(log, index, term, membership, None)
+                return log.installed(index, term, membership)
+        return None
+
+    def remove_group(self, group: int, done: Callable[[], None]) -> None:
+        found = self.groups.pop(group, None)
+        if found is not None:
+            self._abort(found, "the group was removed from this node")
+        self.log.remove_group(group, done)
+
+    def group(self, group: int) -> Group:
+        found = self.groups.get(group)
+        if found is None:
+            raise NotFound(f"group {group} is not on this node", where=f"node {self.node}", todo="Ask the MDS again")
+        return found
+
+    def raft_of(self, group: int) -> Raft:
+        """Raises NotFound, Corruption."""
+        found = self.group(group)
+        if found.raft is None:
+            raise Corruption(
+                f"group {group}: {found.log.corrupt}",
+                where=f"node {self.node}",
+                todo="It is to be rebuilt from its peers",
+            )
+        return found.raft
+
+    def condemn(self, group: Group, error: CurveError) -> None:
+        """The replica's log or state is damaged: it takes no further part."""
+        group.log.corrupt = group.log.corrupt or error.what
+        group.raft = None
+        self.touched.add(group.id)
+        self._abort(group, f"this replica is damaged: {error.what}")
+        if group.leading:
+            group.leading = 0
+            group.machine.on_role(False, 0)
+
+    def _halt(self, group: Group, index: int, error: NewerVersion, now: float) -> None:
+        """The entry is of a newer version: see `Halt`."""
+        group.halt = Halt(index, f"log entry {index}: {error.what}", now)
+        if group.raft is not None:
+            group.raft.output.hold_apply = True
+        self.touched.add(group.id)
+        self._abort(group, f"this replica cannot apply it: {error.what}")
+
+    # --- inputs ----------------------------------------------------------------------------------------------------
+
+    def mark(self, group: Group) -> None:
+        if not group.dirty:
+            group.dirty = True
+            self._dirty.append(group)
+
+    def tick(self, now: float) -> None:
+        """Groups are looked at only when one has something due, or after a pause of the process."""
+        before, self._ticked = self._ticked, now
+        paused = now - before > self._config.pause
+        if self._stall.hangs:
+            self._stall.watch(self.groups.values(), now)
+        if now < self.due and not paused:
+            return
+        due, hangs = now + _LOOK_AGAIN, False
+        for group in self.groups.values():
+            raft = group.raft
+            if raft is None:
+                continue
+            halt = group.halt
+            if now >= (raft.deadline if halt is None else halt.deadline(raft)) or paused:
+                raft.last_tick = max(raft.last_tick, before)
+                if raft.tick(now):
+                    self.mark(group)
+                if halt is not None:
+                    halt.pass_on(raft, now)
+            due = min(due, raft.deadline if halt is None else halt.deadline(raft))
+            hangs = hangs or raft.disk_hangs
+        self.due = self._stall.begin(self.groups.values(), now) if hangs and not self._stall.hangs else due
+
+    def step(self, message: Message, now: float) -> None:
+        group = self.groups.get(message.group)
+        if group is None or group.raft is None:
+            return
+        halt = group.halt
+        if (group.installing or (halt is not None and halt.takes_no_more(self.log))) and message.kind in _ENTRIES:
+            return
+        group.raft.step(message, now)
+        if not group.dirty:
+            group.dirty = True
+            self._dirty.append(group)
+
+    def propose(self, group: Group, header: bytes, payload: Buffer, token: Any) -> None:
+        """Queues a command for the next flush. Raises NotLeader, Corruption."""
+        raft = group.raft
+        if raft is None:
+            self.raft_of(group.id)
+            return
+        if raft.role is not Role.LEADER or group.halt is not None:
+            raise NotLeader(
+                "this replica is not the leader", leader=str(raft.leader or ""), where=f"group {group.id}",
+                todo="Ask the leader",
+            )  # fmt: skip
+        group.queue.append((header, payload, token))
+        self.queued_requests += 1
+        self.queued_bytes += len(header) + len(payload)
+        if not group.dirty:
+            group.dirty = True
+            self._dirty.append(group)
+
+    def read(self, group: int, token: Any, now: float) -> None:
+        """Raises NotFound, Corruption, NotLeader."""
+        raft, found = self.raft_of(group), self.groups[group]
+        if found.halt is not None:
+            raise NotLeader(found.halt.why, where=f"group {group}", todo="Ask another replica")
+        number = raft.read(now)
+        found.reads[number] = token
+        self.mark(found)
+
+    # --- peers -----------------------------------------------------------------------------------------------------
+
+    def peer_restarted(self, node: int, now: float) -> None:
+        """Its former process is gone for certain: no lease of it is left, and its members remember nothing."""
+        for group in self.groups.values():
+            raft = group.raft
+            if raft is None or node not in raft.log.membership.members:
+                continue
+            raft.wake(now)
+            if raft.leader == node:
+                raft.leader_lost(now, dead=True)
+            self.mark(group)
+
+    def peer_silent(self, node: int, heard: float, now: float) -> None:
+        """Its process was last heard at `heard`: sleeping groups that it leads watch for themselves again."""
+        for group in self.groups.values():
+            raft = group.raft
+            if raft is not None and raft.hibernating and raft.leader == node:
+                raft.wake(now, heard)
+                self.mark(group)
+
+    def peer_suspected(self, node: int, heard: float, now: float) -> None:
+        """Its connection broke; it was last heard at `heard`. Elections start earlier, but in no lease."""
+        for group in self.groups.values():
+            raft = group.raft
+            if raft is not None and raft.leader == node:
+                raft.wake(now, heard)
+                raft.leader_lost(now, dead=False)
+                self.mark(group)
+
+    # --- output ----------------------------------------------------------------------------------------------------
+
+    def flush(self, now: float, departure: Callable[[], None] | None = None) -> bool:
+        """Works until only disk and network can bring anything new; False when entries remain to be applied.
+
+        departure: called when messages and log records are ready to leave, before anything is applied: other members
+        wait for those, and only clients for what is applied."""
+        later: list[Group] = []
+        rounds = 0
+        while self._dirty:
+            rounds += 1
+            dirty, self._dirty = self._dirty, []
+            committed: list[tuple[Group, Raft, list[Entry]]] = []
+            for group in dirty:
+                group.dirty = False
+                self.touched.add(group.id)
+                raft = group.raft
+                if raft is None or self.groups.get(group.id) is not group:
+                    continue
+                try:
+                    if entries := self._collect(group, raft, now):
+                        committed.append((group, raft, entries))
+                except Corruption as error:
+                    self.condemn(group, error)
+                if raft.deadline < self.due:
+                    self.due = raft.deadline
+            if committed and departure is not None:
+                departure()
+            for group, raft, entries in committed:
+                if group.raft is raft and self.groups.get(group.id) is group:
+                    try:
+                        self._apply(group, entries, now)
+                    except Corruption as error:
+                        self.condemn(group, error)
+            # Only now: results are on their way, and the rest concerns nobody else.
+            for group, raft, entries in committed:
+                if self.groups.get(group.id) is not group:
+                    continue
+                try:
+                    group.machine.settle()
+                    if group.raft is not raft:
+                        continue
+                    raft.applied_to(entries[-1].index if group.halt is None else group.halt.index - 1)
+                except Corruption as error:
+                    self.condemn(group, error)
+                    continue
+                if rounds >= 2 and raft.log.applicable:
+                    later.append(group)  # other groups and the loop's other work get their turn
+                else:
+                    self.mark(group)
+        for group in later:
+            self.mark(group)
+        return not later
+
+    def _collect(self, group: Group, raft: Raft, now: float) -> list[Entry]:
+        """Sorts the core's output; returns what is to be applied before it is asked again."""
+        if group.queue:
+            self._feed(group, raft, now)
+        while (ready := raft.ready()) is not None:
+            for message in ready.messages:
+                peer = self.outgoing.get(message.dst)
+                if peer is None:
+                    self.outgoing[message.dst] = [message]
+                else:
+                    peer.append(message)
+            if ready.entries or ready.hard_state is not None:
+                self.log.save(group.log, ready.hard_state, ready.entries, (group, ready.number))
+            if ready.role is not None:
+                self._role(group, ready.role)
+            if ready.membership is not None:
+                group.membership = ready.membership
+                group.machine.on_membership(ready.membership)
+                self._waiter.members_changed(group)
+            for number in ready.reads:
+                self._waiter.done(group.reads.pop(number), None)
+            for number in ready.failed_reads:
+                self._waiter.failed(group.reads.pop(number), Aborted("the leader changed", where=f"group {group.id}"))
+            for need in ready.snapshots:
+                self._waiter.snapshot_needed(group, need.node)
+            if ready.committed:
+                return ready.committed
+        return []
+
+    def _feed(self, group: Group, raft: Raft, now: float) -> None:
+        queue, group.queue = group.queue, []
+        try:
+            index = raft.propose([(header, payload) for header, payload, _ in queue], now)
+        except NotLeader as error:
+            for header, payload, token in queue:
+                self._uncount(header, payload)
+                self._waiter.failed(
+                    token, NotLeader(error.what, leader=error.leader, where=error.where, todo="Ask the leader")
+                )
+            return
+        term = raft.term
+        for header, payload, token in queue:
+            self._uncount(header, payload)
+            group.pending.append((index, term, token))
+            index += 1
+
+    def _uncount(self, header: bytes, payload: Buffer) -> None:
+        self.queued_requests -= 1
+        self.queued_bytes -= len(header) + len(payload)
+
+    def _apply(self, group: Group, entries: list[Entry], now: float) -> None:
+        apply = group.machine.apply
+        pending = group.pending
+        for entry in entries:
+            result = None
+            try:
+                if entry.kind == COMMAND:
+                    result = apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
+                    group.applied_bytes += entry.size
+                else:
+                    check_known(entry.kind, entry.header)
+                    # Of no effect, but the machine's durable index has to pass it: else it would hold its segment for
+                    # ever.
+                    apply(entry.index, entry.term, b"", _NOTHING)
+            except NewerVersion as error:
+                self._halt(group, entry.index, error, now)
+                return
+            while pending and pending[0][0] <= entry.index:
+                index, term, token = pending.popleft()
+                if index == entry.index and term == entry.term:
+                    if isinstance(result, CurveError):
+                        self._waiter.failed(token, result)
+                    else:
+                        self._waiter.done(token, result)
+                else:
+                    self._waiter.failed(
+                        token, Aborted("another leader's entry took its place", where=f"group {group.id}")
+                    )
+        self.applied_entries += len(entries)
+
+    def _role(self, group: Group, change: RoleChange) -> None:
+        leads = change.term if change.role is Role.LEADER else 0
+        if group.leading and leads != group.leading:
+            self._abort(group, "leadership was lost: whether it took effect is unknown")
+        if leads != group.leading:
+            group.leading = leads
+            self.leaderships += leads > 0
+            group.machine.on_role(bool(leads), change.term)
+
+    def close(self, error: CurveError) -> None:
+        """Fails everything that waits; nothing may be proposed any more."""
+        for group in self.groups.values():
+            tokens = [token for _, _, token in group.pending]
+            tokens += [token for _, _, token in group.queue]
+            tokens += group.reads.values()
+            group.pending.clear()
+            group.queue.clear()
+            group.reads.clear()
+            for token in tokens:
+                self._waiter.failed(token, type(error)(error.what, where=error.where, todo=error.todo))
+
+    def _abort(self, group: Group, why: str) -> None:
+        where = f"group {group.id}"
+        pending, group.pending = group.pending, deque()
+        for _, _, token in pending:
+            self._waiter.failed(token, Aborted(why, where=where, todo="Repeat the request"))
+        queue, group.queue = group.queue, []
+        for header, payload, token in queue:
+            self._uncount(header, payload)
+            self._waiter.failed(token, NotLeader(why, where=where, todo="Ask the leader"))
+        reads, group.reads = group.reads, {}
+        if group.raft is not None and self.groups.get(group.id) is group:
+            group.reads = reads  # the core reports them itself
+            return
+        for token in reads.values():
+            self._waiter.failed(token, Aborted(why, where=where, todo="Repeat the request"))
+
+    def take_batch(self) -> Batch | None:
+        self._stall.writing = batch = self.log.take_batch()
+        return batch
+
+    def batch_done(self, batch: Batch) -> None:
+        """The batch is durable. Tokens are a Ready of a group, or a callback."""
+        self._stall.writing = None
+        self.log.finish(batch)
+        for token in batch.tokens:
+            if isinstance(token, tuple):
+                group, number = token
+                if group.raft is not None:
+                    group.raft.persisted(number)
+                    if group.halt is not None:
+                        group.raft.log.trim(group.raft.durable_commit)  # nothing else takes them out of memory
+                    if not group.dirty:
+                        group.dirty = True
+                        self._dirty.append(group)
+            else:
+                token()
+
+    # --- snapshots and checkpoints -----------------------------------------------------------------------------------
+
+    def begin_install(
+        self, group: Group, index: int, term: int, membership: Membership, done: Callable[[], None]
+    ) -> bool:
+        """First step; False when the snapshot brings nothing new. Appends wait until it is finished or cancelled."""
+        raft = group.raft
+        # A leader here is one of an earlier term, and about to learn so.
+        if raft is None or group.installing or raft.role is Role.LEADER or not raft.lacks(index, term):
+            return False
+        group.installing = raft.output.hold_apply = True
+        self.log.begin_restore(group.log, index, term, membership, done)
+        return True
+
+    def finish_install(
+        self, group: Group, index: int, term: int, membership: Membership, now: float, done: Callable[[], None]
+    ) -> None:
+        """The state machine holds the snapshot durably; `done` when the log does too."""
+
+        def durable() -> None:
+            group.installing = False
+            if group.raft is not None:
+                group.halt = None  # the snapshot holds what that entry did
+                group.raft.output.hold_apply = False
+                group.raft.restore(index, term, membership, now)
+                self.mark(group)
+            done()
+
+        self.log.restore(group.log, index, term, membership, durable)
+
+    def cancel_install(self, group: Group) -> None:
+        group.installing = False
+        if group.raft is not None:
+            group.raft.output.hold_apply = group.halt is not None
+            self.mark(group)
+
+    def checkpointed(self, group: Group, index: int) -> None:
+        group.log.released = max(group.log.released, index)
+
+    def collect(self) -> list[DiskFile]:
+        """Files of segments that nobody here needs any more, and that make room, to be recycled."""
+        files, bases = self.log.collect(self.log.kept)
+        for number, base in bases.items():
+            group = self.groups.get(number)
+            if group is not None and group.raft is not None:
+                group.raft.compact(base)
+        return files
+
+    # --- status ----------------------------------------------------------------------------------------------------
+
+    def status(self, group: Group) -> GroupStatus:
+        raft = group.raft
+        if raft is None:
+            return GroupStatus(
+                group.id, Role.LEARNER, group.log.term, 0, 0, 0, group.log.base_index + 1, group.log.last_index,
+                group.membership, corrupt=True,
+            )  # fmt: skip
+        match = {}
+        if raft.role is Role.LEADER:
+            match = {node: progress.match for node, progress in raft.leadership.replication.progress.items()}
+            match[self.node] = raft.log.persisted
+        log, change = raft.log, raft.leadership.change
+        return GroupStatus(
+            group.id, raft.role, raft.term, raft.leader, log.commit, log.applied, log.base + 1, log.last,
+            log.membership, match, change.state, change.error, False, raft.hibernating,
+            group.halt.why if group.halt is not None else "", group.halt.since if group.halt is not None else 0.0,
+        )  # fmt: skip

@@ -1,0 +1,500 @@
+"""One member of a raft group: no I/O, no clock, no threads.
+
+Inputs: tick, step, propose, read, change_members, transfer, resign, persisted, applied_to, compact, restore,
+leader_lost. After any of them, `ready()` yields what the host must do (raft_messages.Ready).
+
+`Raft` holds the member's role and decides what follows from what; to follow a message, begin at `step`. The rest
+belongs to its parts, of which each knows only those named before it:
+
+    log            entries, how far they are durable, committed and applied, the membership in force
+    out            term, vote, and what leaves
+    follower       what the leader is told, and the lease it is given
+    election       a candidacy, and votes for others
+    leadership     proposals, replication, reads and their lease, transfers, changes of members
+    output         what the host is told
+    hibernation    of idle groups: any message, proposal or read wakes a member, and so does a leader that falls silent
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+
+from curve_storage.consensus.api import Buffer, Membership, Role
+from curve_storage.consensus.config import RaftConfig
+from curve_storage.consensus.raft.clock import NEVER, RaftClock
+from curve_storage.consensus.raft.election import Election
+from curve_storage.consensus.raft.follower import Follower
+from curve_storage.consensus.raft.hibernation import Hibernation
+from curve_storage.consensus.raft.leader import Leadership
+from curve_storage.consensus.raft.log import RaftLog
+from curve_storage.consensus.raft.messages import (
+    APPEND,
+    APPEND_REPLY,
+    FROM_LEADER,
+    HEARTBEAT,
+    HEARTBEAT_REPLY,
+    HIBERNATE,
+    HIBERNATE_REPLY,
+    PREVOTE,
+    PREVOTE_REPLY,
+    RESIGN,
+    TIMEOUT_NOW,
+    VOTE,
+    VOTE_REPLY,
+    Message,
+    Ready,
+    Restored,
+    Storage,
+)
+from curve_storage.consensus.raft.outbox import Outbox
+from curve_storage.consensus.raft.output import Output
+from curve_storage.consensus.raft.progress import Progress
+from curve_storage.errors import NotLeader
+
+
+class Raft:
+    __slots__ = (
+        "clock", "config", "deadline", "disk_hangs", "election", "follower", "group", "hibernating", "hibernation",
+        "last_tick", "leader", "leadership", "log", "node", "out", "output", "role", "voter",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        node: int,
+        group: int,
+        config: RaftConfig,
+        rng: random.Random,
+        storage: Storage,
+        restored: Restored,
+        now: float,
+    ) -> None:
+        self.node = node
+        self.group = group
+        self.config = config
+        clock = self.clock = RaftClock(now)
+        log = self.log = RaftLog(restored, storage, f"group {group}")
+        out = self.out = Outbox(node, group, restored.term, restored.vote)
+        self.follower = Follower(config, clock, log, out)
+        self.election = Election(config, rng, clock, log, out)
+        self.leadership = Leadership(config, clock, log, out)
+        self.hibernation = Hibernation(clock, log, out, self.leadership.replication)
+        self.output = Output(config, log, out, self.leadership)
+
+        self.voter = self.election.may_stand()
+        self.role = Role.FOLLOWER if self.voter else Role.LEARNER
+        self.leader = 0
+        """Node id, 0 unknown."""
+        self.deadline = self.election.wait_first() if self.voter else NEVER
+        """When `tick` next has something to do."""
+        self.last_tick = now
+        self.hibernating = False
+        self.disk_hangs = False
+        """This member leads only where there are not enough others, and does not stand for election."""
+
+    # --- status ----------------------------------------------------------------------------------------------------
+
+    @property
+    def term(self) -> int:
+        return self.out.term
+
+    @property
+    def membership(self) -> Membership:
+        return self.log.membership
+
+    @property
+    def commit(self) -> int:
+        return self.log.commit
+
+    @property
+    def applied(self) -> int:
+        return self.log.applied
+
+    @property
+    def persisted_index(self) -> int:
+        return self.log.persisted
+
+    @property
+    def progress(self) -> dict[int, Progress]:
+        """What the leader knows of the others, by node; empty in all other roles."""
+        return self.leadership.replication.progress
+
+    @property
+    def durable_commit(self) -> int:
+        """Up to here this member holds durably what every later leader holds too."""
+        return min(self.log.commit, self.log.persisted)
+
+    def membership_at(self, index: int) -> Membership:
+        return self.log.membership_at(index)
+
+    def lacks(self, index: int, term: int) -> bool:
+        """Whether a snapshot of this index and term would bring anything."""
+        return index > self.log.commit and self.log.term(index) != term
+
+    # --- time ------------------------------------------------------------------------------------------------------
+
+    def tick(self, now: float) -> bool:
+        """Lets time pass; True when there may be output. Cheap when nothing is due."""
+        if now - self.last_tick > self.config.pause:
+            self._stood_still(now)
+        self.last_tick = now
+        if now < self.deadline:
+            return False
+        self.clock.advance(now)
+        if self.role is Role.LEADER:
+            self._beat()
+        elif not self.voter or self.disk_hangs or self.out.saving or self.follower.in_former_lease:
+            self._await_election()  # a vote, its own too, would have to wait for the disk, or for a former lease
+        else:
+            self.campaign()
+        return True
+
+    def _stood_still(self, now: float) -> None:
+        """The process was paused: others may have elected a leader meanwhile, and messages wait unread."""
+        self.clock.advance(now)
+        self.leadership.reads.no_lease_before(self.clock.stamp())
+        if self.role is not Role.LEADER and not self.hibernating:
+            self.deadline = self.election.postpone()
+
+    def _beat(self) -> None:
+        leadership = self.leadership
+        if not leadership.has_quorum:
+            self._follow(self.out.term, 0)
+            return
+        self.disk_hangs = self.disk_hangs or leadership.own_disk.loses()
+        if self.disk_hangs and leadership.dispensable:
+            self.resign(self.clock.now)
+            return
+        leadership.watch()
+        if not leadership.idle:
+            leadership.replication.send_heartbeats()
+        elif leadership.replication.progress:
+            self.hibernation.ask()
+        else:
+            self._sleep()
+            return
+        # On a common grid: the heartbeats of all groups of a process leave in the same turn.
+        interval = self.config.heartbeat
+        self.deadline = (self.clock.now // interval + 1) * interval
+
+    # --- messages ----------------------------------------------------------------------------------------------------
+
+    def step(self, message: Message, now: float) -> None:
+        """Takes one message of another member, received at `now` or earlier."""
+        clock = self.clock
+        if now > clock.now:
+            clock.now = now
+        kind = message.kind
+        if self.hibernating and kind != HIBERNATE and kind != HIBERNATE_REPLY:
+            self.wake(clock.now)
+        if message.term != self.out.term and not self._settle_term(message):
+            return
+        if kind == APPEND_REPLY:
+            if self.role is Role.LEADER:
+                self.leadership.on_append_reply(message)
+        elif kind in FROM_LEADER:
+            if self.role is not Role.LEADER:
+                self._on_leader(message)
+        elif kind == HEARTBEAT_REPLY:
+            if self.role is Role.LEADER:
+                self.leadership.on_heartbeat_reply(message)
+        elif kind == HIBERNATE_REPLY:
+            if self.role is Role.LEADER and not self.hibernating:
+                self._on_hibernate_reply(message)
+        elif kind == PREVOTE:
+            self.election.answer_prevote(message, self.in_lease())
+        elif kind == VOTE:
+            self._on_vote(message)
+        elif kind in (PREVOTE_REPLY, VOTE_REPLY):
+            self._on_vote_reply(message)
+        elif kind == TIMEOUT_NOW:
+            if self.leader == message.src and self.follower.may_succeed(message):
+                if self.disk_hangs:
+                    self.out.send(VOTE_REPLY, message.src, reject=True)  # the leader need not wait
+                else:
+                    self.campaign(forced=message.stamp)
+        elif kind == RESIGN and message.src == self.leader:
+            self.leader_lost(clock.now, dead=True)
+
+    def _settle_term(self, message: Message) -> bool:
+        """Handles a term that differs from ours; True when the message is still to be processed."""
+        kind = message.kind
+        if message.term > self.out.term:
+            if kind == PREVOTE or (kind == PREVOTE_REPLY and not message.reject):
+                return True
+            if kind == VOTE and self.in_lease() and not self.follower.transferred(message):
+                return False
+            self._follow(message.term, message.src if kind in FROM_LEADER else 0)
+            return True
+        if kind in FROM_LEADER:
+            # A deposed leader, or one that this member's term has outrun: it must learn the newer term.
+            self.out.reply(message, APPEND_REPLY, 0, self.log.last, True)
+        elif kind == PREVOTE:
+            self.election.answer_prevote(message, self.in_lease())
+        return False
+
+    def _on_leader(self, message: Message) -> None:
+        """The leader speaks."""
+        if self.leader != message.src or self.role is Role.PRE_CANDIDATE or self.role is Role.CANDIDATE:
+            self._follow(message.term, message.src)
+        self.follower.heard(message)
+        self.deadline = self.election.wait(self.voter)
+        if message.kind == APPEND:
+            membership = self.log.membership
+            self.follower.on_append(message)
+            if self.log.membership is not membership:
+                self._on_membership()
+        elif message.kind == HEARTBEAT:
+            self.follower.on_heartbeat(message)
+        elif self.hibernation.answer(message):
+            self._sleep()
+        else:
+            self.hibernating = False
+
+    def _on_hibernate_reply(self, message: Message) -> None:
+        progress = self.leadership.heard(message)
+        if progress is not None and self.hibernation.agreed(message, progress) and self.leadership.idle:
+            self._sleep()
+
+    def _on_vote(self, message: Message) -> None:
+        vote = self.out.vote
+        free = (
+            (vote == message.src or (vote == 0 and self.leader == 0))
+            and self.role is not Role.LEADER
+            and (not self.in_lease() or self.follower.transferred(message))
+        )
+        if self.election.answer_vote(message, free):
+            if self.role is Role.PRE_CANDIDATE:
+                self.role = Role.FOLLOWER
+            self._await_election()
+
+    def _on_vote_reply(self, message: Message) -> None:
+        election, src = self.election, message.src
+        pre = message.kind == PREVOTE_REPLY
+        if message.reject:
+            if self.role is Role.LEADER:
+                self.leadership.declined(src)
+            elif self.role is (Role.PRE_CANDIDATE if pre else Role.CANDIDATE) and election.declined(src):
+                self.role = Role.FOLLOWER
+        elif pre:
+            if self.role is Role.PRE_CANDIDATE and message.term == self.out.term + 1 and election.agreed(src):
+                self._ask_votes()
+        elif self.out.vote == self.node and self.role in (Role.CANDIDATE, Role.PRE_CANDIDATE) and election.count(src):
+            self._lead()
+
+    # --- roles -----------------------------------------------------------------------------------------------------
+
+    def campaign(self, *, forced: int = 0) -> None:
+        """Pre-vote first; a transferred leadership (`forced`: its stamp) goes straight to the vote."""
+        if not self.election.may_stand():
+            self._on_membership()  # its removal may have been committed meanwhile
+            return
+        self.hibernating = False
+        self.leader = 0
+        self.election.forced = forced
+        if forced:
+            self._ask_votes()
+            return
+        self.role = Role.PRE_CANDIDATE
+        self.deadline = self.election.ask(PREVOTE)
+        if self.election.agreed(self.node):
+            self._ask_votes()
+
+    def _ask_votes(self) -> None:
+        """The own vote counts, and the requests leave, only when it is durable."""
+        self.role = Role.CANDIDATE
+        self.out.set_term(self.out.term + 1, self.node)
+        self.follower.forget_leader()
+        self.deadline = self.election.ask(VOTE)
+
+    def _lead(self) -> None:
+        self.role = Role.LEADER
+        self.leader = self.node
+        self.leadership.begin()
+        self.deadline = self.clock.now
+
+    def _follow(self, term: int, leader: int) -> None:
+        """Becomes (or stays) a follower of `leader` (0 unknown) in `term`."""
+        if term > self.out.term or leader != self.leader:
+            if term > self.out.term:
+                self.out.set_term(term, 0)
+            self.leader = leader
+            self.follower.forget_leader()
+        if self.role is Role.LEADER:
+            self.leadership.end()
+            self.voter = self.election.may_stand()  # it may have removed itself
+        self.role = Role.FOLLOWER if self.voter else Role.LEARNER
+        self.hibernating = False
+        self._await_election()
+
+    def _await_election(self) -> None:
+        """As a follower, whenever the leader is heard."""
+        self.deadline = self.election.wait(self.voter)
+
+    def _on_membership(self) -> None:
+        """The membership in force was changed by others."""
+        self.voter = self.election.may_stand()
+        if self.role is Role.LEADER:
+            self.leadership.replication.sync_members()
+        elif self.role is Role.LEARNER or not self.voter:
+            self.role = Role.FOLLOWER if self.voter else Role.LEARNER
+            self._await_election()
+
+    def in_lease(self) -> bool:
+        """True while this member must not help to elect another leader."""
+        if self.hibernating:
+            return True
+        if self.role is Role.LEADER:
+            return self.leadership.replication.quorum_stamp() / 1e9 + self.config.lease > self.clock.now
+        return self.follower.in_lease
+
+    def disk_state(self, hangs: bool, now: float) -> None:
+        """Of the disk that this member shares with others of its process."""
+        self.disk_hangs = hangs
+        if hangs and self.role is Role.LEADER:
+            self.wake(now)
+
+    def leader_lost(self, now: float, *, dead: bool) -> None:
+        """The leader's process is `dead` for certain (it has restarted), or seems so (its port refuses connections):
+        campaign earlier. A suspicion never shortens the lease."""
+        self.clock.advance(now)
+        if self.role is Role.LEADER or not self.voter:
+            return
+        if dead:
+            self.follower.contact = -NEVER
+            self.leader = 0
+        self.hibernating = False
+        self.deadline = self.election.hasten(max(self.follower.contact + self.config.lease, now))
+
+    def resign(self, now: float) -> None:
+        """Stops leading at once and lets the others elect without waiting for the lease (shutdown, removal)."""
+        self.clock.advance(now)
+        if self.role is not Role.LEADER:
+            return
+        for node in self.leadership.replication.progress:
+            self.out.send(RESIGN, node)
+        self._follow(self.out.term, 0)
+        if self.voter:  # the others first: this member wants out
+            self.deadline = self.election.stand_back()
+
+    # --- clients -----------------------------------------------------------------------------------------------------
+
+    def _must_lead(self, now: float, what: str) -> Leadership:
+        self.clock.advance(now)
+        if self.role is not Role.LEADER:
+            raise NotLeader(f"only the leader {what}", leader=str(self.leader or ""), where=self.log.where)
+        return self.leadership
+
+    def propose(self, commands: Iterable[tuple[bytes, Buffer]], now: float) -> int:
+        """Appends the commands; returns the first one's index. Raises NotLeader."""
+        leadership = self._must_lead(now, "takes proposals")
+        if self.hibernating and not leadership.transfer.to:
+            self.wake(now)
+        return leadership.propose(commands)
+
+    def read(self, now: float) -> int:
+        """Registers a read; its number comes back in Ready.reads or Ready.failed_reads. Raises NotLeader."""
+        leadership = self._must_lead(now, "serves reads")
+        self.wake(now)
+        return leadership.read()
+
+    def lease_valid(self, now: float) -> bool:
+        """May a read be served at `now` from applied state?"""
+        pause = self.config.pause
+        if self.role is not Role.LEADER or self.hibernating or now - self.last_tick > pause:
+            return False
+        return self.leadership.may_read(now, self.last_tick + pause)
+
+    def change_members(self, voters: tuple[int, ...], now: float) -> None:
+        """Starts the change to exactly these voters. Raises NotLeader, FailedPrecondition, InvalidArgument."""
+        leadership = self._must_lead(now, "changes members")
+        if leadership.change.start(voters):
+            self.wake(now)
+            leadership.drive_change()
+
+    def transfer(self, to: int, now: float) -> None:
+        """Hands leadership to voter `to`; proposals and lease reads wait at its end. It is given up when `to` does not
+        answer for an election timeout. Raises NotLeader, FailedPrecondition."""
+        if self._must_lead(now, "can transfer leadership").hand_over(to):
+            self.wake(now)
+
+    # --- hibernation -------------------------------------------------------------------------------------------------
+
+    def _sleep(self) -> None:
+        self.hibernating = True
+        self.deadline = NEVER
+
+    def wake(self, now: float, contact: float | None = None) -> None:
+        """Ends hibernation. `contact`: when the leader's process was last heard, now when not given."""
+        self.clock.advance(now)
+        if not self.hibernating:
+            return
+        self.hibernating = False
+        self.last_tick = now
+        if self.role is Role.LEADER:
+            self.leadership.wake()
+            self.deadline = now
+        else:
+            self.follower.contact = now if contact is None else contact
+            self._await_election()
+            if contact is not None:
+                self.deadline = self.election.advance(now - contact)
+
+    # --- the host ----------------------------------------------------------------------------------------------------
+
+    def ready(self) -> Ready | None:
+        """Everything collected since the last call, or None."""
+        if self.role is Role.LEADER:
+            leadership = self.leadership
+            if leadership.commit_due and not leadership.commit():
+                leadership.say_goodbye()
+                self.resign(self.clock.now)
+            elif leadership.send_due:
+                leadership.replicate()
+        return self.output.collect(self.role, self.leader)
+
+    def persisted(self, number: int) -> None:
+        """Every Ready up to `number` is durable."""
+        if self.log.persist(number):
+            self.leadership.commit_due = True
+        saved = self.out.saving and self.out.persisted(number)
+        if saved and self.role is Role.CANDIDATE and self.election.count(self.node):
+            self._lead()
+        if self.follower.ack_due and self.leader:
+            self.follower.acknowledge(self.leader)
+
+    def applied_to(self, index: int) -> None:
+        """The host has applied everything up to `index`."""
+        log = self.log
+        if index <= log.applied:
+            return
+        log.applied = index
+        reads = self.leadership.reads
+        if reads.confirmed:
+            reads.serve_applied()
+        if log.trim_due:
+            keep = index if index < log.persisted else log.persisted
+            if self.role is Role.LEADER and log.bytes <= self.config.window_bytes:
+                keep = self.leadership.replication.trimmable(keep)
+            log.trim(keep)
+
+    def compact(self, index: int) -> None:
+        """The durable log has released entries up to `index` (applied ones only)."""
+        self.log.compact(index)
+
+    def restore(self, index: int, term: int, membership: Membership, now: float) -> None:
+        """The host has installed a snapshot of `index` durably, in the log as well as in the state machine."""
+        self.clock.advance(now)
+        self.log.reset(index, term, membership)
+        self.follower.forget_leader()
+        self._on_membership()
+
+    def snapshot_done(self, node: int, index: int, now: float) -> None:
+        """The host has streamed a snapshot to `node` (index > 0), or has given up (0): then it is probed again."""
+        self.clock.advance(now)
+        if self.role is Role.LEADER:
+            self.leadership.snapshot_done(node, index)
+
+    def snapshot_progress(self, node: int, now: float) -> None:
+        if progress := self.leadership.replication.progress.get(node):
+            progress.active = progress.advanced = now

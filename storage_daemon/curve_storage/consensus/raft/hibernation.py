@@ -1,0 +1,44 @@
+"""Hibernation: a leader whose members are all equal asks them to sleep; when all agree, nobody ticks or sends."""
+
+from __future__ import annotations
+
+from curve_storage.consensus.raft.clock import RaftClock
+from curve_storage.consensus.raft.log import RaftLog
+from curve_storage.consensus.raft.messages import HIBERNATE, HIBERNATE_REPLY, Message
+from curve_storage.consensus.raft.outbox import Outbox
+from curve_storage.consensus.raft.progress import Progress
+from curve_storage.consensus.raft.replication import Replication
+
+
+class Hibernation:
+    __slots__ = ("_round", "clock", "log", "out", "replication")
+
+    def __init__(self, clock: RaftClock, log: RaftLog, out: Outbox, replication: Replication) -> None:
+        self.clock = clock
+        self.log = log
+        self.out = out
+        self.replication = replication
+        self._round = 0
+        """Stamp of the last question: only answers to this one count."""
+
+    def ask(self) -> None:
+        log = self.log
+        self._round = self.clock.stamp()
+        for node in self.replication.progress:
+            self.out.send(HIBERNATE, node, log.last, log.last_term, log.last, self._round)
+
+    def agreed(self, message: Message, progress: Progress) -> bool:
+        """Takes a member's answer; True when all have agreed to the last question."""
+        if message.reject or message.index != self.log.last:
+            return False
+        progress.hibernated = message.stamp
+        return all(each.hibernated == self._round for each in self.replication.progress.values())
+
+    def answer(self, message: Message) -> bool:
+        """As a follower: agrees when this member has, durably, exactly what the leader has. All of it is committed."""
+        log = self.log
+        same = log.last == message.index and log.last_term == message.log_term and log.persisted == message.index
+        if same and message.index > log.commit:
+            log.commit = message.index
+        self.out.reply(message, HIBERNATE_REPLY, message.index if same else 0, log.last, not same)
+        return same

@@ -1,0 +1,257 @@
+"""One group's log as its core sees it: a window of entries in memory over the durable log, and how far it has come.
+
+applied ≤ commit; `persisted` may be on either side of `commit`: a member applies only what its own disk has, too.
+What is handed out for persistence carries a number, and `persist(number)` reports it durable. A truncation clamps the
+batches still on their way, so that a late report never vouches for entries that were replaced. A membership is in force
+from the moment its entry is appended, and goes back with it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from typing import Final
+
+from curve_storage.consensus.api import Membership
+from curve_storage.consensus.entry import CONFIG, Entry, unpack_membership
+from curve_storage.consensus.raft.messages import Restored, Storage
+from curve_storage.errors import Internal
+
+_TRIM: Final = 64
+_TRIM_BYTES: Final = 256 << 10
+
+
+class RaftLog:
+    """Indexes base_index + 1 … last. `runs` gives every entry's term without touching the disk."""
+
+    __slots__ = (
+        "_base_term", "_batches", "_last_term", "_starts", "_terms", "applied", "applying", "base", "bytes", "commit",
+        "configs", "entries", "last", "membership", "offset", "persisted", "storage", "unstable", "where",
+    )  # fmt: skip
+
+    def __init__(self, restored: Restored, storage: Storage, where: str) -> None:
+        """where: for errors. Raises Internal."""
+        self.storage = storage
+        self.where = where
+        self.base = restored.base_index
+        self._base_term = restored.base_term
+        self.last = restored.last_index
+        self._starts = [index for index, _ in restored.runs]
+        self._terms = [term for _, term in restored.runs]
+        self._last_term = self._terms[-1] if self._terms else self._base_term
+        self.offset = self.last + 1
+        """Index of entries[0]."""
+        self.entries: list[Entry] = []
+        self.bytes = 0
+
+        self.commit = max(restored.applied, restored.base_index)
+        self.applied = self.commit
+        self.applying = self.commit
+        """Up to here entries have been handed out for the state machine."""
+        self.persisted = self.last
+        self.unstable = self.last + 1
+        """Everything before this index has been handed out for persistence."""
+        self._batches: deque[list[int]] = deque()
+        """[number, last index] of what is on its way to the disk."""
+        if self.commit > self.last:
+            raise Internal(f"applied {self.commit} is beyond the log's end {self.last}", where=where)
+
+        self.configs: list[tuple[int, Membership]] = list(restored.configs) or [(0, Membership(voters=()))]
+        """(index, membership), ascending; the last one is in force."""
+        self.membership = self.configs[-1][1]
+
+    # --- entries ---------------------------------------------------------------------------------------------------
+
+    @property
+    def last_term(self) -> int:
+        return self._last_term
+
+    def term(self, index: int) -> int | None:
+        """Term of the entry, None when it is beyond either end; the base entry's term is known."""
+        if index > self.last or index < self.base:
+            return None
+        starts = self._starts
+        if not starts or index == self.base:
+            return self._base_term
+        if index >= starts[-1]:
+            return self._last_term
+        at = bisect_right(starts, index) - 1
+        return self._terms[at] if at >= 0 else self._base_term
+
+    def append(self, entry: Entry) -> None:
+        self.entries.append(entry)
+        self.bytes += entry.size
+        self.last = entry.index
+        term = entry.term
+        if term != self._last_term or not self._starts:
+            self._starts.append(entry.index)
+            self._terms.append(term)
+            self._last_term = term
+        if entry.kind == CONFIG:
+            self.membership = unpack_membership(entry.header)
+            self.configs.append((entry.index, self.membership))
+
+    def extend(self, entries: list[Entry]) -> None:
+        """Consecutive entries after the last one, no memberships among them."""
+        last = entries[-1]
+        if entries[0].term != self._last_term or last.term != self._last_term or not self._starts:
+            for entry in entries:
+                self.append(entry)
+            return
+        self.entries.extend(entries)
+        self.last = last.index
+        self.bytes += last.size if len(entries) == 1 else sum([entry.size for entry in entries])
+
+    def truncate(self, index: int) -> None:
+        """Removes `index` and everything after it. Raises Internal when that is committed."""
+        if index <= self.commit:
+            raise Internal(
+                f"the leader's log contradicts committed entry {index}",
+                where=self.where,
+                todo="Stop this process and rebuild the replica",
+            )
+        while self._starts and self._starts[-1] >= index:
+            self._starts.pop()
+            self._terms.pop()
+        self._last_term = self._terms[-1] if self._terms else self._base_term
+        self.last = index - 1
+        keep = max(index - self.offset, 0)
+        self.bytes -= sum(entry.size for entry in self.entries[keep:])
+        del self.entries[keep:]
+        self.offset = min(self.offset, index)
+        self.unstable = min(self.unstable, index)
+        self.persisted = min(self.persisted, index - 1)
+        for batch in self._batches:
+            batch[1] = min(batch[1], index - 1)
+        while len(self.configs) > 1 and self.configs[-1][0] >= index:
+            self.configs.pop()
+        self.membership = self.configs[-1][1]
+
+    def slice(self, low: int, high: int, max_bytes: int, max_count: int) -> list[Entry]:
+        """Entries low…high (inclusive), at least one when low ≤ high, cut at the limits."""
+        offset = self.offset
+        if low < offset:
+            return self.storage.read(low, min(high, offset - 1, low + max_count - 1), max_bytes)
+        start = low - offset
+        found = self.entries[start : min(high - offset + 1, start + max_count)]
+        if self.bytes <= max_bytes:
+            return found
+        total = 0
+        for count, entry in enumerate(found):
+            total += entry.size
+            if total > max_bytes and count:
+                del found[count:]
+                break
+        return found
+
+    @property
+    def trim_due(self) -> bool:
+        """Whether much that is applied is still in memory (in batches: moving a list costs)."""
+        return self.applied - self.offset + 1 >= _TRIM or self.bytes > _TRIM_BYTES
+
+    def trim(self, index: int) -> None:
+        """Entries up to `index` may leave memory."""
+        count = index - self.offset + 1
+        if count >= _TRIM or (count > 0 and self.bytes > _TRIM_BYTES):
+            gone = self.entries[:count]
+            del self.entries[:count]
+            self.offset += len(gone)
+            self.bytes -= sum([entry.size for entry in gone])
+
+    def compact(self, index: int) -> None:
+        """Entries up to `index` (applied ones only) have left the durable log; `index` becomes the base."""
+        index = min(index, self.applied)
+        if index <= self.base:
+            return
+        term = self.term(index)
+        assert term is not None
+        if index == self.last:
+            self._starts.clear()
+            self._terms.clear()
+        else:
+            at = bisect_right(self._starts, index + 1) - 1
+            del self._starts[:at]
+            del self._terms[:at]
+            self._starts[0] = index + 1
+        self.base = index
+        self._base_term = term
+        drop = index - self.offset + 1
+        if drop > 0:
+            self.bytes -= sum(entry.size for entry in self.entries[:drop])
+            del self.entries[:drop]
+            self.offset = index + 1
+        while len(self.configs) > 1 and self.configs[1][0] <= index:
+            del self.configs[0]
+
+    def reset(self, index: int, term: int, membership: Membership) -> None:
+        """A snapshot, durable in the log as well as in the state machine, replaced everything."""
+        self.base = self.last = index
+        self._base_term = self._last_term = term
+        self._starts.clear()
+        self._terms.clear()
+        self.entries.clear()
+        self.bytes = 0
+        self.offset = index + 1
+        self.commit = self.applied = self.applying = self.persisted = index
+        self.unstable = index + 1
+        self._batches.clear()
+        self.membership = membership
+        self.configs = [(index, membership)]
+
+    # --- memberships -----------------------------------------------------------------------------------------------
+
+    @property
+    def config_index(self) -> int:
+        """Index of the membership in force."""
+        return self.configs[-1][0]
+
+    def has_instead(self, index: int) -> int:
+        """Up to where a member that does not lack a snapshot of `index` durably has the leader's entries. Not only what
+        it knows to be committed: a leader whose log begins later would offer the snapshot again and again."""
+        return max(min(self.commit, self.persisted), index if self.persisted >= index else 0)
+
+    def membership_at(self, index: int) -> Membership:
+        """The membership that was in force when `index` was the last entry."""
+        found = self.configs[0][1]
+        for at, membership in self.configs:
+            if at > index:
+                break
+            found = membership
+        return found
+
+    # --- to the disk and to the state machine ------------------------------------------------------------------------
+
+    def take_unstable(self, number: int) -> list[Entry]:
+        """The entries to be persisted by the Ready of this number; none when it is only for the hard state."""
+        entries: list[Entry] = []
+        last = self.last
+        if self.unstable <= last:
+            entries = self.entries[self.unstable - self.offset :]
+            self.unstable = last + 1
+        self._batches.append([number, last])
+        return entries
+
+    def persist(self, number: int) -> bool:
+        """Every batch up to `number` is durable. True when `persisted` has advanced."""
+        batches = self._batches
+        upto = self.persisted
+        while batches and batches[0][0] <= number:
+            last = batches.popleft()[1]
+            if last > upto:
+                upto = last
+        if upto == self.persisted:
+            return False
+        self.persisted = upto
+        return True
+
+    @property
+    def applicable(self) -> bool:
+        """Whether entries wait to be handed out for the state machine."""
+        return self.commit > self.applying < self.persisted
+
+    def take_committed(self, max_bytes: int, max_count: int) -> list[Entry]:
+        """The next entries for the state machine; only when `applicable`."""
+        high = self.commit if self.commit < self.persisted else self.persisted
+        entries = self.slice(self.applying + 1, high, max_bytes, max_count)
+        self.applying = entries[-1].index
+        return entries

@@ -1,0 +1,74 @@
+"""What has changed in a member since its host last asked."""
+
+from __future__ import annotations
+
+from curve_storage.consensus.api import Membership, Role
+from curve_storage.consensus.config import RaftConfig
+from curve_storage.consensus.raft.leader import Leadership
+from curve_storage.consensus.raft.log import RaftLog
+from curve_storage.consensus.raft.messages import Ready, RoleChange
+from curve_storage.consensus.raft.outbox import Outbox
+
+
+class Output:
+    """Collects from all parts what is for the host."""
+
+    __slots__ = (
+        "_leader", "_membership", "_number", "_role", "_term", "config", "hold_apply", "log", "out", "paused",
+        "reads", "replication",
+    )  # fmt: skip
+
+    def __init__(self, config: RaftConfig, log: RaftLog, out: Outbox, leadership: Leadership) -> None:
+        self.config = config
+        self.log = log
+        self.out = out
+        self.reads = leadership.reads
+        self.replication = leadership.replication
+        self.hold_apply = False
+        """A snapshot is being installed: nothing is applied."""
+        self.paused = False
+        """The same, for a moment, at the state machine's wish."""
+        self._number = 0
+        self._role: Role | None = None
+        self._term = self._leader = 0
+        self._membership: Membership | None = None
+
+    def collect(self, role: Role, leader: int) -> Ready | None:
+        log, out, reads, replication = self.log, self.out, self.reads, self.replication
+        membership = log.membership
+        save = out.changed or log.unstable <= log.last
+        apply = log.commit > log.applying < log.persisted and not (self.hold_apply or self.paused)
+        same = role is self._role and out.term == self._term and leader == self._leader
+        if (
+            same
+            and not save
+            and not apply
+            and not out.messages
+            and not reads.done
+            and not reads.failed
+            and membership is self._membership
+            and not replication.snapshots
+        ):
+            return None
+        result = Ready()
+        if save:
+            self._number = result.number = self._number + 1
+            if out.changed:
+                result.hard_state = out.take_hard_state(self._number)
+            result.entries = log.take_unstable(self._number)
+        if out.messages:
+            result.messages, out.messages = out.messages, []
+        if apply:
+            result.committed = log.take_committed(self.config.max_apply_bytes, 1024)
+        if reads.done:
+            result.reads, reads.done = reads.done, []
+        if reads.failed:
+            result.failed_reads, reads.failed = reads.failed, []
+        if not same:
+            self._role, self._term, self._leader = role, out.term, leader
+            result.role = RoleChange(role, out.term, leader)
+        if membership is not self._membership:
+            self._membership = result.membership = membership
+        if replication.snapshots:
+            result.snapshots, replication.snapshots = replication.snapshots, []
+        return result

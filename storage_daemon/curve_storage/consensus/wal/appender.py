@@ -1,0 +1,172 @@
+"""The end of the shared log: records get their places there, segment after segment, and wait for the next batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from crc32c import crc32c
+
+from curve_storage.consensus.api import Buffer
+from curve_storage.consensus.config import LogConfig
+from curve_storage.consensus.entry import Entry
+from curve_storage.consensus.wal.disk import Disk, DiskFile
+from curve_storage.consensus.wal.group_index import GroupLog
+from curve_storage.consensus.wal.group_state import pack_state
+from curve_storage.consensus.wal.record import (
+    BATCH,
+    ENTRY,
+    HEADER_SIZE,
+    MAX_HEADER,
+    SEGMENT,
+    STATE,
+    pack_header,
+    record_length,
+)
+from curve_storage.consensus.wal.segment import PAGE, ZERO_PAGE, Segment, SegmentPool
+from curve_storage.errors import Internal, InvalidArgument
+
+_JOIN_BELOW: Final = 1024
+
+
+_PAD: Final = [bytes(n) for n in range(8)]
+
+
+class Copying:
+    """A group's entries on their way to the log's end, see `log_copies`. first: index of the first one; moves: as for
+    `GroupLog.move`; segment: sequence of the last one with copies; void: it cannot go on."""
+
+    __slots__ = ("first", "log", "moves", "segment", "void")
+
+    def __init__(self, log: GroupLog, first: int) -> None:
+        self.log = log
+        self.first = first
+        self.moves: list[tuple[int, int, int]] = []
+        self.segment = 0
+        self.void = False
+
+    @property
+    def next(self) -> int:
+        """Index of the entry to be copied next."""
+        return self.first + len(self.moves)
+
+
+class Batch:
+    """Writes in order, each synced before the next; `tokens` belong to whoever appended.
+
+    size: bytes; sequence: of the last segment written; lowered: (segment, group, its last index there), known when the
+    truncation is durable; dropped: groups whose earlier entries are void when this is durable; moved: groups whose
+    entries are then elsewhere, see `GroupLog.move`; copied: those whose copies then count."""
+
+    __slots__ = ("copied", "dropped", "lowered", "moved", "parts", "sequence", "size", "tokens")
+
+    def __init__(self) -> None:
+        self.parts: list[tuple[DiskFile, int, list[Buffer]]] = []
+        self.tokens: list[Any] = []
+        self.size = 0
+        self.sequence = 0
+        self.lowered: list[tuple[Segment, int, int]] = []
+        self.dropped: list[int] = []
+        self.moved: list[tuple[GroupLog, list[tuple[int, int, int]]]] = []
+        self.copied: list[Copying] = []
+
+    def write(self) -> None:
+        """Raises DiskFailed: then nothing of this batch may be trusted, and the process must end."""
+        for file, offset, buffers in self.parts:
+            file.write_synced(offset, buffers)
+
+
+class LogEnd:
+    def __init__(self, disk: Disk, config: LogConfig, salt: Callable[[], int]) -> None:
+        self._config = config
+        self._salt = salt
+        self.pool = SegmentPool(disk, config)
+        self.groups: dict[int, GroupLog] = {}
+        self.segments: list[Segment] = []
+        self._files: dict[int, DiskFile] = {}
+        self._batch = Batch()
+        self._buffers: list[Buffer] = []
+        self._current: Segment
+        self.appended_bytes = 0
+
+    def _put(self, log: GroupLog, kind: int, *, term: int = 0, index: int = 0, header: bytes = b"") -> bool:
+        if len(header) > MAX_HEADER:
+            raise InvalidArgument(f"a log record of {len(header)} bytes is too large", where=f"group {log.group}")
+        if not self._room(record_length(len(header), 0)):
+            return False
+        log.chain += 1
+        self._write(kind, chain=log.chain, group=log.group, term=term, index=index, header=header)
+        return True
+
+    def _write(
+        self, kind: int, *, chain: int = 0, group: int = 0, term: int = 0, index: int = 0, header: bytes = b""
+    ) -> None:
+        segment = self._current
+        length = record_length(len(header), 0)
+        head = pack_header(
+            kind, segment.sequence, segment.salt, chain=chain, group=group, term=term, index=index,
+            header_length=len(header), data_crc=crc32c(header),
+        )  # fmt: skip
+        self._buffers.append(head + header + _PAD[length - HEADER_SIZE - len(header)])
+        segment.tail += length
+        self.appended_bytes += length
+
+    def _room(self, length: int) -> bool:
+        """Makes room for a record, in a new segment if need be; False when no segment is ready."""
+        size = self._config.segment_size
+        if self._current.tail + length + HEADER_SIZE > size and not self._roll():
+            return False
+        if self._current.tail + length + HEADER_SIZE > size:
+            raise Internal(f"a record of {length} bytes does not fit a segment", where="log", todo="Raise segment_size")
+        if not self._buffers:
+            self._batch.parts.append((self._current.file, self._current.tail, self._buffers))
+            self._write(BATCH)
+        return True
+
+    def _roll(self) -> bool:
+        """Goes on in a new segment, which starts with the state of every group."""
+        file = self.pool.take()
+        if file is None:
+            return False
+        sequence, end = 1, 0
+        if self.segments:
+            sequence, end = self._current.sequence + 1, self._current.tail
+            self._close_part()
+        segment = self._current = Segment(sequence, self._salt(), file)
+        self.segments.append(segment)
+        self._files[sequence] = file
+        self._batch.parts.append((file, 0, self._buffers))
+        self._write(SEGMENT, term=len(self.groups), index=end)
+        for log in self.groups.values():
+            self._write(STATE, chain=log.chain, group=log.group, header=pack_state(log.state()))
+        return True
+
+    def _close_part(self) -> None:
+        if self._buffers:
+            pad = -self._current.tail % PAGE
+            if pad:
+                self._buffers.append(memoryview(ZERO_PAGE)[:pad])
+            self._buffers = []
+
+    def _write_entry(self, log: GroupLog, entry: Entry, length: int, kind: int = ENTRY) -> None:
+        header, payload = entry.header, entry.payload
+        segment = self._current
+        log.chain += 1
+        head = (
+            pack_header(
+                kind, segment.sequence, segment.salt, kind=entry.kind, chain=log.chain, group=log.group,
+                term=entry.term, index=entry.index, header_length=len(header), payload_length=len(payload),
+                data_crc=entry.crc,
+            )
+            + header
+        )  # fmt: skip
+        pad = _PAD[length - HEADER_SIZE - entry.size]
+        if len(payload) < _JOIN_BELOW:
+            self._buffers.append(head + bytes(payload) + pad)
+        else:
+            self._buffers.append(head)
+            self._buffers.append(payload)
+            if pad:
+                self._buffers.append(pad)
+        segment.tail += length
+        self.appended_bytes += length

@@ -1,0 +1,203 @@
+"""The metadata of a file system as a `CURVEFS` dump, of one moment while it is in use; and a new one made from that."""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import tempfile
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import (
+    AlreadyExists,
+    Corruption,
+    FailedPrecondition,
+    InvalidArgument,
+    NewerVersion,
+    NotFound,
+    Unavailable,
+)
+from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.client.data.object_io import together
+from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.metadata import consistency, dump_import, keys
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.metaserver.kv_store import Engine, shared_cache
+from curve_storage.fs.metaserver.state_machine import FORMAT
+from curve_storage.fs.protocol import dump_format
+from curve_storage.fs.protocol.model import BLOCK, NODE_BITS, ROOT
+from curve_storage.fs.protocol.requests import Export, GetUsage, Load
+from curve_storage.objectstore.api import MARK, ObjectStore
+from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.system.atomic_file import fsync_directory
+from curve_storage.units import KiB, MiB
+
+_PAGE: Final = 256 * KiB
+_COPIES: Final = 8
+"""Objects at a time."""
+
+
+async def exported(partitions: Partitions, filesystem: int) -> AsyncIterator[list[dump_format.Pair]]:
+    """Its keys as metaservers have them, in order. Raises Unavailable when the view is lost, CurveError."""
+    for first in partitions.firsts:
+        await partitions.ask(first, GetUsage())  # raises where there is no partition
+        prefix, view, after = keys.prefix(filesystem, first >> NODE_BITS), secrets.randbits(63), b""
+        while (reply := await partitions.ask(first, Export(view, after), expected=(errno.ESTALE, errno.EBUSY))).pairs:
+            yield [(prefix + key, value) for key, value in reply.pairs]
+            after = reply.pairs[-1][0]
+        if reply.errno:
+            why = "too many read it at once" if reply.errno == errno.EBUSY else "its leader has changed, or it was slow"
+            raise Unavailable(f"the metadata could not be read to their end: {why}", todo="Repeat it")
+        await partitions.ask(first, Export(view, None))
+
+
+@contextmanager
+def scratch() -> Iterator[Engine]:
+    """An empty one in the directory for temporary files: metadata may be larger than the memory."""
+    with tempfile.TemporaryDirectory(prefix="curvefs-") as folder:
+        engine = Engine(Path(folder), shared_cache(64 * MiB), create=True)
+        try:
+            yield engine
+        finally:
+            engine.close()
+
+
+async def save(cluster: Cluster, name: str, path: Path) -> int:
+    """The number of pairs. The file is durable, and whole or as it was. Raises CurveError, OSError."""
+    try:
+        return await _save(cluster, name, path)
+    except OSError as error:
+        if error.filename is not None and Path(error.filename).resolve().parent == path.parent.resolve():
+            raise OSError(error.errno, error.strerror, str(path)) from error  # not the name of a temporary file
+        raise
+
+
+async def _save(cluster: Cluster, name: str, path: Path) -> int:
+    with tempfile.TemporaryFile(dir=path.parent) as spool:
+        count = 1
+        spool.write(dump_format.encode([(keys.FORMAT, bytes((FORMAT,)))]))
+        async with lifecycle.administered(cluster, name) as (grant, partitions):
+            async for page in exported(partitions, grant.filesystem.id):
+                count += len(page)
+                spool.write(dump_format.encode(page))
+        spool.seek(0)
+        writer, (descriptor, fresh) = dump_format.Writer(), tempfile.mkstemp(dir=path.parent, prefix=".curvefs-")
+        try:
+            with open(descriptor, "wb") as file:
+                file.write(writer.begin(count))
+                while data := spool.read(MiB):
+                    file.write(writer.encoded(data))
+                file.write(writer.end())
+                file.flush()
+                os.fsync(descriptor)
+            os.rename(fresh, path)
+        except BaseException:
+            os.unlink(fresh)
+            raise
+    fsync_directory(path.parent)
+    return count
+
+
+def read(path: Path, engine: Engine) -> Partition:
+    """Into an empty engine; the one partition that it holds. Raises Corruption, NewerVersion, InvalidArgument,
+    OSError."""
+    reader, prefixes, where = dump_format.Reader(str(path)), set[bytes](), str(path)
+    with open(path, "rb") as file:
+        while data := file.read(MiB):
+            pairs = reader.feed(data)
+            engine.write(dict(pairs))
+            prefixes |= {key[:8] for key, _ in pairs if key[8:] == keys.STATE}
+    reader.finish()
+    if (form := engine.get(keys.FORMAT)) and form[0] > FORMAT:
+        raise NewerVersion(f"format {form[0]} of metadata is not known here", where=where, todo="Run a newer version")
+    try:
+        found = [Partition(engine, int.from_bytes(each[:4]), int.from_bytes(each[4:])) for each in prefixes]
+    except msgspec.DecodeError as error:
+        raise Corruption(f"the state of a partition is unreadable: {error}", where=where) from error
+    found = [each for each in found if not each.state.dropped]
+    if len(found) != 1 or found[0].number:
+        raise InvalidArgument(f"it holds {len(found)} partitions", where=where, todo="Use one of `curve fs dump`")
+    return found[0]
+
+
+async def restore(
+    cluster: Cluster,
+    name: str,
+    path: Path,
+    *,
+    source: ObjectStore | None,
+    store: str,
+    options: Mapping[str, str],
+    poolset: str = "",
+) -> list[str]:
+    """Makes a new file system, with copies of the objects in `source`. Returns the files that lack some, because these
+    were deleted since: reading there gives EIO. Raises AlreadyExists, Corruption, CurveError, OSError; what was begun
+    cannot be mounted, and has to be deleted."""
+    if name in [each.name for each in (await cluster.mds.filesystems.List(pb.ListRequest())).filesystems]:
+        raise AlreadyExists("it exists", where=name, todo="Choose another name. After a failed import, delete it")
+    with scratch() as engine:
+        partition, lacking = read(path, engine), set[int]()
+        if (problem := next(consistency.problems(partition), None)) is not None:
+            raise Corruption("it does not fit together; node {}: {}".format(*problem), where=str(path))
+        if next(_objects(partition), None) is not None:
+            await _check_source(source)
+
+        async def fill(target: ObjectStore, partitions: Partitions) -> None:
+            if source is not None:
+                objects = _objects(partition)
+                await together(_copy(objects, source, target, lacking) for _ in range(_COPIES))
+            attempt = secrets.randbits(63)
+            for page in _pages(partition):
+                if (await partitions.change(ROOT, Load(attempt, page), expected=(errno.EEXIST,))).errno:
+                    raise AlreadyExists("somebody else is making it", where=name, todo="Choose another name")
+
+        await lifecycle.create(cluster, name, store=store, options=options, poolset=poolset, fill=fill)
+        return sorted(os.fsdecode(each) for each in consistency.paths(partition, lacking).values())
+
+
+async def _check_source(source: ObjectStore | None) -> None:
+    if source is None:
+        raise InvalidArgument("its files have data in objects", todo="Say where: --objects-of or --objects")
+    try:
+        await source.get(MARK, 0, 1)
+    except NotFound:
+        raise FailedPrecondition(
+            "these are not the objects of a file system", where=source.where, todo="See `objects` of `curve fs show`"
+        ) from None
+
+
+def _objects(partition: Partition) -> Iterator[tuple[int, str]]:
+    for node, _, record in consistency.records(partition):
+        assert record.objects is not None
+        yield from ((node, name) for name in record.objects.names(node, record.length))
+
+
+async def _copy(
+    objects: Iterator[tuple[int, str]], source: ObjectStore, target: ObjectStore, lacking: set[int]
+) -> None:
+    for node, name in objects:
+        try:
+            data = await source.get(name, 0, BLOCK)
+        except NotFound:
+            lacking.add(node)
+        else:
+            await target.put(name, data)
+
+
+def _pages(partition: Partition) -> Iterator[list[dump_format.Pair]]:
+    page: list[dump_format.Pair] = []
+    size = 0
+    for kind in sorted(dump_import.KINDS, key=lambda kind: kind == keys.STATE):
+        for key, value in consistency.pairs(partition, kind):
+            if size >= _PAGE:
+                yield page
+                page, size = [], 0
+            page.append((key, value))
+            size += len(key) + len(value)
+    yield page

@@ -1,0 +1,84 @@
+"""Ending a mount from outside, for a node that is lost or compromised."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.errors import CurveError, Fenced, Unavailable
+from curve_storage.fs.admin.lifecycle import administered
+from curve_storage.fs.client.meta.access_grant import FileGrant
+from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.protocol.model import NODE_BITS, ROOT
+from curve_storage.fs.protocol.requests import Evict, Leave
+from curve_storage.objectstore.api import release_marker
+from curve_storage.objectstore.location import server_of
+from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.telemetry import logs
+
+_LAST_GENERATION: Final = 0xFFFF_FFFF
+_STORE_TIMEOUT: Final = 30.0
+_LOST_NODE_STORE_TIMEOUT: Final = 3.0
+"""Short, because the object server may have been on the lost node, and the node's pods wait for the eviction."""
+
+log = logs.get("files")
+
+
+async def release(cluster: Cluster, name: str, mount: int) -> None:
+    """Fence a mount at the metaservers and the object server, and remove it from the MDS.
+
+    Raises CurveError. If only the object server fails, the mount is removed all the same, so that it gets no new token.
+    """
+    async with administered(cluster, name) as (_, partitions):
+        for first in partitions.firsts:
+            await partitions.change(first, Evict(mount))
+    failure = await _fence_objects(cluster, name, mount, _STORE_TIMEOUT)
+    await cluster.mds.filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=mount))
+    if failure:
+        raise Unavailable(
+            f"the mount was released, but the object server could not be told: {failure}",
+            where=f"mount {mount:016x}",
+            todo="Its token reaches the objects until it expires (token_ttl). If the node is compromised, cut it off",
+        )
+
+
+async def _fence_objects(cluster: Cluster, name: str, mount: int, seconds: float) -> str:
+    """Make the object server, if there is one, refuse the mount. Return the reason for a failure, or ""."""
+    try:
+        async with asyncio.timeout(seconds), administered(cluster, name) as (grant, _):
+            if server_of(grant.filesystem.store) is not None:
+                await grant.store(cluster).put(release_marker(mount), b"released")
+    except CurveError as error:
+        return error.what
+    except TimeoutError:
+        return f"no answer within {seconds:.0f} s"
+    return ""
+
+
+async def evict(cluster: Cluster, name: str, mount: int, token: bytes, patience: float) -> None:
+    """Says in the mount's name, as its last data process, that it has ended: its locks and leases are free at once,
+    and no change of it is taken any more, nor its journal. token: the mount's, from FenceNode. patience: seconds. May
+    be repeated. Raises CurveError."""
+
+    async def ask() -> pb.Access:
+        access: pb.Access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name), timeout=patience)
+        access.token = token
+        return access
+
+    grant = FileGrant(await ask(), ask, _LAST_GENERATION)
+    for each in grant.filesystem.partitions:
+        partitions = Partitions(
+            cluster, grant, StallMonitor(cluster.clock, grant.where), session=mount, patience=patience
+        )
+        try:
+            with suppress(Fenced):  # it has ended before; that ends these `partitions`, too
+                await partitions.change(each.number << NODE_BITS | ROOT, Leave())
+        finally:
+            await partitions.close()
+    if server_of(grant.filesystem.store) is not None and (
+        failure := await _fence_objects(cluster, name, mount, _LOST_NODE_STORE_TIMEOUT)
+    ):
+        log.warning("the object server accepts an evicted mount until its token expires", mount=mount, reason=failure)

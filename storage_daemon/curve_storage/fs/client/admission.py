@@ -1,0 +1,151 @@
+"""Decide whether a write may be staged on the node, or must be committed before it is acknowledged.
+
+A staged write is acknowledged before the metaserver has seen it, so the mount first reserves quota for it (see
+`metadata.reservations`). Without a reservation the write is synchronous, and the program gets ENOSPC from write(2).
+Writes are also synchronous while a tree has MAX_STAGED_BYTES on the node's disk, and for a while after the object store
+was found to be full.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.open_file import OpenFile
+from curve_storage.fs.protocol.model import Inode
+from curve_storage.fs.protocol.requests import Reserve
+from curve_storage.units import KiB, MiB
+
+RENEW_INTERVAL: Final = 0.5
+"""Seconds between two calls of `Admission.renew`. A command that recalls a reservation waits about this long."""
+MAX_STAGED_BYTES: Final = 256 * MiB
+"""The limit for the staging files of one tree in one mount."""
+_VALID_SECONDS: Final = 2 * RENEW_INTERVAL
+_RECALL_COOLDOWN_SECONDS: Final = 1.0
+_FULL_COOLDOWN_SECONDS: Final = 10.0
+_FILE_OVERHEAD: Final = 256 * KiB
+"""Each file with staged writes counts this much more, which also limits the number of open staging files."""
+_WRITE_OVERHEAD: Final = 32
+
+
+class _Account:
+    """What one tree may still stage.
+
+    Attributes:
+        node: An inode of the tree's partition, by which requests are routed.
+        quota_bytes: The part of the reservation that no staged write needs yet.
+        disk_bytes: The bytes that may be staged before the staging files are measured again.
+        active: Whether a write has used the reservation since the last renewal.
+    """
+
+    def __init__(self, node: int) -> None:
+        self.node = node
+        self.quota_bytes = 0
+        self.disk_bytes = 0
+        self.active = False
+        self.valid_until = float("-inf")
+        self.paused_until = float("-inf")
+        self.requesting = asyncio.Lock()
+
+
+class Admission:
+    """The quota reservations and staging limits of one mount.
+
+    Args:
+        files: The mount's open files by inode number.
+        start_flush: Starts to flush a file in the background.
+    """
+
+    def __init__(
+        self, partitions: Partitions, files: dict[int, OpenFile], start_flush: Callable[[OpenFile], None]
+    ) -> None:
+        self._partitions = partitions
+        self._files = files
+        self._start_flush = start_flush
+        self._now = partitions.clock.monotonic
+        self._accounts: dict[int, _Account] = {}
+        self._synchronous_until = float("-inf")
+
+    async def admit(self, file: OpenFile, inode: Inode, offset: int, length: int) -> bool:
+        """Return whether the write may be staged. If so, the caller must stage it before it waits for anything else.
+
+        Raises CurveError if the mount has ended.
+        """
+        # The first write to an unlinked file charges all of it, which a reservation for the write would not cover.
+        if self._now() < self._synchronous_until or not (inode.links or inode.open_unlinked):
+            return False
+        account = self._accounts.get(inode.tree)
+        if account is None:
+            account = self._accounts[inode.tree] = _Account(inode.node)
+        if not self._take_disk_space(account, inode.tree, length + (0 if file.stages else _FILE_OVERHEAD)):
+            return False
+        if self._take_quota(account, file, offset, length):
+            return True
+        async with account.requesting:
+            if self._take_quota(account, file, offset, length):
+                return True
+            if self._now() < account.paused_until:
+                return False
+            await self._reserve(account, inode.tree, file.growth(offset, length) - file.growth())
+        return self._take_quota(account, file, offset, length)
+
+    def out_of_space(self) -> None:
+        """Make writes synchronous for a while, so that programs get ENOSPC from write(2)."""
+        self._synchronous_until = self._now() + _FULL_COOLDOWN_SECONDS
+
+    async def renew(self) -> None:
+        """Renew the reservations that are in use and release the others. Raises CurveError."""
+        for tree, account in list(self._accounts.items()):
+            async with account.requesting:
+                if account.valid_until > float("-inf"):
+                    active, account.active = account.active, False
+                    await self._reserve(account, tree, int(active))
+
+    def _take_disk_space(self, account: _Account, tree: int, size: int) -> bool:
+        size += _WRITE_OVERHEAD
+        if account.disk_bytes < size:
+            files = self._staged_in(tree)
+            used = _FILE_OVERHEAD * len(files) + sum([stage.size for file in files for stage in file.stages])
+            account.disk_bytes = MAX_STAGED_BYTES - used
+            if account.disk_bytes < size:
+                return False
+        account.disk_bytes -= size
+        return True
+
+    def _take_quota(self, account: _Account, file: OpenFile, offset: int, length: int) -> bool:
+        growth = file.growth(offset, length) - file.growth()
+        if growth <= 0:
+            return True
+        if growth > account.quota_bytes or self._now() >= account.valid_until:
+            return False
+        account.quota_bytes -= growth
+        account.active = True
+        return True
+
+    async def _reserve(self, account: _Account, tree: int, wanted: int) -> None:
+        account.quota_bytes = 0  # the metaserver may take back the unused part
+        for file in list(self._files.values()):
+            if file.stages and file.content.inode is None:  # inherited from the previous data process
+                with suppress(OSError):
+                    await file.content.known()
+        staged, asked_at = sum([file.growth() for file in self._staged_in(tree)]), self._now()
+        account.valid_until = asked_at  # if the request is cancelled, `renew` releases what it may have reserved
+        reply = await self._partitions.change(account.node, Reserve(tree, staged, wanted))
+        account.quota_bytes = max(0, reply.number - staged)
+        account.valid_until = asked_at + _VALID_SECONDS if reply.number and (staged or wanted) else float("-inf")
+        if reply.more:
+            account.paused_until = self._now() + _RECALL_COOLDOWN_SECONDS
+            for file in self._staged_in(tree):
+                if not file.flushing.locked():
+                    self._start_flush(file)
+
+    def _staged_in(self, tree: int) -> list[OpenFile]:
+        found = []
+        for file in self._files.values():
+            inode = file.content.inode
+            if file.stages and inode is not None and inode.tree == tree:
+                found.append(file)
+        return found

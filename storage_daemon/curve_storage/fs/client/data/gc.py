@@ -1,0 +1,43 @@
+"""Delete the objects that no file refers to any longer."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from curve_storage.aio import eager
+from curve_storage.errors import CurveError
+from curve_storage.fs.client.data.object_io import names_of, together
+from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.protocol.requests import Garbage, Sweep
+from curve_storage.objectstore.api import MARK, ObjectStore
+
+MAX_CONCURRENT_DELETIONS: Final = 8
+
+
+async def delete_batch(
+    store: ObjectStore, partitions: Partitions, first: int, batch: list[Garbage]
+) -> CurveError | None:
+    """Delete the objects of a batch, and report the result to the partition whose first inode is `first`.
+
+    Records whose objects the store refuses to delete are postponed, so that they do not block the others. Returns
+    the error of one such record, or None. Raises CurveError if the store or the metaservers are unavailable.
+    """
+    failures: dict[bytes, CurveError] = {}
+    remaining = iter(batch)
+
+    async def delete_separately() -> None:
+        for entry in remaining:
+            try:
+                await store.delete(names_of([(entry.node, entry.record)]))
+            except CurveError as error:
+                failures[entry.key] = error
+
+    if names := names_of((entry.node, entry.record) for entry in batch):
+        await eager.in_a_task()
+        try:
+            await store.delete(names)
+        except CurveError:
+            await store.get(MARK, 0, 1)  # During an outage this raises, and nothing is postponed.
+            await together(delete_separately() for _ in range(MAX_CONCURRENT_DELETIONS))
+    await partitions.change(first, Sweep([entry.key for entry in batch if entry.key not in failures], list(failures)))
+    return next(iter(failures.values()), None)

@@ -1,0 +1,158 @@
+"""What metaservers and store have of one file: its records, chunk by chunk, and the bytes that they give."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import OrderedDict
+from typing import Final
+
+from curve_storage.errors import Corruption, NotFound
+from curve_storage.fs.client.data.extents import Extents
+from curve_storage.fs.client.data.object_io import RecordObjects, together
+from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.protocol.model import BLOCK, CHUNK, LARGEST, Inode, Record
+from curve_storage.fs.protocol.requests import GetInode, GetRecords, NextChunk
+
+_CHUNKS: Final = 256
+"""So many are remembered of one file."""
+_AT_ONCE: Final = 16
+"""Records that one read fetches at a time."""
+_AHEAD: Final = 4 * BLOCK
+"""The most that is fetched beyond a read. Up to there it is four times what has been read in a row."""
+
+
+class _Chunk:
+    """Its records up to the order `after`; all of them at `version`, unless the file's `cuts` have grown since."""
+
+    def __init__(self) -> None:
+        self.extents: Extents[Record] = Extents()
+        self.after = 0
+        self.cuts = self.version = -1
+        self.loading = asyncio.Lock()
+
+
+class Content:
+    """inode: the newest that is known; no read gives anything older."""
+
+    def __init__(self, node: int, partitions: Partitions, objects: RecordObjects) -> None:
+        self.node = node
+        self.inode: Inode | None = None
+        self._partitions = partitions
+        self._objects = objects
+        self._chunks: OrderedDict[int, _Chunk] = OrderedDict()
+        self._next = self._in_a_row = 0
+
+    def learn(self, inode: Inode | None) -> Inode:
+        """The newer of the two."""
+        if inode is not None and (self.inode is None or inode.change > self.inode.change):
+            self.inode = inode
+        assert self.inode is not None
+        return self.inode
+
+    async def refresh(self) -> Inode:
+        return self.learn((await self._partitions.ask(self.node, GetInode(self.node))).inode)
+
+    async def known(self) -> Inode:
+        return self.inode or await self.refresh()
+
+    async def read(self, offset: int, size: int) -> bytearray:
+        """Fewer at the end of the file. Raises Corruption when an object is damaged or missing."""
+        goes_on = abs(offset - self._next) <= size  # the kernel's requests may overtake one another
+        self._next, self._in_a_row = offset + size, self._in_a_row + size if goes_on else size
+        ahead = min(_AHEAD, 4 * self._in_a_row) if self._in_a_row > size else 0
+        while True:
+            before = await self.known()
+            try:
+                return await self._read(offset, min(offset + size, before.size), ahead)
+            except NotFound as error:  # replaced long ago, perhaps, and deleted since
+                missing = error
+            if (await self.refresh()).version == before.version:
+                raise Corruption(
+                    "an object of a file is missing", where=missing.where, todo="Restore it in the store"
+                ) from missing
+
+    async def _read(self, start: int, end: int, ahead: int) -> bytearray:
+        if start >= end:
+            return bytearray()
+        parts = []
+        for number in range(start // CHUNK, (end - 1) // CHUNK + 1):
+            parts += [part for part in (await self._chunk(number)).within(start, end) if not part[2].is_hole]
+        data = bytearray(max(0, min(end, self.learn(None).size) - start))  # it may have been cut meanwhile
+
+        async def fetch(low: int, high: int, record: Record) -> None:
+            if low < (high := min(high, start + len(data))):
+                data[low - start : high - start] = await self._objects.read(self.node, record, low, high)
+
+        if ahead:
+            for number in range(start // CHUNK, (end + ahead - 1) // CHUNK + 1):
+                if number * CHUNK < self.learn(None).size:
+                    for low, high, record in (await self._chunk(number)).within(start, end + ahead)[:_AT_ONCE]:
+                        self._objects.fetch_ahead(self.node, record, low, high, needed=low < end)
+
+        if len(parts) == 1:
+            await fetch(*parts.pop())
+        for first in range(0, len(parts), _AT_ONCE):
+            await together(fetch(*part) for part in parts[first : first + _AT_ONCE])
+        return data
+
+    async def _chunk(self, number: int) -> Extents[Record]:
+        wanted = self.learn(None).version
+        chunk = self._chunks[number] = self._chunks.get(number) or _Chunk()
+        self._chunks.move_to_end(number)
+        if len(self._chunks) > _CHUNKS:
+            self._chunks.popitem(last=False)
+        async with chunk.loading:
+            while chunk.version < wanted:
+                reply = await self._partitions.ask(self.node, GetRecords(self.node, number, chunk.after))
+                assert reply.inode is not None
+                self.learn(reply.inode)
+                stale, chunk.cuts = chunk.after and chunk.cuts != reply.inode.cuts, reply.inode.cuts
+                chunk.version = -1
+                if stale:
+                    chunk.extents, chunk.after = Extents(), 0
+                    continue
+                for order, record in reply.records:
+                    chunk.extents.cover(record.offset, record.end, record)
+                    chunk.after = order
+                if not reply.more:
+                    chunk.version = reply.inode.version
+            return chunk.extents
+
+    async def written_after(self, order: int) -> list[tuple[int, int]]:
+        """(start, end) of the records that are newer than this one."""
+        found: list[tuple[int, int]] = []
+        number = 0
+        while True:
+            reply = await self._partitions.ask(self.node, NextChunk(self.node, number), expected=(errno.ENXIO,))
+            if reply.errno:
+                return found
+            number, after, more = reply.number, order, True
+            while more:
+                reply = await self._partitions.ask(self.node, GetRecords(self.node, number, after))
+                self.learn(reply.inode)
+                found += [(record.offset, record.end) for _, record in reply.records]
+                after, more = reply.records[-1][0] if reply.records else after, reply.more
+            number += 1
+
+    async def next_data(self, offset: int) -> int:
+        """The first offset from this one on that is in no hole; LARGEST when there is none."""
+        while True:
+            number = offset // CHUNK
+            for start, _, record in (await self._chunk(number)).within(offset, LARGEST):
+                if not record.is_hole:
+                    return start
+            reply = await self._partitions.ask(self.node, NextChunk(self.node, number + 1), expected=(errno.ENXIO,))
+            if reply.errno:
+                return LARGEST
+            offset = reply.number * CHUNK
+
+    async def next_hole(self, offset: int) -> int:
+        while True:
+            number = offset // CHUNK
+            for start, end, record in (await self._chunk(number)).within(offset, LARGEST):
+                if start > offset or record.is_hole:
+                    break
+                offset = end
+            if offset < (number + 1) * CHUNK:
+                return offset

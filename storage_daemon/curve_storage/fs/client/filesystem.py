@@ -1,0 +1,520 @@
+"""One mount of a file system, as one data process serves it.
+
+Names and attributes are asked of `partitions` each time; only the kernel keeps them, for a second. Contents are close-
+to-open: close returns when `partitions` has the records and they or the store the data, and open looks whether the
+kernel's pages are still of the present version. Methods raise OSError for what a program is to see, CurveError for the
+rest.
+
+When acknowledged writes are dropped, every handle that is open gets the error from its next write, and from fsync and
+close. The inode keeps the error too, here and at the metaserver, until an fsync has reported it. An error that close
+returns does not count, because nobody receives it when a process exits. A repeated fsync through one of those handles
+fails again until the handle has written something, so that a retry is not mistaken for success.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, Protocol, TypeVar
+
+from curve_storage.aio import eager
+from curve_storage.clock import Clock
+from curve_storage.errors import CurveError, NoSpace
+from curve_storage.fs.client.admission import Admission
+from curve_storage.fs.client.cache.disk_cache import Cache
+from curve_storage.fs.client.data import staging
+from curve_storage.fs.client.data.object_io import RecordObjects
+from curve_storage.fs.client.handles import Handles
+from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.open_file import OpenFile, errno_of
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import LARGEST, Inode
+from curve_storage.telemetry import logs
+
+T = TypeVar("T")
+_REMEMBERED: Final = 16384
+"""Files of which something is known after they were closed."""
+_IN_STEP: Final = os.O_DSYNC | os.O_DIRECT
+_UNCACHED: Final = 1 << 62
+"""Set in a handle that bypasses the page cache. It keeps doing so if fcntl(2) changes the flags of the open file."""
+_CAPABILITY: Final = b"security.capability"
+_NO_XATTR: Final = (errno.ENODATA,)
+_NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
+
+_log = logs.get("files")
+
+
+class Kernel(Protocol):
+    """See `fuse.session.Session`."""
+
+    def invalidate_attributes(self, inode: int) -> None: ...
+
+    def invalidate_pages(self, inode: int) -> None: ...
+
+    def expire_names(self, names: list[tuple[int, bytes]]) -> None: ...
+
+
+def may_write(handle: int) -> bool:
+    return bool(handle & 1)
+
+
+def bypasses_cache(flags: int) -> bool:
+    """Return whether a file that is opened with these flags gets FOPEN_DIRECT_IO."""
+    return bool(flags & (os.O_APPEND | os.O_DIRECT))
+
+
+class Use:
+    """While it lasts, the file stays in `Filesystem.files`."""
+
+    def __init__(self, filesystem: Filesystem, file: OpenFile) -> None:
+        self._filesystem = filesystem
+        self._file = file
+
+    def __enter__(self) -> OpenFile:
+        self._file.users += 1
+        return self._file
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        file = self._file
+        file.users -= 1
+        if not (file.users or file.stages or file.node in self._filesystem.handles.of):
+            del self._filesystem.files[file.node]
+            self._filesystem.objects.cancel_read_ahead(file.node)
+
+
+class Filesystem:
+    """folder: this mount's own, with what its processes before have left. kernel: set before the first request."""
+
+    kernel: Kernel
+
+    def __init__(
+        self, partitions: Partitions, objects: RecordObjects, folder: Path, clock: Clock, cache: Cache | None = None
+    ) -> None:
+        self.cache = cache
+        self.partitions = partitions
+        self.objects = objects
+        self.clock = clock
+        self.handles = Handles(folder / "handles")
+        self.files: dict[int, OpenFile] = {}
+        self.open_unlinked: set[int] = set()
+        """Unlinked files that count towards a quota until this mount reports that it has closed them."""
+        self.admission = Admission(partitions, self.files, self.flush_beside)
+        self._staged = folder / "staged"
+        self._staged.mkdir(mode=0o700, exist_ok=True)
+        self._written: OrderedDict[int, Inode] = OrderedDict()
+        """An answer that was on its way while a file was closed would take its size back."""
+        self._cached: OrderedDict[int, int] = OrderedDict()
+        """By node the version that the kernel's pages are of."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._dropping = ThreadPoolExecutor(thread_name_prefix="pages")
+        """Not the loop's threads: these wait for reads, which need those for a store that is a directory."""
+        for node, stages in staging.left_in(self._staged).items():
+            self._file(node).stages = stages
+        self._inherited = [stage for file in self.files.values() for stage in file.stages]
+
+    @property
+    def settled(self) -> bool:
+        """No stage is left that a process before this one may have had committed."""
+        while self._inherited and self._inherited[-1].answered:
+            self._inherited.pop()
+        return not self._inherited
+
+    def now(self) -> int:
+        return int(self.clock.wall() * 1e9)
+
+    # ---- names and attributes
+
+    def view(self, inode: Inode | None) -> Inode:
+        """As programs here are to see it."""
+        assert inode is not None
+        if inode.open_unlinked:
+            self.open_unlinked.add(inode.node)
+        if (written := self._written.get(inode.node)) is not None and written.change > inode.change:
+            inode = written
+        file = self.files.get(inode.node)
+        return inode if file is None else file.view(inode)
+
+    async def ask(self, node: int, query: r.Query) -> Inode:
+        return self.view((await self.partitions.ask(node, query)).inode)
+
+    async def change(self, node: int, command: r.Command, unique: int) -> Inode:
+        return self.view((await self.partitions.change(node, command, unique)).inode)
+
+    async def alter(self, unique: int, command: r.SetAttributes | r.Allocate) -> Inode:
+        with self.using(command.node) as file:
+            inode = await file.alter(unique, command)
+        if isinstance(command, r.SetAttributes) and command.size is not None:
+            file.kernel_size = inode.size
+            self._clear_reported(inode.node)
+            if not command.size:  # the dropped writes would be gone now anyway
+                self.handles.set_inode_error(inode.node, 0)
+        return inode
+
+    def refuse_replaced(self, inode: Inode) -> None:
+        """ESTALE for a file that the kernel has reached by a name that it has lost: it looks that up anew."""
+        if not inode.links and inode.is_file and inode.node not in self.handles.of:
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+
+    async def xattr(self, node: int, name: bytes | None) -> bytes | None:
+        """None: it has no such attribute. name None: all names."""
+        file = self.files.get(node)
+        if name == _CAPABILITY and file and file.content.inode and not file.content.inode.xattr_names:
+            return None  # the kernel asks before every write
+        reply = await self.partitions.ask(node, r.GetXattr(node, name), expected=_NO_XATTR)
+        return None if reply.errno else reply.data
+
+    # ---- open files
+
+    async def open(
+        self, unique: int, node: int, flags: int, believed: int | None = None,
+        *, check: Callable[[Inode], Awaitable[None]] | None = None,
+    ) -> tuple[int, bool]:  # fmt: skip
+        """The handle, and whether the kernel may keep its pages. believed: the size that the kernel knows.
+
+        `check` is called with the current inode, and can refuse the open by raising OSError.
+        """
+        inode = await self.ask(node, r.GetInode(node))
+        if check is not None:
+            await check(inode)
+        self.refuse_replaced(inode)
+        if believed is not None and believed < inode.size:
+            self.kernel.invalidate_attributes(node)
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        keep = self._cached.get(node) == inode.version
+        if not keep:
+            self._cached.pop(node, None)
+            self.kernel.invalidate_attributes(node)
+        return self.opened(unique, inode, flags), keep
+
+    def opened(self, unique: int, inode: Inode, flags: int) -> int:
+        """The handle: the same when the request is repeated."""
+        handle = unique << 1 | (flags & os.O_ACCMODE != os.O_RDONLY) | (_UNCACHED if bypasses_cache(flags) else 0)
+        self.handles.opened(inode.node, handle)
+        file = self._file(inode.node)
+        if not file.stages:  # else it is a view
+            file.content.learn(inode)
+        file.kernel_has[handle] = inode.version
+        if len(self.handles.of[inode.node]) == 1:
+            file.kernel_size = inode.size
+        return handle
+
+    async def read(self, node: int, offset: int, size: int, flags: int) -> bytes | bytearray:
+        with self.using(node) as file:
+            if flags & (os.O_DIRECT | os.O_APPEND):  # past the page cache: the kernel never asks for attributes
+                await file.content.refresh()
+            return await file.read(offset, size)
+
+    async def write(self, unique: int, node: int, offset: int, data: memoryview, flags: int, handle: int = 0) -> None:
+        """Stage a write, or commit it if its flags or `Admission` require that.
+
+        `handle` is 0 for the writeback of a mapping, which does not fail because of earlier writes.
+        """
+        self.handles.clear_reported(node, handle)
+        with self.using(node) as file:
+            if flags & (os.O_APPEND | _IN_STEP):
+                await self._flush_or_say(file)
+            else:
+                if file.fullness >= 2:
+                    await file.flush()
+                await file.room()
+                if await self.admission.admit(file, await file.content.known(), offset, len(data)):
+                    self._fail_write_once(handle)
+                    await self._stage(file, offset, data)
+                    if (full := file.seal()) is not None:
+                        self.flush_beside(file, full)
+                    return
+            if flags & os.O_DSYNC and handle in self.handles.errors:
+                await self.sync(node, handle)  # such a program calls no fsync that could report the error
+            self._fail_write_once(handle)
+            if flags & os.O_APPEND:
+                await file.append(unique, bytes(data), self.now())
+            else:
+                try:
+                    await file.write_through(unique, offset, data, self.now())
+                except NoSpace:
+                    self.admission.out_of_space()
+                    raise
+            if flags & _IN_STEP:
+                await self._check_journal(node, synced=True)
+                self._fail_write_once(handle)
+
+    async def write_back(self, unique: int, node: int, offset: int, data: memoryview, flags: int) -> None:
+        """Write dirty pages of a mapping. No program receives the result, so a failure is recorded for fsync."""
+        self._clear_reported(node)
+        try:
+            await self.write(unique, node, offset, data, flags)
+            return
+        except (OSError, CurveError) as error:
+            failure = error
+        if self.partitions.calls.dead is None:
+            self.handles.record_error(node, errno_of(failure))
+            with self.using(node) as file:
+                await file.set_write_error(errno_of(failure))
+        raise failure
+
+    async def _stage(self, file: OpenFile, offset: int, data: memoryview) -> None:
+        if self.partitions.calls.dead is not None:
+            raise self.partitions.calls.dead
+        if not file.stages:
+            file.since = self.clock.monotonic()
+        try:
+            file.write(offset, data, self.now())
+            return
+        except OSError as error:
+            if error.errno not in _NO_SPACE:
+                raise
+        if self.cache is not None:
+            await self.cache.clear()
+        await self.flush_all()
+        file.write(offset, data, self.now())
+
+    async def drop_privileges(self, node: int) -> None:
+        """Before a write by somebody who may not keep them: setuid, and setgid of a program."""
+        with self.using(node) as file:
+            inode = await file.content.known()
+            if inode.mode_without_setid != inode.mode:
+                await file.alter(0, r.SetAttributes(node, self.now(), drop_setid=True))
+                self.kernel.invalidate_attributes(node)
+
+    async def drop_capabilities(self, node: int) -> None:
+        """Before anybody changes the content. The kernel does that only before writes through its page cache, and does
+        not look again for those that another mount has given."""
+        with self.using(node) as file:
+            inode = await file.content.known()
+            if inode.xattr_names and file.incapable_at != inode.change:
+                if await self.xattr(node, _CAPABILITY) is not None:
+                    command = r.SetXattr(node, _CAPABILITY, None, self.now())
+                    await self.partitions.change(node, command, expected=_NO_XATTR)
+                file.incapable_at = inode.change
+
+    async def flush(self, node: int) -> None:
+        if node in self.files:
+            with self.using(node) as file:
+                await file.flush()
+
+    async def close(self, node: int, handle: int) -> None:
+        """close(2) of one descriptor of a handle that may write."""
+        await self.flush(node)
+        await self._check_journal(node, synced=False)
+        if (number := self.handles.errors.get(handle)) and handle not in self.handles.reported:
+            raise OSError(number, os.strerror(number))
+
+    async def sync(self, node: int, handle: int = 0) -> None:
+        """fsync(2); without a handle, of a directory. Raises ENOSPC or EIO if writes to the file were dropped."""
+        with self.using(node) as file:
+            commits = bool(file.stages)
+            await self._flush_or_say(file)
+            if not commits:  # otherwise the reply to the commit has brought the current `write_error`
+                with suppress(OSError):  # the file was deleted
+                    await file.content.refresh()
+            if self.partitions.calls.dead is not None:
+                raise self.partitions.calls.dead
+            await self._check_journal(node, synced=True)
+            stored = 0 if file.content.inode is None else file.content.inode.write_error
+            number = self.handles.errors.get(handle) or self.handles.inode_errors.get(node) or stored
+            if not number:
+                return
+            self.handles.mark_reported(node, handle)
+            if stored:
+                self.handles.set_inode_error(node, number)
+                await file.set_write_error(0)
+
+        def answered(cancelled: bool) -> None:
+            unreported = self.handles.errors.get(handle) and handle not in self.handles.reported  # it failed again
+            if self.partitions.calls.dead is None and not (cancelled or unreported):
+                self.handles.set_inode_error(node, 0)
+
+        eager.when_over(answered)  # until then the kernel may repeat the request to a successor
+        raise OSError(number, os.strerror(number))
+
+    async def _check_journal(self, node: int, *, synced: bool) -> None:
+        """Record EIO if journaled changes of the file were refused. synced: first wait until they are durable."""
+        try:
+            if synced:
+                await self.partitions.sync(node)
+            else:
+                self.partitions.tell_loss(node)
+        except OSError:
+            self.handles.record_error(node, errno.EIO)
+
+    def _clear_reported(self, node: int) -> None:
+        for handle in list(self.handles.of.get(node, ())):
+            self.handles.clear_reported(node, handle)
+
+    def _fail_write_once(self, handle: int) -> None:
+        if (number := self.handles.errors.get(handle)) and handle not in self.handles.failed_write:
+            self.handles.failed_write.add(handle)
+            raise OSError(number, os.strerror(number))
+
+    async def seek(self, node: int, offset: int, *, data: bool) -> int:
+        """SEEK_DATA or SEEK_HOLE of lseek(2)."""
+        with self.using(node) as file:
+            await self._flush_or_say(file)
+            size = (await file.content.refresh()).size
+            found = LARGEST
+            if 0 <= offset < size:
+                found = (
+                    await file.content.next_data(offset) if data else min(size, await file.content.next_hole(offset))
+                )
+            if found > size or (data and found == size):
+                raise OSError(errno.ENXIO, os.strerror(errno.ENXIO))
+            return found
+
+    async def release(self, node: int, handle: int) -> None:
+        """Forget a handle after a flush, because what a mapping wrote may still be staged."""
+        with self.using(node) as file:
+            last = self.handles.of.get(node, {}).keys() <= {handle}
+            try:
+                if last or may_write(handle):
+                    await self._flush_or_say(file)
+            finally:
+                version = file.kernel_has.pop(handle, None)
+            self.handles.released(node, handle)
+            if version is not None:
+                _remember(self._cached, node, version)
+        await self.uncharge_if_closed(node)
+
+    async def charge_if_open(self, unlinked: list[int]) -> None:
+        """Keep the files that have just lost their last name in the quota, if they are open here."""
+        for node in unlinked:
+            if node in self.handles.of:
+                await self.partitions.change(node, r.OpenUnlinked(node))
+                self.open_unlinked.add(node)
+                await self.uncharge_if_closed(node)
+
+    async def uncharge_if_closed(self, node: int) -> None:
+        """Free the quota of an unlinked file that is no longer open here. If this fails, the sweep frees it later."""
+        if node in self.open_unlinked and node not in self.handles.of:
+            self.open_unlinked.remove(node)
+            try:
+                await self.partitions.change(node, r.CloseUnlinked(node))
+            except (OSError, CurveError) as error:
+                _log.warning("cannot free the quota of a closed, unlinked file", node=node, reason=str(error))
+
+    async def invalidate_before_growth(self, inode: Inode) -> None:
+        """Drop the cached pages of an open file that has grown elsewhere. Call it before the kernel gets `inode`.
+
+        The kernel raises the size first and drops its pages afterwards. In between, other readers would get the zero
+        padding of the old last page as content.
+        """
+        file = self.files.get(inode.node)
+        if file is None:
+            return
+        if inode.size > file.kernel_size and self._has_cached_handle(inode.node):
+            await self._drop_pages(inode.node)
+        file.kernel_size = inode.size
+
+    def _has_cached_handle(self, node: int) -> bool:
+        return any(not handle & _UNCACHED for handle in self.handles.of.get(node, ()))
+
+    def forget_pages(self, node: int) -> None:
+        """Drop cached pages that hold refused data. It does not wait, because a write in progress has locked some."""
+        self._cached.pop(node, None)
+        if (file := self.files.get(node)) is not None:
+            file.kernel_has.clear()
+        self.start(self._drop_pages(node))
+
+    async def invalidate_after_write(self, node: int, handle: int, end: int) -> None:
+        """Drop the cached pages that a write through this handle has bypassed. Call it before replying to the write.
+
+        The kernel pads the last page of a file with zeros. The reply raises the file size, so readers would get that
+        padding as content. Writes through other handles keep a page locked, so invalidating there would deadlock.
+        """
+        if handle & _UNCACHED:
+            self._cached.pop(node, None)
+            if self._has_cached_handle(node):
+                await self._drop_pages(node)
+        elif (file := self.files.get(node)) is not None:
+            file.kernel_size = max(file.kernel_size, end)
+
+    async def expire_names(self, names: list[tuple[int, bytes]]) -> None:
+        """Make the kernel look these names up again before it uses them."""
+        await asyncio.get_running_loop().run_in_executor(self._dropping, self.kernel.expire_names, names)
+
+    async def take_news(self, inode: Inode | None) -> None:
+        """After a lock was taken: what others wrote under it is read here."""
+        inode = self.view(inode)
+        with self.using(inode.node) as file:
+            if inode.version not in file.kernel_has.values() or len(set(file.kernel_has.values())) > 1:
+                loop = asyncio.get_running_loop()
+                await loop.run_in_executor(self._dropping, self.kernel.invalidate_pages, inode.node)
+                file.kernel_has = dict.fromkeys(self.handles.of.get(inode.node, ()), inode.version)
+
+    # ---- beside the requests
+
+    def flush_beside(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
+        async def flush() -> None:
+            with self.using(file.node) as mine:
+                await self._flush_or_say(mine, up_to)
+
+        self.start(flush())
+
+    async def flush_all(self) -> None:
+        """Flush every file. Failures are recorded for fsync and close, not raised."""
+        for node in [node for node, file in self.files.items() if file.stages]:
+            with self.using(node) as file:
+                await self._flush_or_say(file)
+
+    async def _flush_or_say(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
+        with suppress(OSError, CurveError):  # `_dropped` has recorded it, or the mount has ended
+            await file.flush(up_to)
+
+    def _dropped(self, file: OpenFile, cause: Exception) -> None:
+        _log.error(
+            "discarding staged writes after a failed flush; the next fsync of the file reports the error",
+            ino=file.node, lost_bytes=sum([stage.written for stage in file.stages]), reason=str(cause),
+        )  # fmt: skip
+        self.handles.record_error(file.node, errno_of(cause))
+        if isinstance(cause, NoSpace):  # not for a quota: that concerns only one tenant
+            self.admission.out_of_space()
+        self.kernel.invalidate_attributes(file.node)
+        self.forget_pages(file.node)
+
+    async def _drop_pages(self, node: int) -> None:
+        await asyncio.get_running_loop().run_in_executor(self._dropping, self.kernel.invalidate_pages, node)
+
+    def start(self, work: Coroutine[Any, Any, None]) -> None:
+        """Until it ends or `stop` is called."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def stop(self) -> None:
+        """Neither the cluster nor the folder is changed from here on."""
+        self.partitions.stop()
+        self.objects.stop()
+        for task in self._tasks:
+            task.cancel()
+        for file in self.files.values():
+            file.stop()
+        if self.cache is not None:
+            self.cache.stop()
+
+    def using(self, node: int) -> Use:
+        return Use(self, self._file(node))
+
+    def _file(self, node: int) -> OpenFile:
+        file = self.files.get(node)
+        if file is None:
+            file = self.files[node] = OpenFile(
+                node, self._staged, self.partitions, self.objects, self._changed, self._dropped, self.cache
+            )
+        return file
+
+    def _changed(self, inode: Inode) -> None:
+        if inode.open_unlinked:
+            self.open_unlinked.add(inode.node)
+        _remember(self._written, inode.node, inode)
+
+
+def _remember(known: OrderedDict[int, T], node: int, value: T) -> None:
+    known.pop(node, None)
+    known[node] = value
+    if len(known) > _REMEMBERED:
+        known.popitem(last=False)

@@ -1,0 +1,347 @@
+"""Write-behind: requests for nodes that this mount has under a lease are answered here, all others by the metaservers.
+
+A command that goes to the metaservers waits for the journals first. So what they have of a mount is always all of its
+changes in a tree up to some moment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import Container
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, get_args
+
+from curve_storage.aio import eager
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.fs.client.meta.access_grant import FileGrant
+from curve_storage.fs.client.meta.client import ANY_ERRNO, Partitions, checked
+from curve_storage.fs.client.write_behind.journal import Journal
+from curve_storage.fs.client.write_behind.lease import Home, Lease
+from curve_storage.fs.client.write_behind.lease_policy import LeasePolicy
+from curve_storage.fs.client.write_behind.leased_inodes import Unknown
+from curve_storage.fs.client.write_behind.small_files import Cargo
+from curve_storage.fs.metadata.partition import decode_inode
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import INLINE, NODE_BITS, Entry, Inode
+from curve_storage.fs.protocol.requests import Command, Query, Reply
+from curve_storage.units import MiB
+
+MOST_LEASES: Final = 16
+MOST_WEIGHT: Final = 40 * MiB
+"""Of all copies together: then the largest lease ends."""
+_MOST_ACQUIRED: Final = 3
+"""Nodes for one command."""
+_NAMES_FOR_A_QUESTION: Final = 64
+"""So many cost about as much as asking for one. All are fetched once the single questions have cost as much."""
+_MOST_NAMES: Final = 40_000
+"""Of a directory whose names are fetched all."""
+_JOURNALED: Final = frozenset(get_args(r.Journaled))
+_OF_NAMES: Final = frozenset({r.Make, r.Remove, r.Rename, r.Link})
+_OF_NO_NODE: Final = frozenset({r.Renew, r.Sweep, r.CloseLocks, r.Reserve})
+_LOCAL: Final = frozenset({r.Lookup, r.GetInode, r.GetXattr, r.GetRecords, r.NextChunk})
+_AFTER_JOURNALS: Final = frozenset({r.List, r.GetUsage})
+
+
+class WriteBehind(Partitions):
+    """Of a mount. Without `recover` it takes no lease."""
+
+    def __init__(self, cluster: Cluster, grant: FileGrant, stall: StallMonitor, *, session: int) -> None:
+        super().__init__(cluster, grant, stall, session=session, patience=None)
+        self._leases: tuple[Lease, ...] = ()
+        self._takes_leases = False
+        self._cargo: Cargo | None = None
+        self._policy = LeasePolicy()
+        self._acquiring = asyncio.Lock()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._homes = {first >> NODE_BITS: self._home(first) for first in self.firsts}
+        self._lost: set[int] = set()
+        self._inherited: list[Journal] = []
+        self._answers: dict[int, Reply] = {}
+        """Of the inherited journals, by the kernel's name."""
+
+    async def recover(
+        self, folder: Path, cargo: Cargo | None = None, *, take_leases: bool = True, but: Container[str] = ()
+    ) -> None:
+        """Before the first request, when no earlier process can change anything any more: their journals are sent and
+        their leases ended. folder: the mount's. Without cargo nothing is carried. but: names of journals that count
+        as missing. Raises CurveError, OSError."""
+        self._cargo = cargo
+        self._journals, self._lost_folder = folder / "journals", folder / "lost"
+        for each in (self._journals, self._lost_folder):
+            each.mkdir(mode=0o700, exist_ok=True)
+        self._lost = set(map(int, os.listdir(self._lost_folder)))
+        names = [name for name in os.listdir(self._journals) if name not in but]
+        for partition, number in sorted(tuple(map(int, name.split("."))) for name in names):
+            lease = self._lease(self._homes[partition], number)
+            self._answers |= {line.unique: line.reply for line in await lease.recover() if line.unique}
+            self._inherited.append(lease.journal)
+        for first in self.firsts:
+            await super().change(first, r.GiveBack())
+        self._takes_leases = take_leases
+
+    def _home(self, first: int) -> Home:
+        return Home(
+            self._grant.filesystem.id, first >> NODE_BITS, self.clock,
+            send=lambda command: Partitions.change(self, first, command, expected=ANY_ERRNO),
+            ask=lambda query: Partitions.ask(self, first, query),
+            stopped=lambda: self.calls.dead is not None,
+            on_wanted=lambda directory: self._policy.wanted(directory, self.clock.monotonic()),
+            on_lost=self._lose, on_refused=self.keep_aside,
+        )  # fmt: skip
+
+    def _lease(self, home: Home, number: int) -> Lease:
+        return Lease(number, home, Journal(self._journals / f"{home.partition}.{number}"), self._cargo)
+
+    def _holder(self, node: int) -> Lease | None:
+        for lease in self._leases:
+            if node in lease.held.nodes:
+                return lease
+        return None
+
+    async def _trusted_holder(self, node: int) -> Lease | None:
+        while (lease := self._holder(node)) is not None and not lease.trusted:
+            await lease.round()
+        if self.calls.dead is not None:
+            raise self.calls.dead
+        return lease
+
+    # ---- queries
+
+    async def ask(self, node: int, query: Query, *, expected: Container[int] = ()) -> Reply:
+        if type(query) in _AFTER_JOURNALS:
+            await self._sent()
+        while type(query) in _LOCAL and (lease := await self._trusted_holder(node)) is not None:
+            try:
+                return checked(lease.answer(query), expected)
+            except Unknown as unknown:
+                missing, name = unknown.node, unknown.name
+            if name is not None:
+                await self._look_up(lease, node, name)
+            elif missing != node:
+                return await self.ask(missing, r.GetInode(missing), expected=expected)
+            else:
+                break  # the records of a file that it had before
+        if any(node in lease.leaving for lease in self._leases):
+            await self._sent()
+        while True:
+            reply = await super().ask(node, query, expected=expected)
+            if self._brought_up_to_date(reply, with_records=type(query) is r.GetRecords):
+                return reply
+            await self._sent()
+            async with self._acquiring:
+                lease = self._holder(node) if type(query) in _LOCAL else None
+            if lease is not None and lease.held.nodes[node].whole:  # it was acquired meanwhile
+                return await self.ask(node, query, expected=expected)
+
+    def _brought_up_to_date(self, reply: Reply, *, with_records: bool) -> bool:
+        """The metaservers tell this mount of its own leased nodes as they have them. False: ask again."""
+        places: list[Reply | r.Listed] = [reply, *reply.entries]
+        for place in places:
+            inode = place.inode
+            if inode is None or not inode.lease:
+                continue
+            lease = self._holder(inode.node)
+            if lease is None or lease.number != inode.lease:
+                return False
+            newest: Inode = decode_inode(lease.held.nodes[inode.node].inode)
+            if with_records and newest.version != inode.version:
+                return False
+            place.inode = newest
+        return True
+
+    async def _look_up(self, lease: Lease, directory: int, name: bytes) -> None:
+        """A name that was not changed under the lease is as the metaservers have it."""
+        holding = lease.held.nodes[directory]
+        holding.missed += 1
+        if decode_inode(holding.inode).entries <= min(holding.missed * _NAMES_FOR_A_QUESTION, _MOST_NAMES):
+            holding.missed, after, more = 0, b"", True
+            while more:
+                reply = await super().ask(directory, r.GetEntries(directory, after))
+                for after, entry in reply.pairs:
+                    holding.learn(after, entry)
+                lease.looked_up += len(reply.pairs)
+                more = reply.more
+            holding.whole = True
+        else:
+            reply = await super().ask(directory, r.GetEntry(directory, name))
+            holding.learn(name, r.encode(Entry(reply.nodes[0], reply.number)) if reply.nodes else None)
+            lease.looked_up += 1
+        self._bound_memory()
+
+    # ---- commands
+
+    async def change(self, node: int, command: Command, unique: int = 0, *, expected: Container[int] = ()) -> Reply:
+        kind = type(command)
+        if kind in _JOURNALED:
+            if self._answers and unique in self._answers:
+                return self._answers[unique]
+            if (reply := await self._behind(node, command, unique)) is not None:  # type: ignore[arg-type]
+                return reply
+        if kind not in _OF_NO_NODE:
+            await self._let_go(node)
+        elif kind is r.Renew:
+            self._forget_inherited()
+        return await super().change(node, command, unique, expected=expected)
+
+    def carries(self, node: int, end: int) -> bool:
+        lease = self._holder(node)
+        if lease is None or not (lease.trusted and lease.has_room) or self.calls.dead is not None:
+            return False
+        return end <= INLINE or (self._cargo is not None and self._cargo.has_room)
+
+    def carry(self, command: r.Write, unique: int) -> Reply | None:
+        lease = self._holder(command.node)
+        assert lease is not None
+        reply = lease.change(command.node, command, unique)
+        self._bound_memory()
+        return reply
+
+    async def _behind(self, node: int, command: r.Journaled, unique: int) -> Reply | None:
+        """None: it has to go to the metaservers."""
+        of_names, acquired, waited = type(command) in _OF_NAMES, 0, False
+        if of_names and self._takes_leases:
+            self._policy.changed(self.clock.monotonic())
+        while True:
+            missing = node
+            if (lease := await self._trusted_holder(node)) is not None:
+                if not lease.has_room:
+                    await lease.round()
+                    continue
+                try:
+                    reply = lease.change(node, command, unique)
+                except Unknown as unknown:
+                    missing, name = unknown.node, unknown.name
+                else:
+                    if reply is None and lease.behind and not waited:  # the next answer may bring what it lacks
+                        waited = True  # once: beside other changes it is always behind
+                        await lease.round()
+                        continue
+                    self._bound_memory()
+                    return reply
+                if name is not None:
+                    await self._look_up(lease, missing, name)
+                    continue
+            acquired += 1
+            if not of_names or acquired > _MOST_ACQUIRED or not await self._acquire(missing, node):
+                return None
+
+    def _bound_memory(self) -> None:
+        if sum([lease.weight for lease in self._leases if not lease.ending]) > MOST_WEIGHT:
+            max((lease for lease in self._leases if not lease.ending), key=lambda lease: lease.weight).end()
+
+    async def _acquire(self, node: int, directory: int) -> bool:
+        """Whether it is held now. While a predecessor's requests may come again only the metaservers know them."""
+        asks = all(self._policy.asks(each, self.clock.monotonic()) for each in (node, directory))
+        if not (self._takes_leases and asks and self.settled()):
+            return False
+        home = self._homes.get(node >> NODE_BITS)
+        async with self._acquiring:
+            if self._holder(node) is not None:
+                return True
+            if home is None or len(self._leases) >= MOST_LEASES or any(node in each.leaving for each in self._leases):
+                return False
+            now = self.clock.monotonic()
+            reply = await home.send(r.Acquire(node, home.numbers.scarce))
+            if reply.grant is None or reply.inode is None:
+                (self._policy.wanted if reply.errno == errno.EBUSY else self._policy.of_no_use)(directory, now)
+                return False
+            if reply.grant.lease > home.newest:
+                home.newest = reply.grant.lease
+                self._begin(self._lease(home, home.newest))
+            lease = self._numbered(node, reply.grant.lease)
+            if lease is None or lease.ending:
+                return False
+            lease.granted(reply.grant, now)
+            lease.held.add(reply.inode, reply.xattrs, directory)
+            return True
+
+    def _numbered(self, node: int, number: int) -> Lease | None:
+        name = f"{node >> NODE_BITS}.{number}"
+        return next((lease for lease in self._leases if lease.journal.path.name == name), None)
+
+    def _begin(self, lease: Lease) -> None:
+        async def live() -> None:
+            await lease.run()
+            if lease.wanted is not None:
+                self._policy.make_way(lease.wanted, self.clock.monotonic())
+            self._leases = tuple(each for each in self._leases if each is not lease)
+            await lease.forget()
+
+        self._leases += (lease,)
+        self._tasks.add(task := asyncio.create_task(live()))
+        task.add_done_callback(self._tasks.discard)
+
+    async def _let_go(self, node: int) -> None:
+        """The node is under no lease of this mount, and the metaservers have all changes of before."""
+        while (lease := await self._trusted_holder(node)) is not None:
+            if lease.held.nodes[node].directory == node:
+                self._policy.of_no_use(node, self.clock.monotonic())
+            if not lease.has_room or lease.change(node, r.Yield(node), 0) is None:
+                await lease.round()
+        await self._sent()
+
+    async def _wait_for(self, node: int, leased: r.Leased) -> None:
+        if leased.session != self.session:
+            return await super()._wait_for(node, leased)
+        async with self._acquiring:
+            lease = self._numbered(node, leased.lease)
+            if lease is None:  # it has just ended, or its grant has never arrived
+                await self._homes[node >> NODE_BITS].send(r.Replay(leased.lease, 0, [], last=True))
+                return None
+        if leased.node in lease.held.nodes or leased.node in lease.leaving:
+            await self._let_go(leased.node)
+        else:
+            if not leased.node:
+                self._policy.wanted(0, self.clock.monotonic())
+            await lease.ended()
+        return None
+
+    # ---- durability
+
+    async def _sent(self) -> None:
+        for lease in self._leases:
+            await lease.sent()
+
+    async def sync(self, node: int) -> None:
+        await self._sent()
+        self.tell_loss(node)
+
+    def tell_loss(self, node: int) -> None:
+        def answered(cancelled: bool) -> None:
+            if self.calls.dead is None and not cancelled and node not in self._lost:
+                (self._lost_folder / str(node)).unlink(missing_ok=True)
+
+        if node in self._lost:
+            self._lost.discard(node)
+            eager.when_over(answered)  # until then a successor may be asked again
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    def _lose(self, nodes: list[int]) -> None:
+        self._lost.update(nodes)
+        with suppress(OSError):  # on a full disk only this process knows
+            for node in nodes:
+                (self._lost_folder / str(node)).touch()
+
+    async def give_back(self) -> None:
+        """All leases end, and there are no new ones. Raises CurveError."""
+        self._takes_leases = False
+        async with self._acquiring:
+            for lease in self._leases:
+                await lease.ended()
+
+    def _forget_inherited(self) -> None:
+        if self._inherited and self.settled() and self.calls.dead is None:
+            self._answers.clear()
+            while self._inherited:
+                self._inherited.pop().remove()
+
+    def stop(self) -> None:
+        super().stop()
+        if self._cargo is not None:
+            self._cargo.stop()
+        for task in self._tasks:
+            task.cancel()

@@ -1,0 +1,383 @@
+"""One lease in a mount: changes of its nodes are answered here, written to its journal, and sent in batches.
+
+It ends when another wants a node of it, when it was idle for two seconds, or has grown large. See `metadata.leases`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from curve_storage.aio import eager
+from curve_storage.clock import Clock
+from curve_storage.errors import CurveError
+from curve_storage.fs.client.write_behind import small_files
+from curve_storage.fs.client.write_behind.journal import Journal, Line
+from curve_storage.fs.client.write_behind.leased_inodes import Held
+from curve_storage.fs.client.write_behind.small_files import Cargo
+from curve_storage.fs.metadata import keys, queries
+from curve_storage.fs.metadata.ops import journaled
+from curve_storage.fs.metadata.ops.journaled import UnderLease
+from curve_storage.fs.metadata.state import State
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import CARRIED
+from curve_storage.fs.protocol.requests import LEASE_TTL, MOST_CHANGES, PAGE, Reply
+from curve_storage.telemetry import logs
+from curve_storage.units import KiB
+
+TRUSTED_FOR: Final = LEASE_TTL / 3
+"""Seconds from the sending of a batch that was answered. The rest is for a leader whose clock jumps."""
+SEND_EVERY: Final = 0.05
+IDLE_AFTER: Final = 2.0
+_MOST_UNSENT: Final = 640 * KiB
+"""Bytes of journal without its cargo. With the largest command, and CARRIED of cargo, it fits into one request."""
+_FOR_THE_STORE: Final = 1.0
+"""Seconds that a batch waits for its cargo to be unloaded. Then the lines before that go alone, and renew the lease.
+The last batch waits for all of it, `cargo.PATIENCE` at most."""
+_MOST_KEYS: Final = 256
+"""Records of one file."""
+_NODE_WEIGHT: Final = 700
+"""Bytes of memory for a node in the copy, beside what its lines tell."""
+_NAME_WEIGHT: Final = 400
+"""The same for a name that was looked up."""
+_RETRY: Final = 1.0
+
+_log = logs.get("files")
+
+
+class Numbers:
+    """Those that this process may give to new nodes of one partition."""
+
+    def __init__(self) -> None:
+        self._blocks: list[range] = []
+
+    @property
+    def next(self) -> int:
+        """0: there is none."""
+        return self._blocks[0].start if self._blocks else 0
+
+    @property
+    def scarce(self) -> bool:
+        return sum(map(len, self._blocks)) < 2 * MOST_CHANGES
+
+    def used(self) -> None:
+        self._blocks[0] = self._blocks[0][1:]
+        if not self._blocks[0]:
+            del self._blocks[0]
+
+    def add(self, grant: r.Grant) -> None:
+        if grant.numbers:
+            self._blocks.append(range(grant.numbers, grant.numbers + r.NUMBERS))
+
+
+@dataclass
+class Home:
+    """The partition that has given a lease, and the mount that holds it."""
+
+    filesystem: int
+    partition: int
+    clock: Clock
+    send: Callable[[r.Command], Awaitable[Reply]]
+    """Raises CurveError; an errno is in the reply."""
+    ask: Callable[[r.Query], Awaitable[Reply]]
+    stopped: Callable[[], bool]
+    on_wanted: Callable[[int], None]
+    """With the directory."""
+    on_lost: Callable[[list[int]], None]
+    on_refused: Callable[[Path], None]
+    """Called with the path of a journal that was refused."""
+    numbers: Numbers = field(default_factory=Numbers)
+    newest: int = 0
+    """Lease."""
+
+
+class _Unsent:
+    """size: bytes of the line without its cargo. unloading: gives the command to be sent, where it has cargo."""
+
+    def __init__(self, line: Line, size: int, unloading: asyncio.Task[r.Write] | None) -> None:
+        self.line = line
+        self.size = size
+        self.unloading = unloading
+
+
+class Lease:
+    """leaving: nodes that it has no more, each with the number of lines after which the metaservers have them as they
+    are. ending: it takes no more changes and answers nothing. over: nothing is left to send. looked_up: names that
+    its copy has from the metaservers. wanted: the directory for which it was recalled, see `LeasePolicy.wanted`."""
+
+    def __init__(self, number: int, home: Home, journal: Journal, carried: Cargo | None) -> None:
+        self.number = number
+        self.held = Held(keys.prefix(home.filesystem, home.partition))
+        self.leaving: dict[int, int] = {}
+        self.ending = self.over = False
+        self.looked_up = 0
+        self.wanted: int | None = None
+        self.journal = journal
+        self._home = home
+        self._now = home.clock.monotonic
+        self._state = State()
+        self._cargo = carried
+        self._unsent: list[_Unsent] = []
+        self._reached = self._unsent_size = 0
+        self._spent_bytes = self._spent_files = 0
+        self._grant = r.Grant(number)
+        self._renewed, self._used = float("-inf"), self._now()
+        self._askers = 0
+        """Requests with a line, whose answer the kernel may not have yet."""
+        self._abandoned = False
+        self._answered: asyncio.Event | None = None
+        self._due = asyncio.Event()
+        self._waiting: list[asyncio.Future[None]] = []
+
+    def granted(self, grant: r.Grant, asked_at: float) -> None:
+        """Allowances only grow, whichever answer comes first."""
+        self._grant = r.Grant(self.number, max(grant.bytes, self._grant.bytes), max(grant.files, self._grant.files))
+        self._renewed = max(self._renewed, asked_at)
+        self._home.numbers.add(grant)
+
+    @property
+    def trusted(self) -> bool:
+        """Nobody else can have seen or changed its nodes."""
+        return not self.ending and self._now() - self._renewed < TRUSTED_FOR
+
+    @property
+    def has_room(self) -> bool:
+        return len(self._unsent) < MOST_CHANGES and self._unsent_size < _MOST_UNSENT
+
+    @property
+    def behind(self) -> bool:
+        return bool(self._unsent)
+
+    @property
+    def weight(self) -> int:
+        """About the bytes of memory that its copy takes."""
+        return self.journal.size + _NODE_WEIGHT * len(self.held.nodes) + _NAME_WEIGHT * self.looked_up
+
+    # ---- while it is trusted
+
+    def _partition(self) -> UnderLease:
+        return UnderLease(self.held, self._home.filesystem, self._home.partition, self._state, self.number)
+
+    def answer(self, query: r.Query) -> Reply:
+        """Raises Unknown."""
+        return queries.answer_in(self._partition(), query)
+
+    def change(self, node: int, command: r.Journaled, unique: int) -> Reply | None:
+        """With room. None: not here, or not before the next round. Raises Unknown, OSError for what the rules
+        refuse."""
+        numbers, holding = self._home.numbers, self.held.nodes[node]
+        if isinstance(command, r.Make):
+            if command.name is None or not numbers.next:
+                return None
+            command = replace(command, node=numbers.next)
+        elif journaled.of_content(command) and (not holding.whole or len(holding.keys) > _MOST_KEYS):
+            return None
+        partition = self._partition()
+        reply = journaled.change(partition, command)
+        inodes, size, files = partition.inodes, partition.more_bytes, partition.more_files
+        if reply.errno or (size > 0 and self._spent_bytes + size > self._grant.bytes):
+            return None
+        if files > 0 and self._spent_files + files > self._grant.files:
+            return None
+        if not inodes:
+            return reply
+        line = Line(unique, command, reply, list(inodes))
+        before = self.journal.size
+        try:
+            self.journal.append(line)
+        except OSError as error:
+            _log.warning("the journal cannot be written: changes wait for the metaservers", reason=str(error))
+            self._home.on_wanted(0)
+            self.end()
+            return None
+        if isinstance(command, r.Make):
+            numbers.used()
+        self._spent_bytes += size
+        self._spent_files += files
+        self.held.take(partition.keys, inodes, holding.directory)
+        self._note(line, self.journal.size - before)
+        return reply
+
+    def _note(self, line: Line, size: int) -> None:
+        self._queue(line, size)
+        self._used = self._now()
+        for node in line.nodes:
+            if node not in self.held.nodes:
+                self.leaving[node] = self._reached + len(self._unsent)
+        if line.unique:
+            self._askers += 1
+            eager.when_over(self._asker_over)
+        if len(self._unsent) >= MOST_CHANGES // 2 or self._unsent_size >= _MOST_UNSENT // 2:
+            self._due.set()
+
+    def _queue(self, line: Line, size: int) -> None:
+        command, unloading = line.command, None
+        if isinstance(command, r.Write) and (carried := small_files.size_of(command)):
+            size -= carried
+            if self._cargo is not None:
+                unloading = self._cargo.unload(command)
+        self._unsent.append(_Unsent(line, size, unloading))
+        self._unsent_size += size
+
+    def _asker_over(self, cancelled: bool) -> None:
+        self._askers -= 1
+        self._abandoned = self._abandoned or cancelled
+        if self._answered is not None and not self._askers:
+            self._answered.set()
+
+    # ---- waiting. Raises CurveError
+
+    async def round(self) -> None:
+        """Until the next answer of the metaservers."""
+        if not self.over:
+            self._waiting.append(future := asyncio.get_running_loop().create_future())
+            self._due.set()
+            await future
+
+    async def sent(self) -> None:
+        """All changes of before are durable, or told to be lost."""
+        goal = self._reached + len(self._unsent)
+        while self._reached < goal and not self.over:
+            await self.round()
+
+    def end(self) -> None:
+        self.ending = True
+        self._due.set()
+
+    async def ended(self) -> None:
+        self.end()
+        while not self.over:
+            await self.round()
+
+    # ---- beside the requests
+
+    async def run(self) -> None:
+        """Until it is over."""
+        watching = asyncio.create_task(self._watch())
+        try:
+            while not self.over:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(SEND_EVERY):
+                        await self._due.wait()
+                self.ending |= self._now() - self._used > IDLE_AFTER
+                if self._due.is_set() or self._unsent or self.ending or self._now() - self._renewed > TRUSTED_FOR / 3:
+                    await self._try_round()
+        finally:
+            watching.cancel()
+            self.journal.close()
+
+    async def _try_round(self) -> None:
+        failure = None
+        self._due.clear()
+        try:
+            await self._send()
+        except CurveError as error:
+            failure = error
+        waiting, self._waiting = self._waiting, []
+        for future in waiting:
+            if not future.done():
+                future.set_exception(failure) if failure is not None else future.set_result(None)
+        if failure is not None:
+            await asyncio.sleep(_RETRY)
+
+    async def _send(self) -> None:
+        if busy := [each.unloading for each in self._unsent if each.unloading and not each.unloading.done()]:
+            await asyncio.wait(busy, timeout=None if self.ending else _FOR_THE_STORE)
+        changes, now = self._batch(), self._now()
+        count = len(changes)
+        last = self.ending and count == len(self._unsent)
+        reply = await self._home.send(r.Replay(self.number, self._reached, changes, last, self._home.numbers.scarce))
+        if reply.errno or (changes and not last and not reply.more):  # or the metaservers know no such journal
+            return await self._refused()
+        self._unsent_size -= sum([each.size for each in self._unsent[:count]])
+        del self._unsent[:count]
+        self._reached += count
+        self.leaving = {node: lines for node, lines in self.leaving.items() if lines > self._reached}
+        if last:
+            self._finish()
+        elif reply.grant is None:
+            self.end()
+        else:
+            self.granted(reply.grant, now)
+        return None
+
+    def _batch(self) -> list[r.Journaled]:
+        """The first lines that can go now."""
+        changes: list[r.Journaled] = []
+        carried = 0
+        for each in self._unsent:
+            command = each.line.command
+            if each.unloading is not None:
+                if not each.unloading.done():
+                    break
+                command = each.unloading.result()
+            if isinstance(command, r.Write) and (carried := carried + small_files.size_of(command)) > CARRIED:
+                break
+            changes.append(command)
+        return changes
+
+    async def _refused(self) -> None:
+        self.ending = True
+        lines = [each.line for each in self._unsent]
+        nodes = sorted({node for line in lines for node in line.nodes})
+        _log.error(
+            "changes that were not synced are lost: this mount was cut off, and another has changed the same "
+            "or the time limit has passed",
+            changes=len(self._unsent), nodes=nodes[:100], names=_names(lines)[:100],
+        )  # fmt: skip
+        self._home.on_lost(nodes)
+        self._home.on_refused(self.journal.path)
+        for first in range(0, len(nodes), PAGE):
+            await self._home.send(r.Disown(nodes[first : first + PAGE]))
+        await self._home.send(r.Replay(self.number, self._reached, [], last=True))
+        self._finish()
+
+    def _finish(self) -> None:
+        self.over = True
+        self._unsent.clear()
+        self.leaving.clear()
+        self.held.nodes.clear()
+
+    async def _watch(self) -> None:
+        while not self.ending:
+            reply: Reply | None = None
+            with suppress(CurveError):
+                reply = await self._home.ask(r.Watch(self.number))
+            if reply is None:
+                await asyncio.sleep(_RETRY)
+            elif reply.more:
+                holding = self.held.nodes.get(reply.number)
+                self.wanted = reply.number if holding is None else holding.directory
+                self._home.on_wanted(self.wanted)
+                self.end()
+
+    async def forget(self) -> None:
+        """When it is over. The journal stays while a successor could be asked again for something in it."""
+        if self._askers:
+            self._answered = asyncio.Event()
+            await self._answered.wait()
+        if not self._home.stopped() and not self._abandoned:
+            self.journal.remove()
+
+    async def recover(self) -> list[Line]:
+        """For the journal of a process before this one: sends what is missing, and ends the lease. Returns the lines
+        that have taken effect."""
+        lines = self.journal.read()
+        reply = await self._home.send(r.Replay(self.number, 0, []))
+        self.ending, self._reached = True, reply.number if reply.more else len(lines)
+        for line in lines[self._reached :]:
+            self._queue(line, 0)
+        while not self.over:
+            await self._send()
+        return lines[: self._reached]
+
+
+def _names(lines: list[Line]) -> list[str]:
+    names = (getattr(line.command, "name", None) for line in lines)
+    return [name.decode(errors="replace") for name in names if name]

@@ -1,0 +1,74 @@
+"""Changes of nodes and names. Under a lease the mount makes them on its copy, and the metaservers later on theirs:
+by the same rules from the same keys, so with the same result."""
+
+from __future__ import annotations
+
+import errno
+from typing import assert_never
+
+from curve_storage.fs.metadata.ops import attributes, directories, slices
+from curve_storage.fs.metadata.partition import Keys, Partition, refuse
+from curve_storage.fs.metadata.state import State
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import Inode
+from curve_storage.fs.protocol.requests import Reply
+
+
+class UnderLease(Partition):
+    """It reaches only the nodes of one lease: ESTALE for others. No quota is judged: more_bytes and more_files say what
+    has to be charged, for the tree of `charged`."""
+
+    def __init__(self, stored: Keys, filesystem: int, number: int, state: State, lease: int) -> None:
+        super().__init__(stored, filesystem, number, state=state)
+        self.lease = lease
+        self.more_bytes = self.more_files = 0
+        self.charged: Inode | None = None
+
+    def _under_another(self, inode: Inode) -> None:
+        refuse(errno.ESTALE)
+
+    def new_node(self, chosen: int) -> int:
+        return chosen
+
+    def doomed(self, inode: Inode) -> bool:
+        return False  # a tree is not deleted while it has a lease
+
+    def count(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
+        self.more_bytes += size
+        self.more_files += files
+        self.charged = inode
+
+
+def of_content(command: r.Request) -> bool:
+    if isinstance(command, r.SetAttributes):
+        return command.size is not None
+    return isinstance(command, (r.Write, r.Append, r.Allocate))
+
+
+def change(partition: Partition, command: r.Journaled) -> Reply:
+    """Raises OSError."""
+    match command:
+        case r.Make():
+            return directories.make(partition, command)
+        case r.Write():
+            return slices.write(partition, command)
+        case r.Remove():
+            return directories.remove(partition, command)
+        case r.SetAttributes():
+            return attributes.set_attributes(partition, command)
+        case r.Rename():
+            return directories.rename(partition, command)
+        case r.Link():
+            return directories.link(partition, command)
+        case r.Allocate():
+            return slices.allocate(partition, command)
+        case r.SetXattr():
+            return attributes.set_xattr(partition, command)
+        case r.Yield():
+            inode = partition.peek(command.node)
+            if inode is not None and inode.lease == partition.lease:  # in a late journal it may be free already
+                inode.lease = 0
+                partition.changed(inode)
+            return Reply()
+        case _:
+            assert_never(command)

@@ -1,0 +1,80 @@
+"""Quotas, and the directories that have their own. `Partition.count` charges them, `names` keeps files from moving
+between them, `sweep` removes what a deleted one held."""
+
+from __future__ import annotations
+
+import errno
+import stat
+
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import directories, gc
+from curve_storage.fs.metadata.partition import Partition, decode_tree, refuse
+from curve_storage.fs.protocol.model import LARGEST, ROOT, Tree, Usage
+from curve_storage.fs.protocol.requests import PAGE, DeleteTree, Make, MakeTree, Reply, SetQuota
+
+
+def named(partition: Partition, name: bytes) -> Tree:
+    """ENOENT also where the name is something else's."""
+    entry = directories.find(partition, ROOT, name) or refuse(errno.ENOENT)
+    return partition.tree(entry.node) or refuse(errno.ENOENT)
+
+
+def listed(partition: Partition, after: int) -> list[Tree]:
+    found = partition.scan(keys.key(keys.TREE, after + 1), keys.behind(keys.TREE), PAGE)
+    return [decode_tree(value) for _, value in found]
+
+
+def make(partition: Partition, wanted: MakeTree) -> Reply:
+    if (entry := directories.find(partition, ROOT, wanted.name)) is not None:
+        return Reply(usage=(partition.tree(entry.node) or refuse(errno.EEXIST)).usage)
+    mode = stat.S_IFDIR | stat.S_IMODE(wanted.mode & 0xFFFF)
+    root = directories.make(partition, Make(ROOT, wanted.name, mode, 0, 0, 0, wanted.time)).inode
+    assert root is not None
+    root.tree = root.node
+    tree = Tree(root.node, wanted.name, Usage(root.charged_bytes, 1, wanted.most_bytes, wanted.most_files))
+    partition.store_tree(tree)
+    return Reply(usage=tree.usage)
+
+
+def delete(partition: Partition, wanted: DeleteTree) -> Reply:
+    if (tree := partition.tree(wanted.node)) is not None:
+        partition.without_leases(tree.node)
+        directories.unhook(partition, tree.name, wanted.time)
+        partition.count(partition.inode(ROOT), -tree.usage.bytes, -tree.usage.files)
+        partition.delete(keys.key(keys.TREE, tree.node))
+        gc.doom(partition, tree.node)
+    return Reply()
+
+
+def set_quota(partition: Partition, wanted: SetQuota) -> Reply:
+    tree = None if wanted.tree is None else named(partition, wanted.tree)
+    usage = partition.state.usage if tree is None else tree.usage
+    if _lowers(wanted.most_bytes, usage.most_bytes) or _lowers(wanted.most_files, usage.most_files):
+        partition.without_leases(0 if tree is None else tree.node)
+    usage.most_bytes = usage.most_bytes if wanted.most_bytes is None else wanted.most_bytes
+    usage.most_files = usage.most_files if wanted.most_files is None else wanted.most_files
+    if tree is not None:
+        partition.store_tree(tree)
+    return Reply(usage=usage)
+
+
+def _lowers(new: int | None, old: int) -> bool:
+    return new is not None and 0 < new < (old or LARGEST)
+
+
+def room(partition: Partition, node: int) -> Usage:
+    """For statfs(2): that of its tree, but with no more free than the file system has."""
+    inode, whole = partition.inode(node), partition.state.usage
+    if not inode.tree:
+        return whole
+    own = (partition.tree(inode.tree) or refuse(errno.ESTALE)).usage
+    own.most_bytes = _tighter(own.bytes, own.most_bytes, whole.bytes, whole.most_bytes)
+    own.most_files = _tighter(own.files, own.most_files, whole.files, whole.most_files)
+    return own
+
+
+def _tighter(used: int, most: int, all_used: int, all_most: int) -> int:
+    if not all_most:
+        return most
+    left = max(1, used + max(0, all_most - all_used))  # 0 would be no limit
+    return min(most, left) if most else left

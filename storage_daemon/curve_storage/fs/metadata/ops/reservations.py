@@ -1,0 +1,57 @@
+"""Quota that a mount sets aside for writes that it has acknowledged but not yet committed.
+
+A mount has at most one reservation in each tree. Other commands cannot use the reserved bytes, so the later commit is
+not refused for space. A command that would fit without the reservations waits and recalls them: their mounts commit
+what they have staged and release the rest. ENOSPC therefore always means that the quota really is exhausted.
+
+A reservation expires LEASE_TTL seconds after its last renewal, and a recalled one cannot be renewed.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.metadata.state import Reservation
+from curve_storage.fs.protocol.model import LARGEST
+from curve_storage.fs.protocol.requests import RecallReservations, Reply, Reserve
+from curve_storage.units import MiB
+
+MAX_SPARE_BYTES: Final = 64 * MiB
+MAX_RESERVATIONS: Final = 1024
+"""The limit for one partition. Mounts that get no reservation write synchronously."""
+
+
+def reserve(partition: Partition, session: int, request: Reserve) -> Reply:
+    """Replace the session's reservation in a tree. See `Reserve` for the reply."""
+    reservations = partition.state.reservations
+    old = partition.reservation(session, request.tree)
+    if old is not None and old.recalled and request.staged:
+        old.bytes = min(old.bytes, request.staged)
+        return Reply(number=old.bytes, more=True)
+    if old is not None:
+        reservations.remove(old)
+        if old.recalled:
+            return Reply(more=True)
+    free, needed = partition.unpromised_bytes(request.tree), request.staged + request.wanted
+    if free == LARGEST:
+        return Reply(number=LARGEST)
+    if request.wanted and needed <= free and len(reservations) < MAX_RESERVATIONS:
+        granted = needed + min(MAX_SPARE_BYTES, (free - needed) // 4)
+    else:
+        granted = min(request.staged, max(free, 0 if old is None else old.bytes))
+    if granted:
+        reservations.append(Reservation(session, request.tree, granted, partition.state.clock))
+    return Reply(number=granted)
+
+
+def recall(partition: Partition, request: RecallReservations) -> Reply:
+    """Ask the holders of a tree's reservations to release them. They find out at their next renewal."""
+    for reservation in partition.reservations_in(request.tree):
+        reservation.recalled = True
+    return Reply()
+
+
+def release_all(partition: Partition, session: int) -> None:
+    """Remove the reservations of a session that has ended."""
+    partition.state.reservations = [each for each in partition.state.reservations if each.session != session]

@@ -1,0 +1,256 @@
+"""One partition as one request sees it: what it changes takes effect together, or not at all."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Mapping
+from typing import Final, NoReturn, Protocol
+
+import msgspec
+
+from curve_storage.errors import InvalidArgument
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.state import Lease, Reservation, State
+from curve_storage.fs.protocol.dump_format import Pair
+from curve_storage.fs.protocol.model import LARGEST, NODE_BITS, Inode, Tree, Usage
+from curve_storage.fs.protocol.requests import LEASE_TTL, Head, Leased, Reply, encode
+
+LONGEST_TICK: Final = 5000
+"""Milliseconds by which one command moves the partition's clock at most."""
+ANYBODY: Final = None
+NOBODY: Final = 0
+
+
+class Keys(Protocol):
+    """What the rules read. Raises Corruption, DiskFailed."""
+
+    def get(self, key: bytes) -> bytes | None: ...
+
+    def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
+        """At most `limit` from `start` to before `end`; backwards: the last ones, the last first."""
+        ...
+
+
+class Occupied(Exception):  # no error: the request is repeated
+    """The request has met a lease, and has changed nothing."""
+
+    def __init__(self, number: int, lease: Lease, node: int = 0) -> None:
+        self.leased = Leased(number, lease.session, node)
+
+
+decode_state: Final = msgspec.msgpack.Decoder(State).decode
+decode_inode: Final = msgspec.msgpack.Decoder(Inode).decode
+decode_tree: Final = msgspec.msgpack.Decoder(Tree).decode
+
+
+def refuse(number: int) -> NoReturn:
+    """The request ends with this errno, and has changed nothing."""
+    raise OSError(number, os.strerror(number))
+
+
+def ended_by(error: OSError | Occupied) -> Reply:
+    return Reply(leased=error.leased) if isinstance(error, Occupied) else Reply(error.errno or errno.EIO)
+
+
+def missing(head: Head) -> InvalidArgument:
+    """Not NotFound: that sends a client to other members, without end."""
+    return InvalidArgument(
+        f"partition {head.partition} is not in this copyset: it was deleted, or never made",
+        where=f"file system {head.filesystem}",
+        todo="See `curve fs list`",
+    )
+
+
+class Partition:
+    """Keys are without the prefix. `get` sees this request's changes, `scan` does not.
+
+    passes: the session whose leased nodes are given as they are stored; ANYBODY, NOBODY. state: is not read then.
+    keys, inodes: what it has changed. lease: that of new nodes. unreturned: leases that are in the way although they
+    may have ended. spender: the session whose quota reservation this request may use, or 0."""
+
+    def __init__(
+        self, stored: Keys, filesystem: int, number: int, *, passes: int | None = ANYBODY, state: State | None = None
+    ) -> None:
+        self.filesystem = filesystem
+        self.number = number
+        self.lease = 0
+        self.spender = 0
+        self.unreturned: Mapping[int, Lease] = {}
+        self.prefix = keys.prefix(filesystem, number)
+        self.keys: dict[bytes, bytes | None] = {}
+        self.inodes: dict[int, Inode] = {}
+        self._stored = stored
+        self._passes = passes
+        self._inodes: dict[int, Inode] = {}
+        if state is None and (found := self.get(keys.STATE)) is not None:
+            state = decode_state(found)
+        self.exists = state is not None
+        self.state = state or State()
+
+    def tick(self, wall: int) -> None:
+        """wall: the leader's time of day, milliseconds."""
+        self.state.clock += max(0, min(wall - self.state.wall, LONGEST_TICK))
+        self.state.wall = wall
+        oldest = self.state.clock - LEASE_TTL * 1000
+        if self.state.reservations:
+            self.state.reservations = [each for each in self.state.reservations if each.seen >= oldest]
+        if self.state.leases:
+            self.state.leases = {number: each for number, each in self.state.leases.items() if each.seen >= oldest}
+
+    def get(self, key: bytes) -> bytes | None:
+        key = self.prefix + key
+        return self.keys[key] if key in self.keys else self._stored.get(key)
+
+    def put(self, key: bytes, value: bytes) -> None:
+        self.keys[self.prefix + key] = value
+
+    def delete(self, key: bytes) -> None:
+        self.keys[self.prefix + key] = None
+
+    def scan(self, start: bytes, end: bytes, limit: int = LARGEST, *, backwards: bool = False) -> list[Pair]:
+        if start >= end:
+            return []
+        found = self._stored.scan(self.prefix + start, self.prefix + end, limit, backwards=backwards)
+        return [(key[len(self.prefix) :], value) for key, value in found]
+
+    def below(self, start: bytes, limit: int = LARGEST, *, backwards: bool = False) -> list[Pair]:
+        """Of the keys that begin so."""
+        return self.scan(start, keys.behind(start), limit, backwards=backwards)
+
+    # ---- inodes
+
+    def find(self, node: int) -> Inode | None:
+        """Raises Occupied."""
+        inode = self._inodes.get(node)
+        if inode is None and (inode := self.peek(node)) is not None:
+            if inode.lease != self.lease:
+                self._under_another(inode)
+            self._inodes[node] = inode
+        return inode
+
+    def peek(self, node: int) -> Inode | None:
+        """A copy, whoever has it under a lease."""
+        found = self.get(keys.key(keys.INODE, node))
+        return None if found is None else decode_inode(found)
+
+    def _under_another(self, inode: Inode) -> None:
+        if self._passes is ANYBODY:
+            return
+        if (lease := self.state.leases.get(inode.lease) or self.unreturned.get(inode.lease)) is None:
+            inode.lease = 0
+            self.put(keys.key(keys.INODE, inode.node), encode(inode))  # no late journal changes it any more
+        elif lease.session != self._passes:
+            raise Occupied(inode.lease, lease, inode.node)
+
+    def leases_in(self, tree: int) -> dict[int, Lease]:
+        """tree 0: in the whole file system."""
+        return {number: each for number, each in self.state.leases.items() if tree in (0, each.tree)}
+
+    def without_leases(self, tree: int) -> None:
+        """Raises Occupied while there is one."""
+        for number, lease in self.leases_in(tree).items():
+            raise Occupied(number, lease)
+
+    def new_node(self, chosen: int) -> int:
+        """chosen: see `Make.node`."""
+        self.state.nodes += 1
+        if self.state.nodes >> NODE_BITS:
+            refuse(errno.ENOSPC)
+        return self.number << NODE_BITS | self.state.nodes
+
+    def inode(self, node: int) -> Inode:
+        """The same object each time. ESTALE: it is gone."""
+        return self.find(node) or refuse(errno.ESTALE)
+
+    def changed(self, inode: Inode, time: int | None = None) -> None:
+        """It is stored as it is at the end of the request. time: its new ctime."""
+        if inode.node not in self.inodes:
+            inode.change += 1
+            self.inodes[inode.node] = self._inodes[inode.node] = inode
+        if time is not None:
+            inode.ctime = time
+
+    def forget(self, inode: Inode) -> None:
+        self.inodes.pop(inode.node, None)
+        self._inodes.pop(inode.node, None)
+        self.delete(keys.key(keys.INODE, inode.node))
+
+    # ---- usage
+
+    def tree(self, node: int) -> Tree | None:
+        """A copy. None: there is none, or it was deleted."""
+        found = self.get(keys.key(keys.TREE, node)) if node else None
+        return None if found is None else decode_tree(found)
+
+    def store_tree(self, tree: Tree) -> None:
+        self.put(keys.key(keys.TREE, tree.node), encode(tree))
+
+    def doomed(self, inode: Inode) -> bool:
+        """Whether its tree was deleted."""
+        return bool(inode.tree) and self.get(keys.key(keys.TREE, inode.tree)) is None
+
+    def reservations_in(self, tree: int) -> list[Reservation]:
+        """Return the reservations that count against a tree's quota, or with 0 against that of the file system."""
+        return [each for each in self.state.reservations if tree in (0, each.tree)]
+
+    def reservation(self, session: int, tree: int) -> Reservation | None:
+        """Return the reservation of a session in exactly this tree."""
+        for each in self.state.reservations:
+            if each.session == session and each.tree == tree:
+                return each
+        return None
+
+    def unpromised_bytes(self, node: int) -> int:
+        """Return the free bytes of a tree that no lease or reservation has been promised. LARGEST: it has no quota."""
+        free, tree = LARGEST, self.tree(node)
+        if node and tree is None:
+            return 0
+        for usage, within in [(self.state.usage, 0), *([(tree.usage, node)] if tree else [])]:
+            if usage.most_bytes:
+                promised = sum([each.bytes - each.used_bytes for each in self.leases_in(within).values()])
+                promised += sum([each.bytes for each in self.reservations_in(within)])
+                free = min(free, usage.most_bytes - usage.bytes - promised)
+        return free
+
+    def count(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
+        """So much more is in use for it, or less. ENOSPC: beyond a quota. ESTALE: more in a tree that was deleted.
+        Raises Occupied where it needs the share of a lease or a reservation."""
+        if size > 0 and self.spender and (reserved := self.reservation(self.spender, inode.tree)) is not None:
+            checked = checked and size > reserved.bytes
+            reserved.bytes = max(0, reserved.bytes - size)
+        if inode.tree:
+            tree = self.tree(inode.tree)
+            if tree is None:
+                if size > 0 or files > 0:
+                    refuse(errno.ESTALE)
+                return
+            self._charge(tree.usage, tree.node, size, files, checked)
+            self.store_tree(tree)
+        self._charge(self.state.usage, 0, size, files, checked)
+
+    def _charge(self, usage: Usage, tree: int, size: int, files: int, checked: bool) -> None:
+        usage.bytes += size
+        usage.files += files
+        free_bytes = usage.most_bytes - usage.bytes if size > 0 and usage.most_bytes else LARGEST
+        free_files = usage.most_files - usage.files if files > 0 and usage.most_files else LARGEST
+        if not checked or free_bytes == free_files == LARGEST:
+            return
+        shares = self.leases_in(tree).values()
+        free_bytes -= sum(each.bytes - each.used_bytes for each in shares)
+        free_files -= sum(each.files - each.used_files for each in shares)
+        if free_bytes < 0 or free_files < 0:
+            self.without_leases(tree)
+            refuse(errno.ENOSPC)
+        if free_bytes < sum([each.bytes for each in self.reservations_in(tree)]):
+            raise Occupied(0, Lease(0, tree), tree)
+
+    def store_inodes(self) -> None:
+        for node, inode in self.inodes.items():
+            self.put(keys.key(keys.INODE, node), encode(inode))
+
+    def changes(self) -> dict[bytes, bytes | None]:
+        """All of this request, with the prefix."""
+        self.store_inodes()
+        self.put(keys.STATE, encode(self.state))
+        return self.keys

@@ -1,0 +1,83 @@
+"""A metaserver assembled: copysets of partitions on what every daemon with replicas has."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from curve_storage.clock import Clock
+from curve_storage.errors import CurveError
+from curve_storage.feature_level import Feature
+from curve_storage.fs.metaserver import disk_full, inventory
+from curve_storage.fs.metaserver.config import MetaServerConfig
+from curve_storage.fs.metaserver.kv_store import shared_cache
+from curve_storage.fs.metaserver.replica_store import Machines, MetaStore
+from curve_storage.fs.metaserver.service import MetaService
+from curve_storage.fs.metaserver.state_machine import Surroundings
+from curve_storage.proto import mds_pb2
+from curve_storage.replica_server.copysets import Copysets
+from curve_storage.replica_server.daemon import Daemon
+from curve_storage.replica_server.disk.health import DiskState
+from curve_storage.replica_server.inventory import InventoryService
+from curve_storage.telemetry import logs
+
+log = logs.get("metaserver")
+
+
+class MetaServer:
+    """Implements replica.program.Server."""
+
+    def __init__(
+        self,
+        config: MetaServerConfig,
+        *,
+        clock: Clock | None = None,
+        on_failed: Callable[[CurveError], None] | None = None,
+    ) -> None:
+        self.config = config
+        self.daemon = Daemon(
+            config, "metaserver", mds_pb2.POOL_KIND_META, missing=lambda: None, clock=clock, on_failed=on_failed
+        )
+
+    async def start(self) -> None:
+        """Raises CurveError: a foreign or used directory, a refused registration, an address in use …"""
+        config, daemon = self.config, self.daemon
+        await daemon.open()
+        machines = Machines(Surroundings(shared_cache(config.cache_size), daemon.io))
+        daemon.closing.callback(machines.close)
+        daemon.closing.callback(daemon.io.shutdown, cancel_futures=True)  # before that: a thread may be flushing
+        self.copysets = Copysets(config.data, machines, trash_retention=config.trash_retention)
+        disk = DiskState(config.data, daemon.failed)
+        store = MetaStore(config.data, self.copysets, disk, config.reserve, daemon.clock)
+        await daemon.connect()
+        if not daemon.identity.registered:
+            await self._await_level()
+        await daemon.join(lambda: store.capacity)
+        host = daemon.make_host(disk.failed)
+        service = MetaService(host, self.copysets.by_group, store, daemon.cluster_clock)
+        service.register(daemon.server)
+        InventoryService(daemon, self.copysets.by_group, inventory.take).register()
+        daemon.serve()
+        await daemon.replay(self.copysets)
+        service.loading = False
+        daemon.start(disk_full.watch(host, self.copysets.by_group, disk.failed))
+        daemon.beat(self.copysets, store)
+        daemon.started(self.copysets)
+
+    async def _await_level(self) -> None:
+        """Until then the MDS would refuse it: the release before could not come back beside a metaserver."""
+        daemon, needed = self.daemon, Feature.FILE_SYSTEMS.level
+        while True:
+            try:
+                if (await daemon.mds.admin.GetStatus(mds_pb2.Empty(), timeout=5.0)).feature_level.level >= needed:
+                    return
+                status = f"waiting for feature level {needed}: curve feature-level raise"
+            except CurveError as error:
+                status = f"waiting for the MDS: {error}"
+            if status != daemon.status:
+                log.warning(status)
+            daemon.status = status
+            await asyncio.sleep(0.5)
+
+    async def stop(self) -> None:
+        await self.daemon.stop()

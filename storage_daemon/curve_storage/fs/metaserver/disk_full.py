@@ -1,0 +1,55 @@
+"""Replicas whose disk is full to the last byte: they apply nothing, let another one lead, and go on by themselves."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from curve_storage.consensus.api import Role
+from curve_storage.consensus.host.pause import pause
+from curve_storage.consensus.host.raft_host import Host
+from curve_storage.errors import CurveError, StoreReadOnly
+from curve_storage.fs.metaserver.state_machine import Machine
+from curve_storage.telemetry import logs
+
+_INTERVAL: Final = 0.5
+_PASS_ON_EVERY: Final = 5
+"""Rounds: the others may be full, too."""
+
+log = logs.get("metaserver")
+
+
+async def watch(host: Host, machines: Mapping[int, Machine], on_failed: Callable[[CurveError], None]) -> None:
+    """Until cancelled."""
+    paused: set[int] = set()
+    for number in itertools.count():
+        await asyncio.sleep(_INTERVAL)
+        waiting = set()
+        for group, machine in machines.items():
+            try:
+                machine.catch_up()
+            except StoreReadOnly:
+                waiting.add(group)
+            except CurveError as error:
+                on_failed(error)
+        for group in waiting - paused:
+            log.error("the disk is full, this replica waits", group=group, todo="Free space on it")
+        for group in paused - waiting:
+            log.info("the replica goes on", group=group)
+        for group in waiting | paused:
+            pause(host, group, group in waiting)
+        for group in waiting if number % _PASS_ON_EVERY == 0 else waiting - paused:
+            with suppress(CurveError):
+                _pass_on(host, group, number // _PASS_ON_EVERY)
+        paused = waiting
+
+
+def _pass_on(host: Host, group: int, attempt: int) -> None:
+    status = host.status(group)
+    others = [node for node in status.membership.voters if node != host.node_id]
+    if status.role is Role.LEADER and others:
+        host.transfer_leader(group, others[attempt % len(others)])
+        log.info("another one is asked to lead", group=group)

@@ -1,0 +1,31 @@
+"""What a copyset of partitions holds, for an MDS whose metadata were restored."""
+
+from __future__ import annotations
+
+import struct
+
+from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata.partition import Keys, Partition
+from curve_storage.fs.metaserver.state_machine import Machine
+from curve_storage.wire.inventory import HeldPartition, Inventory, InventoryRequest
+
+_END = b"\xff" * 9
+
+
+async def take(machine: Machine, wish: InventoryRequest) -> Inventory:
+    """Raises StoreReadOnly, DiskFailed, Corruption."""
+    machine.catch_up()
+    return Inventory(partitions=partitions(machine.engine))
+
+
+def partitions(stored: Keys) -> list[HeldPartition]:
+    found = []
+    start = keys.prefix(1, 0)
+    while first := stored.scan(start, _END, 1):
+        partition = Partition(stored, *struct.unpack_from(">II", first[0][0]))
+        every = [keys.numbers(key, 1)[0] for key, _ in partition.below(keys.SESSION)]
+        mounts = [number for number in every if sessions.alive(partition, number)]
+        ended = [number for number in every if sessions.load(partition, number).left]
+        found.append(HeldPartition(partition.filesystem, partition.number, partition.state.dropped, mounts, ended))
+        start = keys.behind(partition.prefix)
+    return found

@@ -1,0 +1,95 @@
+"""A metaserver's disk: its replicas as directories, and what heartbeats say of it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+from curve_storage.clock import Clock
+from curve_storage.errors import CurveError
+from curve_storage.fs.metaserver import raft_snapshot
+from curve_storage.fs.metaserver import state_machine as machine
+from curve_storage.fs.metaserver.state_machine import Machine, Surroundings
+from curve_storage.proto import mds_pb2
+from curve_storage.replica_server.copysets import Copysets
+from curve_storage.replica_server.disk.errors import disk_failed
+from curve_storage.replica_server.disk.health import DiskState
+from curve_storage.replica_server.store import Usage
+from curve_storage.system.atomic_file import TEMPORARY, fsync_directory
+
+
+class Machines:
+    """Implements replica.copysets.Machines."""
+
+    def __init__(self, around: Surroundings) -> None:
+        self._around = around
+        self._open: dict[Path, Machine] = {}
+
+    def create(self, path: Path, group: int) -> None:
+        path.mkdir()
+        fresh = path / (raft_snapshot.DATABASE + TEMPORARY)
+        machine.create(fresh, self._around.cache)
+        os.rename(fresh, path / raft_snapshot.DATABASE)
+        fsync_directory(path)
+        fsync_directory(path.parent)
+
+    def load(self, path: Path, group: int) -> Machine:
+        self._open[path] = loaded = Machine(path, self._around)
+        return loaded
+
+    async def end(self, machine: Machine, take_away: Callable[[], None]) -> None:
+        async with machine.busy:
+            self._close(machine.path)
+            take_away()
+
+    def discard(self, path: Path) -> None:
+        self._close(path)
+        raft_snapshot.discard(path)
+
+    def _close(self, path: Path) -> None:
+        if (found := self._open.pop(path, None)) is not None:
+            found.close()
+
+    def close(self) -> None:
+        """When no thread works on them any more."""
+        for path in list(self._open):
+            self._close(path)
+
+
+class MetaStore:
+    """Implements replica.usage.Store. reserve: bytes below which the disk counts as full."""
+
+    def __init__(self, data: Path, copysets: Copysets[Machine], disk: DiskState, reserve: int, clock: Clock) -> None:
+        self._data = data
+        self._copysets = copysets
+        self._disk = disk
+        self._reserve = reserve
+        self._clock = clock
+        self._measure()
+
+    def _measure(self) -> None:
+        """The file system may hold other things: its capacity is what this daemon has, and may still take."""
+        try:
+            free = shutil.disk_usage(self._data).free
+        except OSError as error:
+            raise disk_failed(error, self._data) from error
+        self.full = free < self._reserve
+        self._used = sum(each.engine.size() for each in self._copysets.by_group.values())
+        self.capacity = self._used + max(0, free - self._reserve)
+
+    def usage(self) -> Usage:
+        state, message = self._disk.state()
+        if self.full and state == mds_pb2.DISK_STATE_NORMAL:
+            state, message = mds_pb2.DISK_STATE_FULL, "only the reserve is left: nothing new is made here"
+        return Usage(state, message, self.capacity >> 26 << 26, self._used)  # coarse: a beat without news is left out
+
+    async def housekeeping(self) -> None:
+        self._measure()
+        for each in self._copysets.by_group.values():
+            each.exports.expire(self._clock.monotonic())
+        self._copysets.empty_trash(self._clock.monotonic(), urgent=self.full)
+
+    def failed(self, error: CurveError) -> None:
+        self._disk.failed(error)

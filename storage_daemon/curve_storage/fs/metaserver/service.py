@@ -1,0 +1,143 @@
+"""The data port of a metaserver: commands go to the log of their copyset, queries are answered by its leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from curve_storage.clock import Clock
+from curve_storage.consensus.api import ConsensusHost
+from curve_storage.errors import (
+    Corruption,
+    CurveError,
+    DiskFailed,
+    Internal,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    StoreReadOnly,
+    Unavailable,
+)
+from curve_storage.fs.metaserver import state_machine
+from curve_storage.fs.metaserver.lease_recall import Name, Recalls
+from curve_storage.fs.metaserver.replica_store import MetaStore
+from curve_storage.fs.metaserver.state_machine import Machine
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import LARGEST, NODE_BITS
+from curve_storage.fs.protocol.requests import HEAD, META_OP, META_READ, SCOPE, Head, Reply, encode
+from curve_storage.telemetry import logs
+from curve_storage.wire.messages import MessageType, split_group
+from curve_storage.wire.server import Request, Server
+
+_GROWING = (r.Format, r.Load, r.MakeTree, r.Make, r.Link, r.Write, r.LateWrite, r.Append, r.SetXattr)
+_READERS_TOO = (r.Renew, r.Leave, r.GiveBack, r.SetLock, r.CloseLocks, r.CloseUnlinked)
+
+log = logs.get("metaserver")
+
+
+class _Group(msgspec.Struct):
+    group: int
+
+
+class MetaService:
+    """clock: the cluster's. loading: replicas that are not there yet may still come."""
+
+    def __init__(self, host: ConsensusHost, groups: Mapping[int, Machine], store: MetaStore, clock: Clock) -> None:
+        self._host = host
+        self._groups = groups
+        self._store = store
+        self._clock = clock
+        self._recalls = Recalls()
+        self.loading = True
+
+    def register(self, server: Server) -> None:
+        server.handle(META_OP, self._command, scope=SCOPE)
+        server.handle(META_READ, self._query, scope=SCOPE)
+        server.handle(MessageType.GET_LEADER, self._get_leader, scope="any")
+
+    def _command(self, request: Request) -> None:
+        payload = bytes(request.payload)
+        command = r.decode_command(payload)
+        head = self._head(request, write=not isinstance(command, _READERS_TOO))
+        if isinstance(command, r.Administration) == bool(head.session) and not isinstance(command, r.Sweep):
+            raise InvalidArgument("mounts and administrators each have their own commands", todo="Upgrade the client")
+        if self._store.full and isinstance(command, _GROWING) and self._host.lease_valid(head.group):
+            raise StoreReadOnly("the metaserver's disk is full", todo="Free space on it; removing files works")
+        if self._store.full and isinstance(command, r.Acquire):
+            request.reply(b"", encode(Reply()))
+            return
+
+        def ended(result: Any, error: CurveError | None) -> None:
+            if error is None:
+                request.reply(b"", result)
+            else:
+                request.fail(error)
+
+        self._host.submit(head.group, state_machine.header(bytes(request.meta), self._clock.wall()), payload, ended)
+
+    def _query(self, request: Request) -> None:
+        head, query = self._head(request, write=False), r.decode_query(request.payload)
+        if head.session and isinstance(query, r.Export):
+            raise PermissionDenied("a mount's token does not allow an export", todo="Use `curve fs dump`")
+        if self._host.lease_valid(head.group):
+            self._answer(request, head, query)
+            return
+        barrier = asyncio.ensure_future(self._host.read_barrier(head.group))
+        barrier.add_done_callback(lambda _: self._answer(request, head, query, barrier.result))
+
+    def _answer(self, request: Request, head: Head, query: r.Query, allowed: Callable[[], None] = lambda: None) -> None:
+        try:
+            allowed()
+            reply = self._machine(head.group).answer(head, query)
+            if isinstance(query, r.Watch):
+                self._watch(request, (head.filesystem, head.partition, query.lease))
+                return
+            if isinstance(query, r.Recall) and reply.more:
+                self._recalls.want((head.filesystem, head.partition, query.lease), query.node)
+            request.reply(b"", encode(reply))
+        except Corruption as error:
+            log.error("a replica is damaged", group=head.group, error=str(error))
+            request.fail(Unavailable(f"this replica is damaged: {error.what}", todo="Another one takes over"))
+        except CurveError as error:
+            request.fail(error)
+            if isinstance(error, DiskFailed):
+                self._store.failed(error)
+        except Exception as error:
+            log.exception("a query failed", group=head.group)
+            request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
+
+    def _watch(self, request: Request, name: Name) -> None:
+        if self._store.full:  # a journal cannot be refused, but it can be the last
+            self._recalls.want(name, 0)
+        self._recalls.watch(
+            name, lambda node: request.reply(b"", encode(Reply(more=node is not None, number=node or 0)))
+        )
+
+    def _get_leader(self, request: Request) -> None:
+        group = msgspec.msgpack.decode(request.meta, type=_Group).group
+        self._machine(group)
+        status = self._host.status(group)
+        request.reply(encode({"leader": status.leader, "term": status.term}))
+
+    def _head(self, request: Request, *, write: bool) -> Head:
+        head = Head._make(HEAD.unpack(request.meta))
+        if not head.filesystem or head.partition > LARGEST >> NODE_BITS or max(head[3:]) > LARGEST:
+            raise InvalidArgument("a number in the request is out of range", todo="Upgrade the client")
+        if request.identity is not None:
+            request.identity.check(SCOPE, head.filesystem, write=write)
+            if not request.identity.cluster and request.identity.epoch != head.session:
+                raise PermissionDenied("the token is that of another mount", todo="Use the one that the MDS gave")
+        self._machine(head.group)
+        return head
+
+    def _machine(self, group: int) -> Machine:
+        found = self._groups.get(group)
+        if found is None:
+            where = "copyset {}/{}".format(*split_group(group))
+            if self.loading:
+                raise Unavailable("the metaserver is starting", where=where, todo="Retry")
+            raise NotFound("this metaserver holds no such copyset", where=where, todo="Ask the MDS again")
+        return found

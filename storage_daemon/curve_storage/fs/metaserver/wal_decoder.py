@@ -1,0 +1,60 @@
+"""What the commands in a metaserver's log do to the keys of a copyset, found by applying them to a copy."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+from curve_storage.consensus.config import LogConfig
+from curve_storage.consensus.entry import COMMAND
+from curve_storage.consensus.wal.disk import RealDisk
+from curve_storage.consensus.wal.shared_log import SharedLog
+from curve_storage.errors import Corruption, NotFound
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metaserver import raft_snapshot, state_machine
+from curve_storage.fs.metaserver.kv_store import Engine, shared_cache
+from curve_storage.fs.protocol.model import LARGEST
+from curve_storage.fs.protocol.wal_format import Change
+from curve_storage.units import MiB
+from curve_storage.wire.messages import split_group
+
+_AGAIN = "If the metaserver runs, repeat this or stop it"
+
+
+def changes(data: Path, group: int, scratch: Path) -> Iterator[tuple[int, list[Change]]]:
+    """Each command's index and changes: from the first one if the log still has that, else from the replica's last
+    checkpoint. The last ones may not be committed. data: the metaserver's directory, which is only read. scratch: an
+    empty directory with room for a copy of log and replica. Raises NotFound, Corruption, NewerVersion, OSError."""
+    replica, database = data / "copysets" / f"{group:016x}", scratch / raft_snapshot.DATABASE
+    where = "{}, copyset {}/{}".format(data, *split_group(group))
+    missing = NotFound("there is no such replica", where=where, todo="See `curve fs show`, and the metaserver's `data`")
+    if not (replica / raft_snapshot.DATABASE).is_dir() or not any((data / "log").iterdir()):
+        raise missing
+    shutil.copytree(replica / raft_snapshot.DATABASE, database)
+    shutil.copytree(data / "log", scratch / "log")  # reading it tidies it up
+    with ExitStack() as closing:
+        shared = SharedLog(RealDisk(scratch / "log"), LogConfig())
+        shared.open()
+        closing.callback(shared.close)
+        if (log := shared.groups.get(group)) is None:
+            raise missing
+        if log.corrupt:
+            raise Corruption(f"its log is damaged: {log.corrupt}", where=where, todo=_AGAIN)
+        cache = shared_cache(32 * MiB)
+        if not log.base_index:
+            shutil.rmtree(database)
+            state_machine.create(database, cache)
+        engine = Engine(database, cache)
+        closing.callback(engine.close)
+        applied = int.from_bytes(engine.get(keys.APPLIED) or b"")
+        if applied < log.base_index:
+            raise Corruption("the log does not go on where the database ends", where=where, todo=_AGAIN)
+        for index in range(applied + 1, log.last_index + 1):
+            (entry,) = log.read(index, index, 0)
+            if entry.kind == COMMAND and entry.header:
+                outcome = state_machine.execute(engine, entry.header, memoryview(entry.payload), where)
+                gone = dict.fromkeys(key for each in outcome.ranges for key, _ in engine.scan(*each, LARGEST))
+                engine.write(outcome.changes, outcome.ranges)
+                yield index, list((gone | outcome.changes).items())

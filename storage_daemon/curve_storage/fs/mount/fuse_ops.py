@@ -1,0 +1,510 @@
+"""The kernel's requests for a file system: decoded, given to the client, and their replies encoded.
+
+The kernel's number of a node is the file system's own, and handles carry no state: a successor needs no table of
+either.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import stat
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from curve_storage.fs.client.filesystem import Filesystem, bypasses_cache, may_write
+from curve_storage.fs.client.locks import Locking, to_its_end
+from curve_storage.fs.mount import privileges, replies
+from curve_storage.fs.mount.kernel_cache import KernelCache, Timeouts
+from curve_storage.fs.mount.passthrough import Passthrough
+from curve_storage.fs.mount.size_cache import Sizes
+from curve_storage.fs.mount.xattr_cache import Listed
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import LARGEST, Inode, Lock
+from curve_storage.fuse import abi, handshake
+from curve_storage.fuse.abi import Init, Opcode, SetAttr
+from curve_storage.fuse.ops import Buffer, Operations
+from curve_storage.fuse.request import Request
+
+_DOT, _DOT_DOT = 1, 2
+"""Their positions in a listing."""
+_SHORT_ENTRY: Final = abi.DIRENT.size + 16
+_MOST_SENT_BACK: Final = 1024
+_CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
+_NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
+_SECOND_COMMAND: Final = 1 << 61
+"""In the name of a request's second command: above the kernel's names, and below those of stages."""
+_LABEL: Final = b"security.selinux"
+"""A mount has one label for all, as with every FUSE. Told that there are none, `ls -l` does not ask each file."""
+_MISSING: Final = (errno.ENOENT, errno.ESTALE)
+# Plain numbers: each operation on a member of a flag makes a new one.
+_MODE: Final = int(SetAttr.MODE)
+_UID: Final = int(SetAttr.UID)
+_GID: Final = int(SetAttr.GID)
+_SIZE: Final = int(SetAttr.SIZE)
+_ATIME: Final = int(SetAttr.ATIME)
+_MTIME: Final = int(SetAttr.MTIME)
+_ATIME_NOW: Final = int(SetAttr.ATIME_NOW)
+_MTIME_NOW: Final = int(SetAttr.MTIME_NOW)
+_BY_HANDLE: Final = int(SetAttr.FH)
+_EXPIRE_ONLY: Final = int(Init.HAS_EXPIRE_ONLY)
+_KILLPRIV: Final = int(Init.HANDLE_KILLPRIV_V2)
+_KEEP_CACHE: Final = int(abi.Open.KEEP_CACHE)
+_DIRECT_IO: Final = int(abi.Open.DIRECT_IO)
+
+
+def _error(number: int) -> OSError:
+    return OSError(number, os.strerror(number))
+
+
+def _names(body: memoryview, start: int = 0) -> list[bytes]:
+    return bytes(body[start:]).split(b"\0")
+
+
+def _time(seconds: int, nanoseconds: int) -> int:
+    return max(-LARGEST, min(seconds * 10**9 + nanoseconds, LARGEST))
+
+
+class FileRequests(Operations):
+    """granted: the flags that INIT has negotiated."""
+
+    wanted = (handshake.WANTED & ~Init.EXPLICIT_INVAL_DATA) | (
+        Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
+        | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP | Init.PASSTHROUGH
+        | Init.HANDLE_KILLPRIV_V2 | Init.NO_EXPORT_SUPPORT | Init.HAS_EXPIRE_ONLY
+    )  # fmt: skip
+    errands = True
+    ordinary = frozenset(errno.errorcode) - {errno.EIO}
+    patience = r.LEASE_TTL + 5  # longer than any wait while the cluster works
+
+    def __init__(
+        self, filesystem: Filesystem, passthrough: Passthrough | None = None, cache: KernelCache | None = None
+    ) -> None:
+        self._cache = cache or KernelCache(filesystem, Timeouts(), inherited=False)
+        self.handlers = HANDLERS
+        self.granted = 0
+        self._passthrough = passthrough
+        self._files = filesystem
+        self._partitions = filesystem.partitions
+        self._locking = Locking(filesystem)
+        self._sizes = Sizes(filesystem.clock)
+        self._sent_back: deque[tuple[int, int]] = deque(maxlen=_MOST_SENT_BACK)
+        """Threads, each with the removed directory in which it has looked."""
+        self._listed = Listed(filesystem.clock, self._cache.timeouts.attributes)
+
+    def _told(self, inode: Inode) -> Inode:
+        """The kernel is about to get its attributes."""
+        self._listed.seen(inode)
+        return self._sizes.told(inode)
+
+    def _attribute_timeout(self, inode: Inode, since: int) -> float:
+        return self._cache.cache_attributes(inode.node, since) if self._sizes.valid(inode) else 0.0
+
+    def _entry(self, parent: int, name: bytes, inode: Inode, since: int) -> bytes:
+        """Encode an entry. `since` is the cache's epoch at the start of the request."""
+        name_timeout = self._cache.cache_name(parent, name, inode, since)
+        return replies.entry(inode, name_timeout, self._attribute_timeout(inode, since))
+
+    async def _is_stale(self, node: int, names: list[tuple[int, bytes]]) -> bool:
+        """Return whether one of these cached names no longer leads to the node."""
+        for parent, name in names:
+            reply = await self._partitions.ask(parent, r.Lookup(parent, name), expected=_MISSING)
+            if reply.inode is None or reply.inode.node != node:
+                return True
+        return False
+
+    async def _check_opened(self, inode: Inode) -> None:
+        """Raise ESTALE if the kernel may have reached the inode by a stale name. It then resolves the path again.
+
+        Removing or moving a name changes the inode, so names of an unchanged inode need no lookup. An open through
+        /proc/PID/fd succeeds on the retry, which is not checked.
+        """
+        if not inode.links or await self._is_stale(inode.node, self._cache.names_of(inode.node, inode)):
+            raise _error(errno.ESTALE)
+
+    async def _check_path(self, request: Request, node: int) -> None:
+        """Like `_check_opened`, for a change by path. The retry of a thread without a pid could not be recognized."""
+        if not request.pid or self._sizes.tries_again(request.pid, node) or request.repeated:
+            return
+        if await self._is_stale(node, self._cache.names_of(node)):
+            self._sizes.refused(request.pid, node)
+            raise _error(errno.ESTALE)
+
+    # ---- names
+
+    async def _lookup(self, request: Request, node: int, body: memoryview) -> bytes | int:
+        """In a directory that another mount has removed, ESTALE lets the kernel walk the path anew. A thread that
+        comes again has the directory itself, not its name."""
+        name, since = _names(body)[0], self._cache.epoch
+        reply = await self._partitions.ask(node, r.Lookup(node, name), expected=_MISSING)
+        if reply.errno == errno.ESTALE and (request.pid, node) not in self._sent_back:
+            self._sent_back.append((request.pid, node))
+            return errno.ESTALE
+        if reply.errno:
+            self._cache.forget((node, name))
+            self._sizes.tries_again(request.pid, node)  # a retry ends here, so the thread's next call is a new one
+            return errno.ENOENT
+        inode = self._files.view(reply.inode)
+        await self._files.invalidate_before_growth(inode)
+        return self._entry(node, name, self._told(inode), since)
+
+    async def _make(
+        self, request: Request, parent: int, name: bytes | None, mode: int, umask: int,
+        *, device: int = 0, target: bytes = b"", or_open: bool = False,
+    ) -> Inode:  # fmt: skip
+        now = self._files.now()
+        command = r.Make(parent, name, mode, umask, request.uid, request.gid, now, device, target, or_open)
+        return self._told(await self._files.change(parent, command, request.unique))
+
+    async def _mknod(self, request: Request, node: int, body: memoryview) -> bytes:
+        mode, device, umask, _ = abi.MKNOD_IN.unpack_from(body)
+        name, since = _names(body, abi.MKNOD_IN.size)[0], self._cache.epoch
+        return self._entry(node, name, await self._make(request, node, name, mode, umask, device=device), since)
+
+    async def _mkdir(self, request: Request, node: int, body: memoryview) -> bytes:
+        mode, umask = abi.MKDIR_IN.unpack_from(body)
+        name, since = _names(body, abi.MKDIR_IN.size)[0], self._cache.epoch
+        inode = await self._make(request, node, name, stat.S_IFDIR | stat.S_IMODE(mode), umask)
+        return self._entry(node, name, inode, since)
+
+    async def _symlink(self, request: Request, node: int, body: memoryview) -> bytes:
+        name, target = _names(body)[:2]
+        since = self._cache.epoch
+        inode = await self._make(request, node, name, stat.S_IFLNK | 0o777, 0, target=target)
+        return self._entry(node, name, inode, since)
+
+    async def _create(self, request: Request, node: int, body: memoryview) -> bytes:
+        """Another mount may have made it since the kernel has looked. ESTALE lets the kernel look again."""
+        flags, mode, umask, how = abi.CREATE_IN.unpack_from(body)
+        name, or_open = _names(body, abi.CREATE_IN.size)[0], not flags & os.O_EXCL
+        since = self._cache.epoch
+        try:
+            inode = await self._make(request, node, name, mode, umask, or_open=or_open)
+        except FileExistsError:
+            if not or_open:
+                raise
+            self._sizes.refused(request.pid)
+            raise _error(errno.ESTALE) from None
+        if inode.size and flags & os.O_TRUNC:
+            await privileges.before_write(self._files, inode.node, keeps_setid=not how & abi.OPEN_KILL_SUIDGID)
+            cut = r.SetAttributes(inode.node, self._files.now(), size=0)
+            inode = await self._files.alter(request.unique | _SECOND_COMMAND, cut)
+            await self._follow(inode.node)
+        opened = await self._open_new(request, inode, flags)
+        return self._entry(node, name, inode, since) + opened
+
+    async def _tmpfile(self, request: Request, node: int, body: memoryview) -> bytes:
+        flags, mode, umask, _ = abi.CREATE_IN.unpack_from(body)
+        inode = await self._make(request, node, None, mode, umask)
+        opened = await self._open_new(request, inode, flags)
+        return replies.entry(inode, 0.0, 0.0, links=1) + opened  # the kernel takes that link away
+
+    async def _open_new(self, request: Request, inode: Inode, flags: int) -> bytes:
+        handle = self._files.opened(request.unique, inode, flags)
+        return await self._answer_open(inode.node, handle, flags, keep=False)
+
+    async def _link(self, request: Request, node: int, body: memoryview) -> bytes:
+        linked, name, since = abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size)[0], self._cache.epoch
+        await self._check_path(request, linked)
+        inode = await self._files.change(node, r.Link(linked, node, name, self._files.now()), request.unique)
+        return self._entry(node, name, self._told(inode), since)
+
+    async def _unlink(self, request: Request, node: int, body: memoryview, directory: bool = False) -> bytes:
+        command = r.Remove(node, _names(body)[0], directory, self._files.now())
+        reply = await self._partitions.change(node, command, request.unique)
+        self._cache.forget((node, command.name))
+        await self._files.charge_if_open(reply.nodes)
+        return b""
+
+    async def _rmdir(self, request: Request, node: int, body: memoryview) -> bytes:
+        return await self._unlink(request, node, body, directory=True)
+
+    async def _rename(self, request: Request, node: int, body: memoryview) -> bytes:
+        return await self._move(request, node, abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size), 0)
+
+    async def _rename2(self, request: Request, node: int, body: memoryview) -> bytes:
+        target, flags, _ = abi.RENAME2_IN.unpack_from(body)
+        return await self._move(request, node, target, _names(body, abi.RENAME2_IN.size), flags)
+
+    async def _move(self, request: Request, source: int, target: int, names: list[bytes], flags: int) -> bytes:
+        if flags & ~(abi.RENAME_NOREPLACE | abi.RENAME_EXCHANGE):
+            raise _error(errno.EINVAL)
+        how = bool(flags & abi.RENAME_NOREPLACE), bool(flags & abi.RENAME_EXCHANGE)
+        command = r.Rename(source, names[0], target, names[1], self._files.now(), *how)
+        self._cache.renaming((source, names[0]), (target, names[1]))
+        reply = await self._partitions.change(source, command, request.unique)
+        self._cache.renamed((source, names[0]), (target, names[1]), exchange=how[1])
+        await self._files.charge_if_open(reply.nodes)
+        return b""
+
+    async def _readlink(self, request: Request, node: int, body: memoryview) -> bytes:
+        return (await self._files.ask(node, r.GetInode(node))).target
+
+    async def _readdir(self, request: Request, node: int, body: memoryview, plus: bool = False) -> bytes:
+        _, after, size = abi.IO_IN_START.unpack_from(body)
+        limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), r.PAGE))
+        asked, since = self._files.clock.monotonic(), self._cache.epoch
+        reply = await self._partitions.ask(node, r.List(node, min(after, LARGEST - 1), limit))
+        assert reply.inode is not None
+        dots = [(b".", _DOT, node, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
+        found = [(each.name, each.position, each.inode.node, self._files.view(each.inode)) for each in reply.entries]
+        for *_, inode in found if plus else ():
+            if inode.node in self._files.files:
+                await self._files.invalidate_before_growth(inode)
+            self._sizes.told(inode)
+        if since == self._cache.epoch:
+            self._listed.learn((inode for *_, inode in found), asked)
+        return replies.listing(
+            [*dots, *found], size, plus=plus, encode=lambda name, inode: self._entry(node, name, inode, since)
+        )
+
+    async def _readdirplus(self, request: Request, node: int, body: memoryview) -> bytes:
+        return await self._readdir(request, node, body, plus=True)
+
+    # ---- attributes
+
+    async def _getattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        since = self._cache.epoch
+        inode = await self._files.ask(node, r.GetInode(node))
+        await self._files.invalidate_before_growth(inode)
+        return replies.attributes(self._told(inode), self._attribute_timeout(inode, since))
+
+    async def _setattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
+        since = self._cache.epoch
+        # The kernel does not retry fchmod(2) and the like after ESTALE, and they look like changes by path. So only
+        # truncate(2) and changes of regular files that are not open here can be checked.
+        is_closed_file = node not in self._files.handles.of and self._sizes.believed(node) is not None
+        if not valid & _BY_HANDLE and (valid & _SIZE or is_closed_file):
+            await self._check_path(request, node)
+        if self.granted & _KILLPRIV:
+            await privileges.before_setattr(self._files, node, valid, request.uid)
+        now = self._files.now()
+        command = r.SetAttributes(
+            node,
+            now,
+            mode if valid & _MODE else None,
+            uid if valid & _UID else None,
+            gid if valid & _GID else None,
+            size if valid & _SIZE else None,
+            now if valid & _ATIME_NOW else _time(atime, ans) if valid & _ATIME else None,
+            now if valid & _MTIME_NOW else _time(mtime, mns) if valid & _MTIME else None,
+        )
+        inode = await self._files.alter(request.unique, command)
+        self._files.refuse_replaced(inode)
+        if command.size is not None:
+            await self._follow(node)
+        return replies.attributes(self._told(inode), self._attribute_timeout(inode, since))
+
+    async def _getxattr(self, request: Request, node: int, body: memoryview) -> bytes | int:
+        name = _xattr_name(body, abi.XATTR_SIZE.size)
+        value = None if self._listed.has_none(node) else await self._files.xattr(node, name)
+        return errno.ENODATA if value is None else _sized(value, body)
+
+    async def _listxattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        names = [] if self._listed.has_none(node) else (await self._files.xattr(node, None) or b"").split(b"\0")[:-1]
+        return _sized(b"".join(n + b"\0" for n in names if not (request.uid and n.startswith(b"trusted."))), body)
+
+    async def _setxattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        (size, flags), start, more = abi.SETXATTR_IN.unpack_from(body), abi.SETXATTR_IN.size, 0
+        if self.granted & Init.SETXATTR_EXT:
+            more, start = abi.SETXATTR_IN_EXT.unpack_from(body, start)[0], start + abi.SETXATTR_IN_EXT.size
+        value, drop = bytes(body[len(body) - size :]), bool(more & abi.SETXATTR_ACL_KILL_SGID)
+        command = r.SetXattr(node, _xattr_name(body, start), value, self._files.now(), flags, drop)
+        with self._listed.changing(node):
+            self._files.refuse_replaced(await self._files.change(node, command, request.unique))
+        return b""
+
+    async def _removexattr(self, request: Request, node: int, body: memoryview) -> bytes:
+        command = r.SetXattr(node, _xattr_name(body, 0), None, self._files.now())
+        self._files.refuse_replaced(await self._files.change(node, command, request.unique))
+        return b""
+
+    async def _statfs(self, request: Request, node: int, body: memoryview) -> bytes:
+        usage = (await self._partitions.ask(node, r.GetUsage(node))).usage
+        assert usage is not None
+        return replies.space(usage)
+
+    # ---- contents
+
+    async def _open(self, request: Request, node: int, body: memoryview) -> bytes:
+        flags = abi.OPEN_IN.unpack_from(body)[0]
+        self._listed.forget(node)  # close-to-open
+        again = self._sizes.tries_again(request.pid, node) or request.repeated
+        believed = None if again else self._sizes.believed(node)
+        check = None if again else self._check_opened
+        try:
+            handle, keep = await self._files.open(request.unique, node, flags, believed, check=check)
+        except OSError as error:
+            if error.errno == errno.ESTALE and not again:
+                self._sizes.refused(request.pid, node)
+            raise
+        return await self._answer_open(node, handle, flags, keep=keep)
+
+    async def _answer_open(self, node: int, handle: int, flags: int, *, keep: bool) -> bytes:
+        passed = self._passthrough and await self._passthrough.opened(node, handle, flags, granted=self.granted)
+        return passed or _opened(handle, flags, keep=keep)
+
+    async def _follow(self, node: int) -> None:
+        if self._passthrough is not None:
+            await self._passthrough.follow(node)
+
+    async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
+        return await self._files.read(inode, offset, size, request.flags)
+
+    async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
+        passed = self._passthrough is not None and inode in self._passthrough
+        flags = request.flags | os.O_DIRECT if passed else request.flags  # its readers do not see what is staged
+        if request.write_flags & abi.WRITE_CACHE:
+            await self._files.write_back(request.unique, inode, offset, data, flags)
+        else:
+            keeps_setid = not request.write_flags & abi.WRITE_KILL_SUIDGID
+            await privileges.before_write(self._files, inode, keeps_setid=keeps_setid)
+            try:
+                await self._files.write(request.unique, inode, offset, data, flags, handle)
+            except Exception:
+                self._files.forget_pages(inode)  # the kernel has already copied the data into them
+                raise
+        if passed:
+            await self._follow(inode)
+        if not request.write_flags & abi.WRITE_CACHE:
+            await self._files.invalidate_after_write(inode, handle, offset + len(data))
+        self._sizes.written(inode, offset + len(data))
+        return len(data)
+
+    async def _flush(self, request: Request, node: int, body: memoryview) -> bytes:
+        handle, _, _, owner = abi.FLUSH_IN.unpack_from(body)
+        failure: Exception | None = None
+        try:
+            if may_write(handle):
+                await self._files.close(node, handle)
+        except Exception as error:
+            failure = error
+        await self._locking.closed(node, owner)
+        if failure is not None:
+            raise failure
+        return b""
+
+    async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:
+        await self._files.sync(inode, handle)
+
+    async def _fsyncdir(self, request: Request, node: int, body: memoryview) -> bytes:
+        await self._files.sync(node)
+        return b""
+
+    async def release(self, request: Request, inode: int, handle: int) -> None:
+        with self._files.using(inode) as file:
+            async with file.releasing:
+                await self._locking.released(inode, handle)
+                await self._files.release(inode, handle)
+                if self._passthrough is not None:
+                    self._passthrough.released(inode)
+
+    async def fallocate(
+        self, request: Request, inode: int, handle: int, offset: int, length: int, mode: abi.Fallocate
+    ) -> None:
+        if int(mode) & ~int(_CLEARING | abi.Fallocate.KEEP_SIZE):
+            raise _error(errno.EOPNOTSUPP)
+        how = bool(mode & _CLEARING), bool(mode & abi.Fallocate.KEEP_SIZE)
+        await privileges.before_write(self._files, inode, keeps_setid=not request.uid)
+        await self._files.alter(request.unique, r.Allocate(inode, offset, length, *how, self._files.now()))
+        await self._follow(inode)
+
+    async def _lseek(self, request: Request, node: int, body: memoryview) -> bytes:
+        _, offset, whence, _ = abi.LSEEK_IN.unpack_from(body)
+        return abi.LSEEK_OUT.pack(await self._files.seek(node, offset, data=whence == os.SEEK_DATA))
+
+    # ---- locks
+
+    def _lock(self, body: memoryview) -> tuple[int, int, Lock]:
+        """The handle, the type, the lock."""
+        handle, owner, start, last, kind, pid, flags, _ = abi.LK_IN.unpack_from(body)
+        whole = bool(flags & abi.LK_FLOCK)
+        return handle, kind, Lock(self._locking.session, owner, start, last, kind == fcntl.F_WRLCK, whole, pid)
+
+    async def _getlk(self, request: Request, node: int, body: memoryview) -> bytes:
+        found = await self._locking.in_the_way(node, self._lock(body)[2])
+        if found is None:
+            return abi.LK_OUT.pack(0, 0, fcntl.F_UNLCK, 0)
+        pid = found.pid if found.session == self._locking.session else 0
+        return abi.LK_OUT.pack(found.start, found.last, fcntl.F_WRLCK if found.exclusive else fcntl.F_RDLCK, pid)
+
+    async def _setlk(self, request: Request, node: int, body: memoryview, wait: bool = False) -> bytes:
+        handle, kind, lock = self._lock(body)
+        if kind == fcntl.F_UNLCK:
+            await to_its_end(self._locking.give_up(node, lock))
+        else:
+            await (self._locking.wait_for if wait else self._locking.take_soon)(node, handle, lock)
+            await to_its_end(self._refresh_after_lock(node))  # EINTR would say that it has no lock
+        return b""
+
+    async def _refresh_after_lock(self, node: int) -> None:
+        """Expire all cached names and attributes, because a lock on one file may protect any other."""
+        self._listed.clear()
+        self._files.kernel.invalidate_attributes(node)
+        await self._cache.expire(can_expire_names=bool(self.granted & _EXPIRE_ONLY))
+        await self._follow(node)
+
+    async def _setlkw(self, request: Request, node: int, body: memoryview) -> bytes:
+        return await self._setlk(request, node, body, wait=True)
+
+
+HANDLERS: Final[dict[int, Callable[[Any, Request, int, memoryview], Awaitable[bytes | int]]]] = {
+    Opcode.LOOKUP: FileRequests._lookup,
+    Opcode.MKNOD: FileRequests._mknod,
+    Opcode.MKDIR: FileRequests._mkdir,
+    Opcode.SYMLINK: FileRequests._symlink,
+    Opcode.CREATE: FileRequests._create,
+    Opcode.TMPFILE: FileRequests._tmpfile,
+    Opcode.LINK: FileRequests._link,
+    Opcode.UNLINK: FileRequests._unlink,
+    Opcode.RMDIR: FileRequests._rmdir,
+    Opcode.RENAME: FileRequests._rename,
+    Opcode.RENAME2: FileRequests._rename2,
+    Opcode.READLINK: FileRequests._readlink,
+    Opcode.READDIR: FileRequests._readdir,
+    Opcode.READDIRPLUS: FileRequests._readdirplus,
+    Opcode.GETATTR: FileRequests._getattr,
+    Opcode.SETATTR: FileRequests._setattr,
+    Opcode.GETXATTR: FileRequests._getxattr,
+    Opcode.LISTXATTR: FileRequests._listxattr,
+    Opcode.SETXATTR: FileRequests._setxattr,
+    Opcode.REMOVEXATTR: FileRequests._removexattr,
+    Opcode.STATFS: FileRequests._statfs,
+    Opcode.OPEN: FileRequests._open,
+    Opcode.FLUSH: FileRequests._flush,
+    Opcode.LSEEK: FileRequests._lseek,
+    Opcode.GETLK: FileRequests._getlk,
+    Opcode.SETLK: FileRequests._setlk,
+    Opcode.SETLKW: FileRequests._setlkw,
+    Opcode.FSYNCDIR: FileRequests._fsyncdir,
+}
+
+
+def _opened(handle: int, flags: int, *, keep: bool) -> bytes:
+    """Build the reply to an open, which tells the kernel whether the handle bypasses the page cache.
+
+    Appends bypass it because only the metaserver knows where they land. O_DIRECT handles are marked too: otherwise,
+    after a failed extending write, the kernel truncates the file to the size it has cached, which may be out of date.
+    """
+    how = (_KEEP_CACHE if keep else 0) | (_DIRECT_IO if bypasses_cache(flags) else 0)
+    return abi.OPEN_OUT.pack(handle, how, 0)
+
+
+def _xattr_name(body: memoryview, start: int) -> bytes:
+    """The kernel guards no other names."""
+    name = bytes(body[start : start + 256]).partition(b"\0")[0]
+    if not name.startswith(_NAMESPACES) or name == _LABEL:
+        raise _error(errno.EOPNOTSUPP)
+    return name
+
+
+def _sized(value: bytes, body: memoryview) -> bytes:
+    room = abi.XATTR_SIZE.unpack_from(body)[0]
+    if not room:
+        return abi.XATTR_SIZE.pack(len(value), 0)
+    if len(value) > room:
+        raise _error(errno.ERANGE)
+    return value

@@ -1,0 +1,136 @@
+"""Tracks the names and attributes that the kernel has cached, so that locks can expire them and opens can check them.
+
+Attributes are expired with a notification that never blocks. Names are expired with FUSE_EXPIRE_ONLY (Linux 6.2). The
+other ways to invalidate a name, a plain FUSE_NOTIFY_INVAL_ENTRY and FUSE_NOTIFY_INC_EPOCH, also detach whatever is
+mounted on or below it. On older kernels a lock therefore waits until the cached names have timed out, and names are not
+cached while locks are in use. A new data process waits in the same way for what its predecessor has handed out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import Final
+
+from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.mount.replies import VALID
+from curve_storage.fs.protocol.model import Inode
+
+_MARGIN: Final = 0.1
+"""Seconds added to a timeout, because the kernel starts it only when it processes the reply."""
+_UNCACHED_AFTER_LOCK: Final = 30.0
+"""Seconds after a lock during which a kernel without FUSE_EXPIRE_ONLY may not cache names."""
+
+
+@dataclass(frozen=True)
+class Timeouts:
+    """The seconds for which the kernel may cache names and attributes. Neither may exceed `VALID`."""
+
+    entry: float = float(VALID)
+    attributes: float = float(VALID)
+
+
+class _Name:
+    def __init__(self, node: int, change: int, ctime: int, expires: float) -> None:
+        self.node = node
+        self.change = change
+        self.ctime = ctime
+        self.expires = expires
+
+
+class KernelCache:
+    """Decides the timeouts of replies and remembers what they contained.
+
+    A request reads `epoch` before it asks the metaserver and passes it in as `since`. If a lock was granted in between,
+    the answer may be older than the lock, and the kernel may not cache it.
+    """
+
+    def __init__(self, filesystem: Filesystem, timeouts: Timeouts, *, inherited: bool) -> None:
+        self.epoch = 0
+        self._files = filesystem
+        self._now = filesystem.clock.monotonic
+        self.timeouts = timeouts
+        self._names: OrderedDict[tuple[int, bytes], _Name] = OrderedDict()
+        self._names_of: dict[int, set[tuple[int, bytes]]] = {}
+        self._attributes: OrderedDict[int, float] = OrderedDict()
+        self._wait_until = self._now() + VALID + _MARGIN if inherited else float("-inf")
+        self._uncached_until = float("-inf")
+        self._expiring = asyncio.Lock()
+
+    def cache_attributes(self, node: int, since: int) -> float:
+        """Record that the kernel receives these attributes, and return their timeout in seconds."""
+        if since != self.epoch or not self.timeouts.attributes:
+            return 0.0
+        now = self._now()
+        self._attributes[node] = now + self.timeouts.attributes + _MARGIN
+        self._attributes.move_to_end(node)
+        while next(iter(self._attributes.values())) < now:
+            self._attributes.popitem(last=False)
+        return self.timeouts.attributes
+
+    def cache_name(self, parent: int, name: bytes, inode: Inode, since: int) -> float:
+        """Record that the kernel receives this name, and return its timeout in seconds."""
+        now = self._now()
+        if since != self.epoch or not self.timeouts.entry or now < self._uncached_until:
+            return 0.0
+        self._add((parent, name), _Name(inode.node, inode.change, inode.ctime, now + self.timeouts.entry + _MARGIN))
+        while next(iter(self._names.values())).expires < now:
+            self.forget(next(iter(self._names)))
+        return self.timeouts.entry
+
+    def _add(self, key: tuple[int, bytes], name: _Name) -> None:
+        self.forget(key)
+        self._names[key] = name
+        self._names_of.setdefault(name.node, set()).add(key)
+
+    def forget(self, key: tuple[int, bytes]) -> None:
+        """Record that the kernel drops this name, given as its directory and its last component."""
+        if (name := self._names.pop(key, None)) is not None:
+            self._names_of[name.node].remove(key)
+            if not self._names_of[name.node]:
+                del self._names_of[name.node]
+
+    def renaming(self, source: tuple[int, bytes], target: tuple[int, bytes]) -> None:
+        """Record the start of a rename, so that a lock that is granted during it expires both names."""
+        for known, other in ((source, target), (target, source)):
+            if known in self._names and other not in self._names:
+                self._add(other, self._names[known])
+
+    def renamed(self, source: tuple[int, bytes], target: tuple[int, bytes], *, exchange: bool) -> None:
+        """Record a rename in this mount. The kernel moves the cached name and keeps its timeout."""
+        moved, replaced = self._names.get(source), self._names.get(target)
+        self.forget(source)
+        self.forget(target)
+        if moved is not None:
+            self._add(target, moved)
+        if exchange and replaced is not None:
+            self._add(source, replaced)
+
+    def names_of(self, node: int, current: Inode | None = None) -> list[tuple[int, bytes]]:
+        """Return the cached names of a node, except those that were resolved when the inode was already `current`."""
+        now, found = self._now(), []
+        for key in sorted(self._names_of.get(node, ())):
+            name = self._names[key]
+            if name.expires > now and (current is None or (name.change, name.ctime) != (current.change, current.ctime)):
+                found.append(key)
+        return found
+
+    async def expire(self, *, can_expire_names: bool) -> None:
+        """Return when the kernel no longer uses any name or attribute that it had cached before the call."""
+        self.epoch += 1
+        nodes, self._attributes = self._attributes, OrderedDict()
+        for node in nodes:
+            self._files.kernel.invalidate_attributes(node)
+        if can_expire_names:
+            async with self._expiring:  # the names that an earlier call has taken may not have expired yet
+                names = list(self._names)
+                self._names.clear()
+                self._names_of.clear()
+                if names:
+                    await self._files.expire_names(names)
+        else:
+            self._uncached_until = self._now() + _UNCACHED_AFTER_LOCK
+            self._wait_until = max([self._wait_until, *[name.expires for name in self._names.values()]])
+        if (remaining := self._wait_until - self._now()) > 0:
+            await asyncio.sleep(remaining)

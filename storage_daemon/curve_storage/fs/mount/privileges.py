@@ -1,0 +1,38 @@
+"""When setuid and setgid go, which a mount takes over from the kernel (HANDLE_KILLPRIV_V2).
+
+Only then does the kernel not ask for a file's capabilities before each write.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fuse.abi import SetAttr
+
+_ASKED: Final = int(SetAttr.KILL_SUIDGID)
+_SIZE: Final = int(SetAttr.SIZE)
+_NO_CHANGE: Final = int(SetAttr.FH | SetAttr.LOCKOWNER | SetAttr.CTIME)
+
+
+async def before_write(filesystem: Filesystem, node: int, *, keeps_setid: bool) -> None:
+    """Or before another change of the content. Raises as `Filesystem`."""
+    await filesystem.drop_capabilities(node)
+    if not keeps_setid:
+        await filesystem.drop_privileges(node)
+
+
+async def before_setattr(filesystem: Filesystem, node: int, valid: int, uid: int) -> None:
+    """Drop setuid, setgid and capabilities where a SETATTR request calls for it.
+
+    A request that sets nothing comes from chown(-1, -1), which anybody may call. It drops setuid and setgid only for
+    root and for the owner. Raises as `Filesystem`.
+    """
+    asked = valid & _ASKED
+    if asked or not valid & ~_NO_CHANGE:
+        with filesystem.using(node) as file:
+            owner = (await file.content.refresh()).uid
+            if asked or uid in (0, owner):
+                await filesystem.drop_privileges(node)
+    if valid & _SIZE:
+        await filesystem.drop_capabilities(node)

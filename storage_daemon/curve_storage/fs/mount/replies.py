@@ -1,0 +1,71 @@
+"""Inodes and entries in the kernel's structures."""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from curve_storage.fs.protocol.model import LONGEST_NAME, Inode, Usage
+from curve_storage.fuse import abi
+from curve_storage.units import BLOCK_SIZE, KiB
+
+VALID: Final = 1
+"""The default and maximum seconds for which the kernel caches names and attributes. Missing names are not cached."""
+_BEST_IO: Final = 128 * KiB
+_UNLIMITED_BYTES: Final = 1 << 50
+_UNLIMITED_FILES: Final = 1 << 32
+ENTRY_SIZE: Final = abi.ENTRY_OUT_HEAD.size + abi.ATTR.size
+_SECOND: Final = 10**9
+
+
+def _attributes(inode: Inode, links: int = 0) -> bytes:
+    atime, mtime, ctime = divmod(inode.atime, _SECOND), divmod(inode.mtime, _SECOND), divmod(inode.ctime, _SECOND)
+    blocks = -(-inode.used // BLOCK_SIZE) * (BLOCK_SIZE // 512)
+    return abi.ATTR.pack(
+        inode.node, inode.size, blocks, atime[0], mtime[0], ctime[0], atime[1], mtime[1], ctime[1],
+        inode.mode, inode.links + links, inode.uid, inode.gid, inode.device, _BEST_IO, 0,
+    )  # fmt: skip
+
+
+def attributes(inode: Inode, timeout: float) -> bytes:
+    """Encode attributes that the kernel may cache for `timeout` seconds."""
+    return abi.ATTR_OUT_HEAD.pack(int(timeout), int(timeout % 1 * _SECOND), 0) + _attributes(inode)
+
+
+def entry(inode: Inode, name_timeout: float, timeout: float, links: int = 0) -> bytes:
+    """Encode a name and its attributes, each with its timeout in seconds. `links` is added to the link count."""
+    head = abi.ENTRY_OUT_HEAD.pack(
+        inode.node, 0, int(name_timeout), int(timeout), int(name_timeout % 1 * _SECOND), int(timeout % 1 * _SECOND)
+    )
+    return head + _attributes(inode, links)
+
+
+def listing(
+    entries: Iterable[tuple[bytes, int, int, Inode | None]],
+    limit: int,
+    *,
+    plus: bool,
+    encode: Callable[[bytes, Inode], bytes],
+) -> bytes:
+    """As many as fit into `limit` bytes. entries: name, position, node, and its inode but for "." and ".."."""
+    out = bytearray()
+    for name, position, node, inode in entries:
+        kind = (stat.S_IFDIR if inode is None else inode.mode) >> 12
+        record = abi.DIRENT.pack(node, position, len(name), kind) + name + bytes(-len(name) % 8)
+        if len(out) + len(record) + plus * ENTRY_SIZE > limit:
+            break
+        if plus:
+            out += bytes(ENTRY_SIZE) if inode is None else encode(name, inode)
+        out += record
+    return bytes(out)
+
+
+def space(usage: Usage) -> bytes:
+    """Without a quota there is always much room: what the store has left is not known."""
+    blocks = (usage.most_bytes or usage.bytes + _UNLIMITED_BYTES) // BLOCK_SIZE
+    free = max(0, blocks - -(-usage.bytes // BLOCK_SIZE))
+    files = usage.most_files or usage.files + _UNLIMITED_FILES
+    return abi.STATFS_OUT.pack(
+        blocks, free, free, files, max(0, files - usage.files), BLOCK_SIZE, LONGEST_NAME, BLOCK_SIZE, 0
+    )

@@ -1,0 +1,101 @@
+"""An object server assembled: the place of its objects, its data port, its HTTP port."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Final
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
+from curve_storage.clock import ClusterClock, SystemClock
+from curve_storage.fs.objectserver.config import ObjectServerConfig, VolumeConfig
+from curve_storage.fs.objectserver.directory_backend import Disk
+from curve_storage.fs.objectserver.failover import Holder
+from curve_storage.fs.objectserver.service import ObjectService, Place
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.replica_server.cluster_token import ClusterToken
+from curve_storage.telemetry import logs, metrics
+from curve_storage.telemetry.http import HttpEndpoint
+from curve_storage.units import MiB
+from curve_storage.wire.channel import split_address
+from curve_storage.wire.server import Server
+from curve_storage.wire.token import Keyring, TokenVerifier
+
+_IN_HAND: Final = 128
+"""Requests; more are answered `overloaded`, and come again."""
+_IN_HAND_BYTES: Final = 128 * MiB
+
+log = logs.get("objectserver")
+
+
+class ObjectServer:
+    """cluster: makes the connection of a server on a volume."""
+
+    def __init__(self, config: ObjectServerConfig, cluster: Callable[[ClientConfig], Cluster] = Cluster) -> None:
+        self._config = config
+        self._cluster = cluster
+        self._closing = AsyncExitStack()
+        self.holder: Holder | None = None
+        self.port = 0
+        self.http_port = 0
+
+    async def start(self) -> None:
+        """Raises CurveError: a directory that is missing or another server's, an address in use."""
+        config = self._config
+        keyring = None if config.keyring is None else Keyring.load(config.keyring)
+        clock = ClusterClock(SystemClock())  # a server on a directory has no MDS, and keeps its machine's time
+        verifier = None if keyring is None else TokenVerifier(keyring, clock)
+        server = Server(verifier=verifier, tls=config.tls, max_inflight=_IN_HAND, max_inflight_bytes=_IN_HAND_BYTES)
+        place: Place
+        if config.volume is not None:
+            place = self.holder = self._on_volume(config.volume, keyring, clock)
+            liveness, readiness = self.holder.liveness_problem, self.holder.readiness_problem
+        else:
+            assert config.data is not None
+            place = disk = Disk(config.data)
+            self._closing.callback(os.close, disk.lock())
+            liveness = readiness = disk.trouble
+        service = ObjectService(place)
+        service.register(server)
+        self._closing.push_async_callback(service.finish)
+        if self.holder is not None:
+            service.register_peers(server, self.holder.answer)
+            self._closing.push_async_callback(self.holder.close)
+            self.holder.start()
+            text = "1 while this server has the volume"
+            metrics.gauge("curve_objectserver_holder", text).set_function(lambda: place.space() is not None)
+        self.port = await server.start(*split_address(config.listen))
+        self._closing.push_async_callback(server.stop)
+        for index, (name, text) in enumerate((("total", "Room for objects"), ("free", "What is left of it"))):
+            metrics.gauge(f"curve_objectserver_disk_{name}_bytes", text).set_function(partial(_space, place, index))
+        host, port = split_address(config.http)
+        http = HttpEndpoint(host, port, metrics.registry(), liveness, readiness)
+        self.http_port = await http.start()
+        self._closing.push_async_callback(http.stop)
+        log.info("serving", port=self.port, data=config.volume.path if config.volume else str(config.data))
+
+    def _on_volume(self, volume: VolumeConfig, keyring: Keyring | None, clock: ClusterClock) -> Holder:
+        cluster = self._cluster(ClientConfig(mds=volume.mds, tls=self._config.tls))
+        self._closing.push_async_callback(cluster.close)
+        channels = partial(cluster.channels, bytes if keyring is None else ClusterToken(keyring, clock))
+        reference = pb.VolumeRef(path=volume.path, id=volume.id)
+        address = self._config.advertise
+        return Holder(cluster, channels, clock, volume=reference, address=address, service=volume.service)
+
+    async def hand_over(self) -> None:
+        """Before `stop`, so that no client has to wait."""
+        if self.holder is not None:
+            await self.holder.hand_over()
+
+    async def stop(self) -> None:
+        """Safe after a failed start."""
+        await self._closing.aclose()
+
+
+def _space(place: Place, index: int) -> float:
+    space = place.space()
+    return math.nan if space is None else space[index]

@@ -1,0 +1,423 @@
+"""Which of the object servers of one volume serves it: the one that it is attached to.
+
+The MDS decides, and fences: whatever is guessed here about who lives, two never write. The others name the holder to
+clients. One of them takes the volume when a client asks and nobody has it, when neither that client nor it reaches the
+holder, or when the holder asks to be relieved; the holder serves on until it is fenced.
+
+A standby also takes the volume when the holder cannot reach it and the standby can (see `reachability`). It forwards
+the requests of a client that does not reach a working holder (see `relay`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.clock import ClusterClock
+from curve_storage.errors import Corruption, CurveError, InUse, NotFound, NotLeader, Overloaded, Unavailable
+from curve_storage.fs.objectserver.reachability import WatchedVolume, can_reach
+from curve_storage.fs.objectserver.relay import RelayStore
+from curve_storage.fs.objectserver.volume_backend.store import VolumeObjects
+from curve_storage.objectstore import protocol
+from curve_storage.objectstore.api import ObjectStore
+from curve_storage.objectstore.protocol import Ask
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.telemetry import logs, metrics
+from curve_storage.wire.channel import ChannelPool
+
+LINGER = 4.0
+"""Seconds before a server goes. Meanwhile the service forgets it, and the daemons that go with it, as in a drain, have
+handed over: a takeover needs MDS and chunkservers, serving on does not need the MDS."""
+RELIEF_PATIENCE = 15.0
+PROBE_TIMEOUT = 3.0
+POLL_INTERVAL = 1.0
+_MDS_TIMEOUT: Final = 5.0
+_MDS_RETRY_TIMEOUT: Final = 0.5
+"""Seconds that a client's request waits for an MDS that did not answer the last poll. Another server may reach it."""
+_MDS_POLL_TIMEOUT: Final = 3.0
+_REOPEN_INTERVAL: Final = 30.0
+"""Seconds between attempts to open a store whose index is damaged."""
+_UNREADY_AFTER: Final = 15.0
+"""Seconds for which a standby's problem must last. An election or a takeover takes less."""
+_FENCE_TIMEOUT: Final = 30.0
+"""More than the MDS allows itself: each attempt begins with a new epoch."""
+_LAST_WORDS: Final = 2.0
+
+log = logs.get("objectserver")
+
+
+@dataclass(frozen=True)
+class _Tenure:
+    volume: BlockVolume
+    objects: VolumeObjects
+    watched: WatchedVolume
+
+    @property
+    def over(self) -> bool:
+        return self.volume.fenced or self.objects.broken is not None
+
+
+class Holder:
+    """Implements service.Place.
+
+    Args:
+        channels: Creates a pool of connections that present a cluster token.
+        clock: Is kept at the time of the MDS from `start` on.
+        address: The address of this server.
+        service: The address that leads to any server of the volume.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        channels: Callable[[], ChannelPool],
+        clock: ClusterClock,
+        *,
+        volume: pb.VolumeRef,
+        address: str,
+        service: str,
+    ) -> None:
+        self.name = protocol.holder_name(address, secrets.token_hex(4))
+        self._cluster = cluster
+        self._channels = channels
+        self._peers = channels()
+        self._relays = channels()
+        self._clock = clock
+        self._volume = volume
+        self._service = service
+        self._tenure: _Tenure | None = None
+        self._search: asyncio.Task[_Tenure] | None = None
+        self._taking = False
+        self._leaving = False
+        self._closings: set[asyncio.Task[object]] = set()
+        self._monitors: list[asyncio.Task[None]] = []
+        self._mds_failing_since: float | None = None
+        self._holder_stalled_since: float | None = None
+        self._attachment = pb.Volume()
+        """The volume as the last poll of the MDS returned it."""
+        self._working_holder = ""
+        """Another server that answered the last probe."""
+        self._unreachable: list[int] = []
+        """Offsets at which this holder's I/O is stalled and which it cannot read."""
+        self._damage: Corruption | None = None
+        """Why the store did not open. This server then keeps the volume, because another would fail in the same way."""
+        self._reopen_at = 0.0
+        metrics.gauge("curve_objectserver_index_damaged", "1 while the store does not open").set_function(
+            lambda: self._damage is not None
+        )
+        self._takeovers = metrics.counter("curve_objectserver_takeovers_total", "Times this server took the volume")
+        self._relayed = metrics.counter("curve_objectserver_relayed_total", "Requests forwarded to the holder")
+
+    def start(self) -> None:
+        """Starts to follow the cluster's time and to monitor the holder."""
+        loop = asyncio.get_running_loop()
+        self._monitors = [loop.create_task(_repeat(step)) for step in (self._poll_mds, self._check_holder)]
+
+    def liveness_problem(self) -> str | None:
+        """Returns a problem that a restart would solve. An outage of the cluster is not one."""
+        return "the monitoring of the volume has stopped" if any(task.done() for task in self._monitors) else None
+
+    def readiness_problem(self) -> str | None:
+        """Returns why this server can neither serve requests nor direct them to the holder, or None."""
+        if self._present() is not None:
+            return f"volume {self._volume.path} is unreachable from this server" if self._unreachable else None
+        if self._damage is not None:
+            return str(self._damage)
+        # An outage that affects both servers leaves both ready or both unready. If only one were unready, the
+        # disruption budget would keep the other's node from being drained.
+        if self._has_lasted(self._holder_stalled_since):
+            return f"volume {self._volume.path} is unreachable from the holder, and this standby cannot take over"
+        if self._has_lasted(self._mds_failing_since) and not self._working_holder:
+            return "this standby reaches neither the MDS nor a holder"
+        return self.liveness_problem()
+
+    def _has_lasted(self, since: float | None) -> bool:
+        return since is not None and self._cluster.clock.monotonic() - since >= _UNREADY_AFTER
+
+    @property
+    def holds(self) -> bool:
+        """Or is about to, as far as it knows."""
+        return self._taking or self._present() is not None
+
+    def space(self) -> tuple[int, int] | None:
+        tenure = self._tenure
+        return None if tenure is None or tenure.over else tenure.objects.space()
+
+    @asynccontextmanager
+    async def folder(self, ask: Ask) -> AsyncIterator[ObjectStore]:
+        """Raises NotLeader, with the holder's name where that is known."""
+        if ask.holder not in ("", self.name):  # its address may even be that of another store's server now
+            raise NotLeader("this is not the object server that was meant", where=ask.holder)
+        if ask.doubt and not ask.holder and self._unreachable and self._mds_failing_since is not None:
+            raise NotLeader("this object server reaches neither its volume nor the MDS", where=self.name)
+        found = await self._route(ask)
+        if isinstance(found, str):
+            self._relayed.inc()
+            try:
+                yield RelayStore(found, ask.filesystem, self._relays)
+            except Unavailable:
+                self._working_holder = ""
+                raise
+            return
+        tenure = found
+        try:
+            yield tenure.objects.folder(ask.filesystem)
+        except CurveError as error:
+            if self._present() is not tenure:
+                raise NotLeader(f"this server has lost the volume: {error.what}", where=self._volume.path) from error
+            raise
+
+    async def _route(self, ask: Ask) -> _Tenure | str:
+        """Returns this server's tenure, or the name of the holder to which the request is forwarded."""
+        relay = ask.relay and not ask.holder
+        if relay and self._working_holder and not ask.doubt and self._present() is None:
+            return self._working_holder
+        try:
+            return await self._find(doubt=ask.doubt or relay)
+        except NotLeader as error:
+            if relay and error.leader:
+                return error.leader
+            raise
+
+    async def answer(self, kind: int, name: str) -> bytes:
+        """Answers another server: see protocol.PROBE, RELIEVE and SUPERSEDED. Raises NotLeader for no."""
+        if kind == protocol.RELIEVE and name != self.name:
+            await self._find(relieve=name)
+        elif kind == protocol.RELIEVE or name != self.name or not (self.holds or self._damage):
+            raise NotLeader("not this object server", where=self.name)
+        elif kind == protocol.SUPERSEDED:
+            self._end()
+        return protocol.encode(self._unreachable)
+
+    async def _poll_mds(self) -> None:
+        try:
+            self._attachment = await self._get_volume(_MDS_POLL_TIMEOUT)
+        except NotFound:
+            self._attachment, self._mds_failing_since = pb.Volume(), None
+        except CurveError:
+            if self._mds_failing_since is None:
+                self._mds_failing_since = self._cluster.clock.monotonic()
+
+    async def _get_volume(self, timeout: float) -> pb.Volume:
+        reply = await self._cluster.mds.namespace.GetVolume(pb.GetVolumeRequest(volume=self._volume), timeout=timeout)
+        self._mds_failing_since = None
+        if reply.now_ms:
+            self._clock.hear(reply.now_ms / 1000)
+        if reply.volume.attached_node != self.name:
+            self._damage = None
+        return reply.volume
+
+    async def _check_holder(self) -> None:
+        """Tests this server's stalled I/O if it is the holder. A standby replaces a holder that is cut off."""
+        other = self._attachment.attached_node
+        if (tenure := self._present()) is not None:
+            self._working_holder, self._holder_stalled_since = "", None
+            stalled = tenure.watched.stalled_offsets()
+            if stalled and await can_reach(self._cluster, tenure.volume.volume_id, stalled):
+                stalled = []
+            if self._tenure is tenure:
+                self._unreachable = sorted(set(stalled).intersection(tenure.watched.stalled_offsets()))
+                if self._unreachable and self._attachment.epoch > tenure.volume.epoch:
+                    self._end()  # the chunkservers cannot tell it that it has been fenced
+        elif self._damage is not None and self._cluster.clock.monotonic() >= self._reopen_at:
+            with suppress(NotLeader):
+                await self._find()
+        elif other != self.name and protocol.address_of(other) and not self._leaving:
+            unreachable = await self._probe(other)
+            self._working_holder = "" if unreachable is None else other
+            if not unreachable:
+                self._holder_stalled_since = None
+            elif self._holder_stalled_since is None:
+                self._holder_stalled_since = self._cluster.clock.monotonic()
+            if unreachable and await self._can_do_better(other, self._attachment.id, unreachable):
+                with suppress(NotLeader):
+                    await self._find(relieve=other)
+        else:
+            self._working_holder, self._holder_stalled_since = "", None
+
+    async def _can_do_better(self, holder: str, volume_id: int, unreachable: list[int]) -> bool:
+        if not await can_reach(self._cluster, volume_id, [0, *unreachable]):
+            return False
+        # An outage of both may have ended just now. The holder gets the time to notice that.
+        await asyncio.sleep(POLL_INTERVAL)
+        return bool(await self._probe(holder))
+
+    async def _probe(self, holder: str) -> list[int] | None:
+        """Returns the offsets that the holder cannot reach, or None if it does not answer as the holder."""
+        channel = self._peers.channel(protocol.address_of(holder))
+        try:
+            reply = await channel.call(protocol.PROBE, holder.encode(), timeout=PROBE_TIMEOUT)
+        except Overloaded:  # any other server would be just as busy
+            return []
+        except CurveError:
+            await self._peers.drop(channel.address, channel)
+            return None
+        return protocol.decode_offsets(reply.payload)
+
+    async def hand_over(self) -> None:
+        """Returns when another has the volume, or none would take it."""
+        self._leaving = True
+        await asyncio.sleep(LINGER)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RELIEF_PATIENCE):
+                while self.holds and not await self._says_yes(self._service, protocol.RELIEVE, self.name, _MDS_TIMEOUT):
+                    await asyncio.sleep(0.2)
+
+    async def close(self) -> None:
+        """What is under way fails."""
+        self._leaving, held = True, self.holds
+        for task in self._monitors:
+            task.cancel()
+        await asyncio.gather(*self._monitors, return_exceptions=True)
+        if self._search is not None:
+            self._search.cancel()
+            await asyncio.wait([self._search])
+        self._end()
+        await asyncio.gather(*self._closings)
+        await self._peers.close()
+        await self._relays.close()
+        if held:  # so that the next one need not find out that this one is gone
+            with suppress(CurveError):
+                await self._release(self.name, _LAST_WORDS)
+
+    def _present(self) -> _Tenure | None:
+        if self._tenure is not None and self._tenure.over:
+            log.info("volume_lost", volume=self._volume.path, reason=str(self._tenure.objects.broken or "fenced"))
+            self._end()
+        return self._tenure
+
+    def _end(self) -> None:
+        tenure, self._tenure, self._unreachable = self._tenure, None, []
+        if tenure is not None:
+            self._in_background(_close(tenure.volume, tenure.objects))
+
+    def _in_background(self, work: Coroutine[Any, Any, object]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._closings.add(task)
+        task.add_done_callback(self._closings.discard)
+
+    async def _find(self, *, doubt: bool = False, relieve: str = "") -> _Tenure:
+        """All who ask meanwhile share one search."""
+        if (tenure := self._present()) is not None:
+            return tenure
+        if self._search is None or self._search.done():
+            self._search = asyncio.get_running_loop().create_task(self._look(doubt, relieve))
+        search = self._search
+        await asyncio.wait([search])
+        if search.cancelled():
+            raise NotLeader("this object server is stopping", where=self.name)
+        return search.result()
+
+    async def _look(self, doubt: bool, relieve: str) -> _Tenure:
+        try:
+            if self._mds_failing_since is not None and self._working_holder and not relieve:
+                raise _Elsewhere(self._working_holder)
+            timeout = _MDS_TIMEOUT if self._mds_failing_since is None else _MDS_RETRY_TIMEOUT
+            other = (await self._get_volume(timeout)).attached_node
+            if other not in ("", self.name, relieve):
+                address = protocol.address_of(other)
+                if not address:
+                    raise InUse(f"it is attached to node {other}", todo="Detach it there")
+                if not doubt or await self._probe(other) is not None:
+                    raise _Elsewhere(other)
+            if self._leaving:
+                raise InUse("this object server is stopping")
+            if self._damage is not None and self._cluster.clock.monotonic() < self._reopen_at:
+                raise self._damage.with_traceback(None)
+            tenure = await self._take(other)
+            if other not in ("", self.name):  # if it is cut off, its clients would wait for their timeout
+                self._in_background(self._says_yes(protocol.address_of(other), protocol.SUPERSEDED, other, _LAST_WORDS))
+            return tenure
+        except _Elsewhere as found:
+            raise NotLeader("another object server has the volume", leader=str(found), where=self.name) from None
+        except CurveError as error:  # also NotFound and NoSpace, which a client would take for its object's
+            log.warning("volume_not_taken", volume=self._volume.path, error=str(error))
+            what = f"volume {self._volume.path} cannot be taken: {error.what}"
+            raise NotLeader(what, where=error.where, todo=error.todo) from error
+
+    async def _take(self, other: str) -> _Tenure:
+        """Not by force, so that of two who try one wins. Released first also from itself: only a new epoch makes sure
+        that no write of an earlier tenure lands later."""
+        began, volume = self._cluster.clock.monotonic(), None
+        self._taking = True
+        try:
+            if other:
+                await self._release(other, _MDS_TIMEOUT)
+            request = pb.AttachVolumeRequest(volume=self._volume, node=self.name)
+            given = await self._cluster.mds.namespace.AttachVolume(request, timeout=_FENCE_TIMEOUT)
+            volume = await BlockVolume.open(self._cluster, volume_id=given.volume.id, epoch=given.epoch)
+            watched = WatchedVolume(volume, self._clock)
+            objects = await self._open(watched, volume.volume_id, given.epoch)
+            self._tenure = tenure = _Tenure(volume, objects, watched)
+            self._damage = None
+        except BaseException as error:
+            if isinstance(error, Corruption):
+                self._damage, self._reopen_at = error, self._cluster.clock.monotonic() + _REOPEN_INTERVAL
+            if volume is not None:
+                await _close(volume, None)
+            raise
+        finally:
+            self._taking = False
+        seconds = round(self._cluster.clock.monotonic() - began, 3)
+        self._takeovers.inc()
+        log.info("volume_taken", volume=self._volume.path, epoch=given.epoch, taken_from=other, seconds=seconds)
+        return tenure
+
+    async def _open(self, watched: WatchedVolume, volume_id: int, epoch: int) -> VolumeObjects:
+        """Opens the store. Meanwhile, probes report the offsets that this server cannot reach."""
+
+        async def test() -> None:
+            stalled = watched.stalled_offsets()
+            self._unreachable = [] if not stalled or await can_reach(self._cluster, volume_id, stalled) else stalled
+            if self._unreachable and self._attachment.attached_node not in ("", self.name):
+                opening.cancel()
+
+        loop = asyncio.get_running_loop()
+        opening = loop.create_task(VolumeObjects.open(watched, self._volume.path, epoch=epoch))
+        testing = loop.create_task(_repeat(test))
+        try:
+            await asyncio.wait([opening])
+        finally:
+            opening.cancel()
+            testing.cancel()
+            self._unreachable = []
+        if opening.cancelled():
+            raise Unavailable("another server took it while this one could not reach it")
+        return opening.result()
+
+    async def _release(self, holder: str, timeout: float) -> None:
+        request = pb.ReleaseVolumeRequest(volume=self._volume, node=holder)
+        await self._cluster.mds.namespace.ReleaseVolume(request, timeout=timeout)
+
+    async def _says_yes(self, address: str, kind: int, name: str, timeout: float) -> bool:
+        """On a connection of its own: the service may then lead to another server."""
+        channels = self._channels()
+        try:
+            await channels.channel(address).call(kind, name.encode(), timeout=timeout)
+        except CurveError:
+            return False
+        finally:
+            await channels.close()
+        return True
+
+
+async def _repeat(step: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        await step()
+        await asyncio.sleep(POLL_INTERVAL)
+
+
+class _Elsewhere(Exception):
+    """The holder's name. No CurveError: the MDS's own NotLeader names an MDS."""
+
+
+async def _close(volume: BlockVolume, objects: VolumeObjects | None) -> None:
+    if objects is not None:
+        await objects.close()
+    await volume.close(grace=0.0)

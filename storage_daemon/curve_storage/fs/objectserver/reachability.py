@@ -1,0 +1,86 @@
+"""Finds out where I/O to the store's volume is stalled, and whether this machine can reach those places.
+
+The holder and a standby run the same test. The volume moves only if the holder fails it and the standby passes it, so
+a fault that affects both (a full pool, a copyset without a majority, an outage of the MDS) causes no takeover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from contextlib import suppress
+from typing import Final, TypeVar
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.clock import Clock
+from curve_storage.errors import Corruption, CurveError
+from curve_storage.fs.objectserver.volume_backend.device import together
+from curve_storage.telemetry import metrics
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
+
+T = TypeVar("T")
+STALL_SECONDS: Final = 2.0
+TEST_TIMEOUT: Final = 3.0
+"""Seconds. It is long enough for the client library to route around a single unreachable chunkserver."""
+_MAX_OFFSETS: Final = 16
+
+
+class WatchedVolume:
+    """Implements volume.device.Blocks, and records which operations are in progress."""
+
+    def __init__(self, volume: BlockVolume, clock: Clock) -> None:
+        self._volume = volume
+        self._clock = clock
+        self._pending: dict[object, tuple[float, int, int]] = {}
+        self._corrupt = metrics.counter("curve_objectserver_corrupt_reads_total", "Reads without a good replica")
+
+    @property
+    def size(self) -> int:
+        return self._volume.size
+
+    async def read(self, offset: int, length: int) -> bytes | bytearray | memoryview:
+        return await self._watch(offset, length, self._volume.read(offset, length))
+
+    async def write(self, offset: int, data: bytes | memoryview) -> None:
+        await self._watch(offset, len(data), self._volume.write(offset, data))
+
+    async def discard(self, offset: int, length: int) -> None:
+        await self._watch(offset, length, self._volume.discard(offset, length))
+
+    def stalled_offsets(self) -> list[int]:
+        """Returns the byte offsets of the chunks for which operations have waited longer than STALL_SECONDS."""
+        limit = self._clock.monotonic() - STALL_SECONDS
+        offsets = {
+            chunk
+            for began, offset, length in self._pending.values()
+            if began <= limit
+            for chunk in range(offset - offset % CHUNK_SIZE, offset + length, CHUNK_SIZE)
+        }
+        return sorted(offsets)[:_MAX_OFFSETS]
+
+    async def _watch(self, offset: int, length: int, operation: Awaitable[T]) -> T:
+        self._pending[key := object()] = self._clock.monotonic(), offset, length
+        try:
+            return await operation
+        except Corruption:
+            self._corrupt.inc()
+            raise
+        finally:
+            del self._pending[key]
+
+
+async def can_reach(cluster: Cluster, volume_id: int, offsets: list[int]) -> bool:
+    """Returns whether the MDS opens the volume for reading and the chunkservers answer at all these byte offsets."""
+    volume: BlockVolume | None = None
+    try:
+        async with asyncio.timeout(TEST_TIMEOUT):
+            volume = await BlockVolume.open(cluster, volume_id=volume_id, read_only=True)
+            with suppress(Corruption):  # that is an answer, too
+                await together([volume.read(offset, BLOCK_SIZE) for offset in offsets])
+    except (TimeoutError, CurveError):
+        return False
+    finally:
+        if volume is not None:
+            await volume.close(grace=0.0)
+    return True

@@ -1,0 +1,30 @@
+"""Forwards requests from a standby to the holder, for clients that do not reach the holder themselves."""
+
+from __future__ import annotations
+
+import asyncio
+
+from msgspec.structs import replace
+
+from curve_storage.errors import DeadlineExceeded
+from curve_storage.objectstore import protocol
+from curve_storage.objectstore.objectserver_client import TIMEOUT, RemoteStore
+from curve_storage.wire.channel import ChannelPool
+
+
+class RelayStore(RemoteStore):
+    """The objects of one file system at one holder.
+
+    `channels` present the cluster's token, so the standby must have checked the client's rights."""
+
+    def __init__(self, holder: str, filesystem: int, channels: ChannelPool) -> None:
+        super().__init__(protocol.address_of(holder), filesystem, channels, lambda: asyncio.sleep(0))
+        self._holder = holder
+
+    async def _attempt(self, kind: int, ask: protocol.Ask, payload: bytes | memoryview, least: float) -> memoryview:
+        channel, meta = self._channels.channel(self._address), protocol.encode(replace(ask, holder=self._holder))
+        try:
+            return (await channel.call(kind, meta, payload, timeout=max(TIMEOUT, least))).payload
+        except DeadlineExceeded:
+            await self._channels.drop(self._address, channel)
+            raise

@@ -1,0 +1,243 @@
+"""The data port of an object server.
+
+A token reaches the folder of its own file system. A mount makes objects under its own session alone, and touches
+neither folder nor mark. Where the mark is missing nothing is said about any object: the disk may be another one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Any, Final, Protocol
+from weakref import WeakValueDictionary
+
+from crc32c import crc32c
+
+from curve_storage.errors import (
+    Corruption,
+    CurveError,
+    Internal,
+    InvalidArgument,
+    NotFound,
+    Overloaded,
+    PermissionDenied,
+    Unavailable,
+)
+from curve_storage.fs.protocol.requests import SCOPE
+from curve_storage.objectstore import protocol
+from curve_storage.objectstore.api import MARK, RELEASED, ObjectStore, release_marker
+from curve_storage.objectstore.protocol import Ask
+from curve_storage.telemetry import logs
+from curve_storage.units import MiB
+from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server, ServerConnection
+from curve_storage.wire.token import CLUSTER_SCOPE
+
+_NAME: Final = re.compile(r"[0-9a-f]{16}/[0-9a-z_]{1,128}", re.ASCII)
+_OWED_TO_ALL: Final = 128 * MiB
+"""Bytes that are being read, or wait for their peer to take them. Beyond that comes `overloaded`."""
+_OWED_TO_ONE: Final = 64 * MiB
+_ALWAYS_GRANTED: Final = 8 * MiB
+"""To each connection: those that do not read hold up no other."""
+_PUTS: Final = 96
+_PUT_BYTES: Final = 112 * MiB
+"""Less than the server takes in hand: while puts wait, as for a full pool, reading and deleting go on."""
+
+Work = Callable[[Request, Ask, ObjectStore], Awaitable[bytes | None]]
+
+log = logs.get("objectserver")
+
+
+class Place(Protocol):
+    """Where a server has its objects."""
+
+    def folder(self, ask: Ask) -> AbstractAsyncContextManager[ObjectStore]:
+        """Of that file system, for one request."""
+        ...
+
+    def space(self) -> tuple[int, int] | None:
+        """Total and free bytes; None: not known here."""
+        ...
+
+
+class ObjectService:
+    """The server bounds what is in hand."""
+
+    def __init__(self, place: Place) -> None:
+        self._place = place
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._putting: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
+        self._puts = self._put_bytes = 0
+        self._reading: dict[ServerConnection, int] = {}
+        """Bytes. Not by weak references: one to a compiled class ends the process."""
+
+    def register(self, server: Server) -> None:
+        routes: dict[int, Work] = {
+            protocol.PUT: self._put, protocol.GET: self._get, protocol.DELETE: _delete, protocol.LIST: _list,
+            protocol.PREPARE: _prepare, protocol.CLEAR: _clear,
+        }  # fmt: skip
+        for kind, work in routes.items():
+            server.handle(kind, partial(self._begin, work), scope=SCOPE)
+        server.handle(protocol.PING, _ping, scope=SCOPE)
+
+    def register_peers(self, server: Server, answer: Callable[[int, str], Coroutine[Any, Any, bytes]]) -> None:
+        """answer: gets the type of a request of another server, and the name in it."""
+
+        def begin(request: Request) -> None:
+            self._start(request, answer(request.type, bytes(request.meta).decode(errors="replace")))
+
+        for kind in (protocol.PROBE, protocol.RELIEVE, protocol.SUPERSEDED):
+            server.handle(kind, begin, scope=CLUSTER_SCOPE)
+
+    async def finish(self) -> None:
+        """Waits for what is in hand."""
+        await asyncio.gather(*self._tasks)
+
+    def _begin(self, work: Work, request: Request) -> None:
+        ask = protocol.decode_ask(request.meta)
+        if request.identity is not None:
+            request.identity.check(SCOPE, ask.filesystem, write=request.type not in (protocol.GET, protocol.LIST))
+        self._start(request, self._in_folder(work, request, ask))
+
+    async def _in_folder(self, work: Work, request: Request, ask: Ask) -> bytes | None:
+        async with self._place.folder(ask) as store:
+            if session := _session(request):
+                await _refuse_released(store, session)
+            return await work(request, ask, store)
+
+    def _start(self, request: Request, work: Awaitable[bytes | None]) -> None:
+        task = asyncio.get_running_loop().create_task(_answer(request, work))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _put(self, request: Request, ask: Ask, store: ObjectStore) -> None:
+        if ask.name.endswith(RELEASED):
+            _administrators_only(request)
+        if ask.name == MARK:
+            _administrators_only(request)
+        else:
+            _check_name(ask.name)
+            if (session := _session(request)) and not ask.name.startswith(f"{session:016x}/"):
+                raise PermissionDenied("this name is another mount's", where=ask.name)
+            await _check_mark(store)
+        if crc32c(request.payload) != ask.checksum:
+            raise Unavailable("an object was damaged on its way", where=ask.name, todo="Check the network")
+        size = len(request.payload)
+        if self._puts >= _PUTS or self._put_bytes + size > _PUT_BYTES:
+            raise Overloaded(f"{self._puts} objects wait to be written", todo="If that lasts, see `curve status`")
+        self._puts, self._put_bytes = self._puts + 1, self._put_bytes + size
+        try:
+            # One that fails removes its file, which a repetition beside it may have acknowledged.
+            async with self._putting.setdefault((ask.filesystem, ask.name), asyncio.Lock()):
+                await store.put(ask.name, request.payload)
+        finally:
+            self._puts, self._put_bytes = self._puts - 1, self._put_bytes - size
+
+    async def _get(self, request: Request, ask: Ask, store: ObjectStore) -> bytes:
+        if ask.name != MARK:
+            _check_name(ask.name)
+        connection, reading = request.connection, self._reading
+        for idle in [each for each, size in reading.items() if not size and not each.unsent]:
+            del reading[idle]
+        owed = reading.setdefault(connection, 0) + connection.unsent + ask.length
+        if owed > _ALWAYS_GRANTED and (
+            owed > _OWED_TO_ONE or ask.length + sum(n + each.unsent for each, n in reading.items()) > _OWED_TO_ALL
+        ):
+            raise Overloaded("earlier replies have not been read yet", todo="Retry in a moment")
+        reading[connection] += ask.length
+        try:
+            return await store.get(ask.name, ask.offset, ask.length)
+        except (NotFound, Unavailable):
+            await _check_mark(store)
+            raise
+        finally:
+            reading[connection] = reading.get(connection, 0) - ask.length  # one of no bytes does not keep it
+
+
+async def _answer(request: Request, work: Awaitable[bytes | None]) -> None:
+    try:
+        result = await work
+    except CurveError as error:
+        request.fail(error)
+    except STRUCTURE_ERRORS as error:
+        request.fail(InvalidArgument(f"a malformed request: {error}", todo="Upgrade the client"))
+    except Exception as error:
+        log.exception("a request failed", type=request.type)
+        request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
+    else:
+        request.reply(b"", result or b"")
+        request.flush()
+
+
+def _ping(request: Request) -> None:
+    request.reply(b"", b"")
+    request.flush()
+
+
+async def _delete(request: Request, ask: Ask, store: ObjectStore) -> None:
+    names = protocol.decode_names(request.payload)
+    for name in names:
+        _check_name(name)
+        if name.endswith(RELEASED):
+            _administrators_only(request)
+    await _check_mark(store)
+    await store.delete(names)
+
+
+async def _list(request: Request, ask: Ask, store: ObjectStore) -> bytes:
+    _administrators_only(request)
+    await _check_mark(store)
+    return protocol.encode(await store.listing(ask.name))
+
+
+async def _prepare(request: Request, ask: Ask, store: ObjectStore) -> None:
+    _administrators_only(request)
+    await store.prepare()
+
+
+async def _clear(request: Request, ask: Ask, store: ObjectStore) -> None:
+    _administrators_only(request)
+    await store.clear()
+
+
+def _session(request: Request) -> int:
+    """0: an administrator, or a cluster without tokens."""
+    return 0 if request.identity is None or request.identity.cluster else request.identity.epoch
+
+
+def _administrators_only(request: Request) -> None:
+    if _session(request):
+        raise PermissionDenied("a mount's token does not allow this", todo="Use `curve fs`")
+
+
+async def _refuse_released(store: ObjectStore, session: int) -> None:
+    """The marker is kept with the objects, so the refusal survives restarts and does not need the MDS."""
+    where = f"mount {session:x}"
+    try:
+        await store.get(release_marker(session), 0, 0)
+    except NotFound:
+        return
+    except (Corruption, Unavailable) as error:
+        failure = error.what
+    else:
+        raise PermissionDenied("the mount was released", where=where, todo="Mount the file system again")
+    await _check_mark(store)
+    raise Unavailable(f"cannot check whether the mount was released: {failure}", where=where)
+
+
+def _check_name(name: str) -> None:
+    if not _NAME.fullmatch(name):
+        raise InvalidArgument(f"{name[:200]!r} is no name of an object", todo="Upgrade the client")
+
+
+async def _check_mark(store: ObjectStore) -> None:
+    try:
+        await store.get(MARK, 0, 0)
+    except (NotFound, Unavailable) as error:
+        raise Unavailable(
+            f"the object server does not find this file system in {store.where}",
+            where=error.where,
+            todo="Give it the disk or volume that it had when the file system was made, and check that it can read it",
+        ) from error

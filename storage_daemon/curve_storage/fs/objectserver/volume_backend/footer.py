@@ -1,0 +1,105 @@
+"""The footer that ends the blocks of each object, from which the index can be rebuilt. This module performs no I/O.
+
+    | data | padding | description | addresses | seal |
+
+The description holds the object's name and its entry in the index. It may begin in earlier blocks, which need not be
+adjacent, so their addresses follow it. Addresses and seal are always in the last block. The seal is authenticated with
+the store's key and bound to the address of that block: a tenant cannot imitate it with the content of a file.
+"""
+
+from __future__ import annotations
+
+import hmac
+import struct
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from curve_storage.fs.objectserver.volume_backend import extents
+from curve_storage.fs.objectserver.volume_backend.index import Entry
+from curve_storage.units import BLOCK_SIZE
+
+MAGIC: Final = b"CURVEFTR"
+_FIELDS: Final = struct.Struct("<QQQQII")
+"""Folder, epoch, serial number, size, checksum and length of the name. The name and the extents follow."""
+_SUMMARY: Final = struct.Struct("<I16s")
+"""Length and digest of the description. With the MAC and MAGIC, this is the seal."""
+_MAC_SIZE: Final = 16
+_SEAL_SIZE: Final = _SUMMARY.size + _MAC_SIZE + len(MAGIC)
+_ADDRESS_SIZE: Final = 8
+
+
+class Footer(NamedTuple):
+    """order: the writer's epoch and a serial number. Of two objects that claim a block, the later one has it."""
+
+    folder: int
+    name: str
+    order: tuple[int, int]
+    entry: Entry
+
+
+def blocks_needed(size: int, name: str, extent_count: int) -> int:
+    """Returns how many blocks an object of `size` bytes takes with its footer."""
+    length = _FIELDS.size + len(name.encode()) + extents.ENCODED_SIZE * extent_count
+    return -(-(size + length + _ADDRESS_SIZE * _earlier_blocks(length) + _SEAL_SIZE) // BLOCK_SIZE)
+
+
+def address(entry: Entry) -> int:
+    """Returns the address of the block that holds the seal."""
+    return sum(entry.extents[-1]) - 1
+
+
+def append(key: bytes, data: bytes, footer: Footer) -> bytes:
+    """Returns the content of all blocks of the object."""
+    entry, name = footer.entry, footer.name.encode()
+    fields = _FIELDS.pack(footer.folder, *footer.order, entry.size, entry.checksum, len(name))
+    description = fields + name + extents.encode(entry.extents)
+    count, earlier = sum(length for _, length in entry.extents), _earlier_blocks(len(description))
+    runs = extents.window(entry.extents, count - 1 - earlier, earlier)
+    addresses = struct.pack(f"<{earlier}Q", *(block for start, n in runs for block in range(start, start + n)))
+    signed = addresses + _SUMMARY.pack(len(description), _digest(description))
+    tail = description + signed + _mac(key, address(entry), signed) + MAGIC
+    return b"".join((data, bytes(count * BLOCK_SIZE - len(data) - len(tail)), tail))
+
+
+def earlier_addresses(key: bytes, at: int, block: bytes) -> list[int] | None:
+    """Returns the other blocks of the footer that ends in `block`, or None if it has no valid seal for address `at`."""
+    if not block.endswith(MAGIC):
+        return None
+    earlier = _earlier_blocks(_SUMMARY.unpack_from(block, BLOCK_SIZE - _SEAL_SIZE)[0])
+    first, mac = BLOCK_SIZE - _SEAL_SIZE - _ADDRESS_SIZE * earlier, BLOCK_SIZE - _MAC_SIZE - len(MAGIC)
+    if first < 0 or not _is_authentic(key, at, block[first:mac], block[mac : -len(MAGIC)]):
+        return None
+    return list(struct.unpack_from(f"<{earlier}Q", block, first))
+
+
+def decode(blocks: bytes) -> Footer | None:
+    """Decodes the blocks that `earlier_addresses` named, followed by the last one. None: some were overwritten."""
+    length, digest = _SUMMARY.unpack_from(blocks, len(blocks) - _SEAL_SIZE)
+    end = len(blocks) - _SEAL_SIZE - _ADDRESS_SIZE * _earlier_blocks(length)
+    description = blocks[end - length : end]
+    if _digest(description) != digest:
+        return None
+    folder, epoch, serial, size, checksum, name_length = _FIELDS.unpack_from(description)
+    name, runs = description[_FIELDS.size :][:name_length], description[_FIELDS.size + name_length :]
+    return Footer(folder, name.decode(), (epoch, serial), Entry(size, checksum, extents.decode(runs)))
+
+
+def without_seal(block: bytes) -> bytes:
+    """Returns an object's last block with its seal erased. Its data stay, because they may still be being read."""
+    return block[:-_SEAL_SIZE] + bytes(_SEAL_SIZE)
+
+
+def _earlier_blocks(description_length: int) -> int:
+    return max(0, -(-(description_length + _SEAL_SIZE - BLOCK_SIZE) // (BLOCK_SIZE - _ADDRESS_SIZE)))
+
+
+def _digest(description: bytes) -> bytes:
+    return blake2b(description, digest_size=16).digest()
+
+
+def _mac(key: bytes, at: int, signed: bytes) -> bytes:
+    return blake2b(at.to_bytes(_ADDRESS_SIZE, "little") + signed, key=key, digest_size=_MAC_SIZE).digest()
+
+
+def _is_authentic(key: bytes, at: int, signed: bytes, mac: bytes) -> bool:
+    return hmac.compare_digest(_mac(key, at, signed), mac)

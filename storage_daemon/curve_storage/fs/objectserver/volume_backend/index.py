@@ -1,0 +1,146 @@
+"""The tables: which objects there are and where, and what is free. Each method is a part of a `Database` transaction.
+
+Every block for data below `end` is in exactly one object or one row of `free`. Blocks that are being written are still
+free here, so a crash leaves nothing to tidy up.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+from curve_storage.errors import Internal
+from curve_storage.fs.objectserver.volume_backend import extents
+from curve_storage.fs.objectserver.volume_backend.extents import Extent
+
+_SCHEMA: Final = """
+    CREATE TABLE totals (used_up_to INTEGER, free INTEGER);
+    CREATE TABLE folders (id INTEGER PRIMARY KEY);
+    CREATE TABLE free (start INTEGER PRIMARY KEY, count INTEGER);
+    CREATE TABLE objects (
+        folder INTEGER, name TEXT, size INTEGER, checksum INTEGER, extents BLOB, PRIMARY KEY (folder, name)
+    ) WITHOUT ROWID;
+    INSERT INTO totals VALUES (0, 0);
+"""
+
+
+class Entry(NamedTuple):
+    """size: bytes; checksum: CRC-32C of them all."""
+
+    size: int
+    checksum: int
+    extents: list[Extent]
+
+
+class Index:
+    def __init__(self, sql: apsw.Connection) -> None:
+        self._sql = sql
+
+    def _rows(self, statement: str, *values: int | str | bytes) -> list[Any]:
+        return self._sql.execute(statement, values).fetchall()
+
+    def create(self) -> None:
+        self._rows(_SCHEMA)
+
+    def totals(self) -> tuple[int, int]:
+        """`end`, and the free blocks below it."""
+        ((end, free),) = self._rows("SELECT used_up_to, free FROM totals")
+        return end, free
+
+    def spare_pages(self) -> int:
+        """Those within the index's length that hold nothing."""
+        return int(self._rows("PRAGMA freelist_count")[0][0])
+
+    # ---- folders and objects
+
+    def has_folder(self, folder: int) -> bool:
+        return bool(self._rows("SELECT 1 FROM folders WHERE id = ?", folder))
+
+    def add_folder(self, folder: int) -> None:
+        self._rows("INSERT OR IGNORE INTO folders VALUES (?)", folder)
+
+    def remove_folder(self, folder: int) -> None:
+        self._rows("DELETE FROM folders WHERE id = ?", folder)
+
+    def find(self, folder: int, name: str) -> Entry | None:
+        rows = self._rows("SELECT size, checksum, extents FROM objects WHERE folder = ? AND name = ?", folder, name)
+        return Entry(rows[0][0], rows[0][1], extents.decode(rows[0][2])) if rows else None
+
+    def names(self, folder: int, after: str, limit: int) -> list[tuple[str, int]]:
+        statement = "SELECT name, size FROM objects WHERE folder = ? AND name > ? ORDER BY name LIMIT ?"
+        return self._rows(statement, folder, after, limit)
+
+    def entries(self) -> list[tuple[int, str, Entry]]:
+        """Returns the folder, name and entry of every object."""
+        rows = self._rows("SELECT folder, name, size, checksum, extents FROM objects")
+        return [(folder, name, Entry(size, crc, extents.decode(runs))) for folder, name, size, crc, runs in rows]
+
+    def structural_problems(self) -> list[str]:
+        return [text for (text,) in self._rows("PRAGMA integrity_check") if text != "ok"]
+
+    def add(self, folder: int, name: str, entry: Entry) -> None:
+        """Its extents have to be free, and the name too."""
+        for extent in entry.extents:
+            self._take(extent)
+        values = folder, name, entry.size, entry.checksum, extents.encode(entry.extents)
+        self._rows("INSERT INTO objects VALUES (?, ?, ?, ?, ?)", *values)
+
+    def remove(self, folder: int, name: str) -> list[Extent]:
+        """What has become free; nothing if there is no such object."""
+        entry = self.find(folder, name)
+        if entry is None:
+            return []
+        self._rows("DELETE FROM objects WHERE folder = ? AND name = ?", folder, name)
+        for extent in entry.extents:
+            self._give(extent)
+        return entry.extents
+
+    # ---- free space
+
+    def all_free(self) -> list[Extent]:
+        return self._rows("SELECT start, count FROM free")
+
+    def lowest_free(self, count: int, held: list[Extent]) -> list[Extent]:
+        """The first `count` free blocks outside of `held` (sorted); fewer if there are no more."""
+        with closing(self._sql.cursor()) as cursor:
+            free: Any = cursor.execute("SELECT start, count FROM free ORDER BY start")
+            return extents.window(extents.without(free, held), 0, count)
+
+    def free_run(self, block: int) -> Extent:
+        """The last run of free blocks that begins at `block` or before; (0, 0) if there is none."""
+        rows = self._rows("SELECT start, count FROM free WHERE start <= ? ORDER BY start DESC LIMIT 1", block)
+        return rows[0] if rows else (0, 0)
+
+    def extend(self, extent: Extent) -> None:
+        """Takes it into use: it is the next one after `end`."""
+        self._give(extent)
+        self._rows("UPDATE totals SET used_up_to = ?", sum(extent))
+
+    def _take(self, extent: Extent) -> None:
+        start, count = extent
+        first, length = self.free_run(start)
+        rest = first + length - start - count
+        if rest < 0:
+            raise Internal(f"the {count} blocks from {start} on are not free")
+        if first < start:
+            self._rows("UPDATE free SET count = ? WHERE start = ?", start - first, first)
+        else:
+            self._rows("DELETE FROM free WHERE start = ?", first)
+        if rest:
+            self._rows("INSERT INTO free VALUES (?, ?)", start + count, rest)
+        self._rows("UPDATE totals SET free = free - ?", count)
+
+    def _give(self, extent: Extent) -> None:
+        start, end = extent[0], sum(extent)
+        first, length = self.free_run(end - 1)
+        if first + length > start:
+            raise Internal(f"some of the {extent[1]} blocks from {start} on are free already")
+        if first + length == start:
+            start = first
+        for (following,) in self._rows("SELECT count FROM free WHERE start = ?", end):
+            self._rows("DELETE FROM free WHERE start = ?", end)
+            end += following
+        self._rows("INSERT OR REPLACE INTO free VALUES (?, ?)", start, end - start)
+        self._rows("UPDATE totals SET free = free + ?", extent[1])

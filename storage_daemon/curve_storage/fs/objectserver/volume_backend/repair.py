@@ -1,0 +1,186 @@
+"""Checks the index against the objects' footers, and rebuilds it from them. The caller must be the only writer."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+import apsw
+from crc32c import crc32c
+
+from curve_storage.errors import Corruption, FailedPrecondition, Unavailable
+from curve_storage.fs.objectserver.volume_backend import footer
+from curve_storage.fs.objectserver.volume_backend.device import Blocks, Device, together
+from curve_storage.fs.objectserver.volume_backend.extents import Extent, window
+from curve_storage.fs.objectserver.volume_backend.footer import Footer
+from curve_storage.fs.objectserver.volume_backend.index import Entry
+from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
+from curve_storage.fs.objectserver.volume_backend.store import VolumeObjects
+from curve_storage.objectstore.api import MARK
+from curve_storage.units import BLOCK_SIZE
+
+_STANDARD: Final = Layout()
+_SCAN_BLOCKS: Final = 1024
+_MAX_CONCURRENT_OBJECTS: Final = 16
+
+
+@dataclass
+class Report:
+    """The result of a check or a rebuild.
+
+    Attributes:
+        objects: The number of intact objects.
+        index_problems: Reasons to rebuild the index.
+        damaged: Objects, as FILESYSTEM-ID/NAME, whose data or footer are corrupt. A rebuild leaves them out.
+        unreadable_blocks: Corrupt blocks that a rebuild found. Each may have held the footer of a lost object.
+    """
+
+    objects: int = 0
+    index_problems: list[str] = field(default_factory=list)
+    damaged: list[str] = field(default_factory=list)
+    unreadable_blocks: int = 0
+
+
+async def check(blocks: Blocks, where: str, layout: Layout = _STANDARD, *, data: bool = True) -> Report:
+    """Checks the index and, with `data`, reads every object and its footer. Writes nothing.
+
+    Raises FailedPrecondition if the volume holds no store."""
+    device = Device(blocks, where)
+    key = (await _find_superblock(device, layout)).key
+    try:
+        store = await VolumeObjects.open(blocks, where, layout)
+        try:
+            entries, problems = await store.read_index()
+        finally:
+            await store.close()
+    except (Corruption, FailedPrecondition, Unavailable) as error:
+        if isinstance(error, Unavailable) and not isinstance(error.__cause__, (Corruption, apsw.Error)):
+            raise  # the volume did not answer, which says nothing about the index
+        return Report(index_problems=[error.what])
+    report = Report(len(entries), problems)
+
+    async def verify(folder: int, name: str, entry: Entry) -> None:
+        at = footer.address(entry)
+        found = await _read_footer(device, key, at, bytes((await device.read_around_damage(at, 1))[0]))
+        if found is not None and (found.folder, found.name, found.entry) != (folder, name, entry):
+            report.index_problems.append(f"the entry of {folder}/{name} differs from the footer in its blocks")
+        elif found is None or not await _is_intact(device, entry):
+            report.damaged.append(f"{folder}/{name}")
+            report.objects -= 1
+
+    for at in range(0, len(entries) if data else 0, _MAX_CONCURRENT_OBJECTS):
+        await together([verify(*each) for each in entries[at : at + _MAX_CONCURRENT_OBJECTS]])
+    report.damaged.sort()
+    return report
+
+
+async def rebuild(
+    blocks: Blocks,
+    where: str,
+    layout: Layout = _STANDARD,
+    *,
+    epoch: int,
+    marks: Mapping[int, bytes],
+    progress: Callable[[int], None] = lambda scanned: None,
+) -> Report:
+    """Replaces the index by one of all intact objects on the volume. If it is interrupted, it can be repeated.
+
+    Args:
+        epoch: The caller's epoch as the volume's writer.
+        marks: The content of each file system's mark, by its ID. It is written if the mark is lost and objects remain.
+        progress: Receives the number of bytes scanned so far.
+
+    Raises:
+        FailedPrecondition: No copy of the superblock is left.
+    """
+    device, report = Device(blocks, where), Report()
+    superblock = await _find_superblock(device, layout)
+    found = await _select(device, await _scan(device, superblock, report, progress), report)
+    store = await VolumeObjects.rebuild(device, superblock, found, epoch)
+    try:
+        unmarked = {each.folder for each in found} - {each.folder for each in found if each.name == MARK}
+        for folder in sorted(unmarked.intersection(marks)):
+            await store.folder(folder).put(MARK, marks[folder])
+    finally:
+        await store.close()
+    report.objects = len(found)
+    return report
+
+
+async def _find_superblock(device: Device, layout: Layout) -> Superblock:
+    for at in (0, layout.backup, *range(layout.stripe, device.size, layout.stripe)):
+        if at < device.size:
+            with suppress(Corruption, FailedPrecondition):
+                return Superblock.decode(bytes(await device.read(at, 1)), device.where)
+    raise FailedPrecondition(
+        "the volume holds no object store, or has lost every copy of its superblock",
+        where=device.where,
+        todo="Check the volume's path, and see `curve status`",
+    )
+
+
+async def _scan(
+    device: Device, superblock: Superblock, report: Report, progress: Callable[[int], None]
+) -> list[Footer]:
+    found: list[Footer] = []
+    at = 0
+    while (extent := superblock.layout.next_data(at, device.size)) is not None:
+        start, count = extent[0], min(extent[1], _SCAN_BLOCKS)
+        data, unreadable = await device.read_around_damage(start, count)
+        report.unreadable_blocks += len(unreadable)
+        for number, last_byte in enumerate(data[BLOCK_SIZE - 1 :: BLOCK_SIZE]):
+            if last_byte == footer.MAGIC[-1]:
+                block = bytes(data[number * BLOCK_SIZE : (number + 1) * BLOCK_SIZE])
+                if (each := await _read_footer(device, superblock.key, start + number, block)) is not None:
+                    found.append(each)
+        at = start + count
+        progress(at * BLOCK_SIZE)
+    return found
+
+
+async def _select(device: Device, candidates: list[Footer], report: Report) -> list[Footer]:
+    """Returns the newest intact object of each name, unless a newer object has taken some of its blocks.
+
+    Outdated footers exist where a server crashed between writing an object and the index, or the other way round."""
+    chosen: dict[tuple[int, str], Footer] = {}
+    damaged: set[tuple[int, str]] = set()
+    taken: list[Extent] = []
+    candidates = sorted(candidates, key=lambda each: each.order, reverse=True)
+    for at in range(0, len(candidates), _MAX_CONCURRENT_OBJECTS):
+        batch = candidates[at : at + _MAX_CONCURRENT_OBJECTS]
+        for each, intact in zip(batch, await together([_is_intact(device, one.entry) for one in batch]), strict=True):
+            if (each.folder, each.name) in chosen or any(_overlaps(taken, extent) for extent in each.entry.extents):
+                continue
+            if intact:
+                chosen[each.folder, each.name] = each
+                for extent in each.entry.extents:
+                    insort(taken, extent)
+            else:
+                damaged.add((each.folder, each.name))
+    report.damaged = [f"{folder}/{name}" for folder, name in sorted(damaged.difference(chosen))]
+    return list(chosen.values())
+
+
+def _overlaps(taken: list[Extent], extent: Extent) -> bool:
+    """`taken` is sorted, and its extents are disjoint."""
+    after = bisect_left(taken, (sum(extent), 0))
+    return after > 0 and sum(taken[after - 1]) > extent[0]
+
+
+async def _read_footer(device: Device, key: bytes, at: int, block: bytes) -> Footer | None:
+    addresses = footer.earlier_addresses(key, at, block)
+    if addresses is None:
+        return None
+    earlier = [(await device.read_around_damage(address, 1))[0] for address in addresses]
+    return footer.decode(b"".join([*earlier, block]))
+
+
+async def _is_intact(device: Device, entry: Entry) -> bool:
+    try:
+        parts = [await device.read(*extent) for extent in window(entry.extents, 0, -(-entry.size // BLOCK_SIZE))]
+    except Corruption:
+        return False
+    return crc32c(memoryview(b"".join(parts))[: entry.size]) == entry.checksum

@@ -1,0 +1,415 @@
+"""The objects of file systems on one volume.
+
+Data go to free blocks first, then the index names them: nothing acknowledged is ever overwritten. Blocks that the index
+calls free are *held* in memory, and given to no put, while they are being written, read or discarded, and until the
+delete that freed them is durable. What is answered from the index alone waits for `Pages.settle`: a writer that was
+fenced without noticing has an old one.
+
+Each object ends with a footer. It is erased when the object is removed, so that a rebuild does not bring it back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import accumulate, chain
+from typing import Final, TypeVar
+
+from crc32c import crc32c
+
+from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, NotFound, Unavailable
+from curve_storage.fs.objectserver.volume_backend import footer
+from curve_storage.fs.objectserver.volume_backend.database import Database
+from curve_storage.fs.objectserver.volume_backend.device import Blocks, Device, together
+from curve_storage.fs.objectserver.volume_backend.extents import Extent, whole_chunks, window, without
+from curve_storage.fs.objectserver.volume_backend.index import Entry, Index
+from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
+from curve_storage.fs.objectserver.volume_backend.page_journal import Pages
+from curve_storage.objectstore.api import MARK, RELEASED, ObjectStore
+from curve_storage.units import BLOCK_SIZE
+
+T = TypeVar("T")
+PAGE: Final = 2000
+"""Names in a listing."""
+_BATCH: Final = 128
+"""Objects that are deleted before others get their turn."""
+_AT_ONCE: Final = 32
+"""Extents of one object. It may have a thousand, and so many requests of each would hold up the event loop."""
+_STANDARD: Final = Layout()
+
+
+class VolumeObjects:
+    """Made by `open`. A call that is cancelled goes on to its end by itself."""
+
+    def __init__(self, device: Device, pages: Pages, epoch: int) -> None:
+        self._epoch = epoch
+        self._serials = itertools.count()
+        self._device = device
+        self._pages = pages
+        self._layout = pages.layout
+        self._database = Database(device, pages)
+        self._index = Index(self._database.sql)
+        self._end = self._free = 0
+        self._held: dict[object, list[Extent]] = {}
+        self._extending = asyncio.Lock()
+
+    @classmethod
+    async def open(cls, blocks: Blocks, where: str, layout: Layout = _STANDARD, *, epoch: int = 0) -> VolumeObjects:
+        """Formats a blank volume, with `layout`; writes to no other. Every earlier writer must have been fenced,
+        and must have had a lower `epoch`.
+
+        Raises FailedPrecondition for a volume with other content, NewerVersion, Corruption, Fenced, Unavailable."""
+        device, store = Device(blocks, where), None
+        try:
+            pages = await Pages.open(device, layout)
+            if pages.count:
+                await pages.load(0)
+            store = cls(device, pages, epoch)
+            await device.start(store._begin())
+        except BaseException:
+            if store is not None:
+                await store.close()
+            raise
+        return store
+
+    @classmethod
+    async def rebuild(cls, device: Device, old: Superblock, found: list[footer.Footer], epoch: int) -> VolumeObjects:
+        """Replaces the index by one of these objects, whose names and blocks must be distinct."""
+        store = cls(device, await Pages.begin_rebuild(device, old), epoch)
+        try:
+            await store._begin()
+            for each in sorted(found):
+                await store._adopt(each)
+            await store._pages.finish_rebuild()
+        except BaseException:
+            await store.close()
+            raise
+        return store
+
+    async def _adopt(self, found: footer.Footer) -> None:
+        def add() -> None:
+            self._index.add_folder(found.folder)
+            self._index.add(found.folder, found.name, found.entry)
+
+        end = max(sum(extent) for extent in found.entry.extents)
+        while self._end < end or self._pages.count >= self._layout.pages(self._end) * 3 // 4:
+            if not await self._extend():
+                break
+        if self._pages.count >= self._layout.pages(self._end) * 15 // 16:
+            raise self._full("the rebuilt index does not fit into the volume")
+        await self._change(add)
+
+    async def read_index(self) -> tuple[list[tuple[int, str, Entry]], list[str]]:
+        """Returns all entries, and what is inconsistent in the index. Raises Unavailable if it cannot be read.
+
+        The whole index stays in memory afterwards, so this is not for a store that serves clients."""
+        for number in range(self._pages.count):
+            self._pages.pinned[number] += 1
+            if self._pages.get(number) is None:
+                with suppress(Corruption):  # it may be unused
+                    await self._pages.load(number)
+        index = self._index
+        problems, entries, free = await self._database.run(
+            lambda: (index.structural_problems(), index.entries(), index.all_free())
+        )
+        owned = sorted(chain(free, *(entry.extents for _, _, entry in entries)))
+        if any(sum(one) > other[0] for one, other in itertools.pairwise(owned)):
+            problems.append("some blocks belong to two objects, or to an object and to the free space")
+        if sum(n for _, n in owned) != self._layout.capacity(self._end) or sum(n for _, n in free) != self._free:
+            problems.append("objects and free space do not add up to the size of the store")
+        return entries, problems
+
+    async def _begin(self) -> None:
+        if not self._pages.count:
+            await self._database.change(self._index.create)
+            await self._pages.settle()
+        self._end, self._free = await self._database.run(self._index.totals)
+        if self._end > self._device.size:
+            raise Corruption(
+                f"the volume is smaller than the {self._end * BLOCK_SIZE} bytes that it has had",
+                where=self._device.where,
+                todo="Give it its size again: curve volume extend",
+            )
+
+    @property
+    def broken(self) -> CurveError | None:
+        """What every call raises since the volume was fenced (Fenced), a write to the index failed, or `close`."""
+        return self._device.broken
+
+    def folder(self, filesystem: int) -> ObjectStore:
+        return _Folder(self, self._device, filesystem)
+
+    def space(self) -> tuple[int, int]:
+        """Total and free bytes for objects, each of which takes whole blocks of 4 KiB with its footer."""
+        total = self._layout.capacity(self._device.size)
+        return total * BLOCK_SIZE, (total - self._layout.capacity(self._end) + self._free) * BLOCK_SIZE
+
+    async def close(self) -> None:
+        """Writes nothing and waits for nothing; calls under way raise Unavailable. Idempotent."""
+        self._device.end(Unavailable("the store has been closed", where=self._device.where, todo="Retry in a moment"))
+        self._database.close()
+
+    # ---- the operations; each runs by Device.start
+
+    async def _prepare(self, folder: int) -> None:
+        await self._change(partial(self._index.add_folder, folder))
+        await self._pages.settle()
+
+    async def _put(self, folder: int, name: str, data: bytes) -> None:
+        try:
+            extents = await self._with_room(partial(self._database.run, partial(self._choose, name, len(data))))
+            with self._holding(extents):
+                entry, order = Entry(len(data), crc32c(data), extents), (self._epoch, next(self._serials))
+                content = footer.append(self._pages.key, data, footer.Footer(folder, name, order, entry))
+                await self._write(extents, memoryview(content))
+                try:
+                    replaced = await self._with_room(partial(self._change, partial(self._replace, folder, name, entry)))
+                except NoSpace:
+                    await self._erase_footers([extents])
+                    raise
+                if replaced is None:
+                    await self._erase_footers([extents])
+        except NoSpace:
+            with suppress(NotFound, Corruption):
+                if await self._get(folder, name, 0, len(data) + 1) == data:  # a repetition needs no room
+                    return await self._pages.settle()
+            raise
+        with self._holding(replaced or []):
+            await self._pages.settle()
+            await self._erase_footers([replaced or []])
+        if replaced is None:
+            raise self._no_folder(folder)
+
+    async def _get(self, folder: int, name: str, offset: int, length: int) -> bytes:
+        entry, there = await self._database.run(partial(self._find, folder, name))
+        if entry is None:
+            # The service looks for a release marker before each request, which then finds out whether this writer
+            # has been fenced. Waiting here too would add a round trip to every request.
+            if length or not there or not name.endswith(RELEASED):
+                await self._pages.settle()
+            if not there:
+                raise self._no_folder(folder)
+            raise NotFound("there is no such object", where=self._where(folder, name))
+        end = min(entry.size, offset + length)
+        if end <= offset:
+            if name != MARK or length:  # that is asked before other calls, which find out for themselves
+                await self._pages.settle()
+            return b""
+        first, within = divmod(offset, BLOCK_SIZE)
+        extents = window(entry.extents, first, -(-end // BLOCK_SIZE) - first)
+        try:
+            with self._holding(extents):
+                parts: list[memoryview] = []
+                for at in range(0, len(extents), _AT_ONCE):
+                    parts += await together([self._device.read(*extent) for extent in extents[at : at + _AT_ONCE]])
+            data = bytes((parts[0] if len(parts) == 1 else memoryview(b"".join(parts)))[within : within + end - offset])
+            if len(data) == entry.size and crc32c(data) != entry.checksum:
+                await self._pages.settle()
+                raise Corruption(
+                    "an object is not as it was written",
+                    where=self._where(folder, name),
+                    todo="Replace the files that `curve fs fsck --data` names",
+                )
+        except Corruption as error:
+            if name == MARK:
+                raise self._device.unusable(error) from error
+            raise
+        return data
+
+    async def _delete(self, folder: int, names: list[str]) -> None:
+        if not await self._database.run(partial(self._index.has_folder, folder)):
+            await self._pages.settle()
+            raise self._no_folder(folder)
+        for at in range(0, len(names) or 1, _BATCH):
+            freed: list[Extent] = []
+            removed: list[list[Extent]] = []
+            with self._holding(freed):
+                try:
+                    for name in names[at : at + _BATCH]:
+                        removed.append(await self._change(partial(self._index.remove, folder, name)))
+                        freed += removed[-1]
+                finally:
+                    await self._pages.settle()
+                    await self._erase_footers(removed)
+            with suppress(CurveError):  # they are deleted all the same
+                await self._discard(freed)
+
+    async def _listing(self, folder: int, after: str) -> list[tuple[str, int]]:
+        names, there = await self._database.run(
+            lambda: (self._index.names(folder, after, PAGE), self._index.has_folder(folder))
+        )
+        await self._pages.settle()
+        if not there:
+            raise self._no_folder(folder)
+        return names
+
+    async def _clear(self, folder: int) -> None:
+        def rest() -> list[str]:
+            names = [name for name, _ in self._index.names(folder, "", _BATCH)]
+            if not names:
+                self._index.remove_folder(folder)
+            return names
+
+        while names := await self._change(rest):
+            try:
+                await self._delete(folder, names)
+            except Unavailable:
+                if await self._database.run(partial(self._index.has_folder, folder)):  # else another call was faster
+                    raise
+        await self._pages.settle()
+
+    # ---- transactions
+
+    async def _change(self, work: Callable[[], T]) -> T:
+        result, (self._end, self._free) = await self._database.change(lambda: (work(), self._index.totals()))
+        return result
+
+    def _find(self, folder: int, name: str) -> tuple[Entry | None, bool]:
+        """The object, and whether its folder is there."""
+        entry = self._index.find(folder, name)
+        return entry, entry is not None or self._index.has_folder(folder)
+
+    def _choose(self, name: str, size: int) -> list[Extent]:
+        """The footer lists the extents, so more extents may need one more block."""
+        extents: list[Extent] = []
+        count = 0
+        while (needed := footer.blocks_needed(size, name, len(extents) or 1)) > count:
+            count, extents = needed, self._index.lowest_free(needed, self._all_held())
+            if sum(length for _, length in extents) < count:
+                raise self._full("the store is full")
+        return extents
+
+    def _replace(self, folder: int, name: str, entry: Entry) -> list[Extent] | None:
+        """The extents that the name had before; None: there is no such folder."""
+        if not self._index.has_folder(folder):
+            return None
+        # The last quarter is for deletes: each may add rows of free space.
+        allowed = self._layout.pages(self._end) * 3 // 4
+        if self._pages.count >= allowed and self._pages.count - self._index.spare_pages() >= allowed:
+            raise self._full("the store's index is full: it has very many small objects")
+        replaced = self._index.remove(folder, name)
+        self._index.add(folder, name, entry)
+        return replaced
+
+    # ---- space
+
+    async def _with_room(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Takes more of the volume into use for as long as `attempt` raises NoSpace."""
+        while True:
+            end = self._end
+            try:
+                return await attempt()
+            except NoSpace:
+                async with self._extending:
+                    if self._end == end and not await self._extend():
+                        raise
+
+    async def _extend(self) -> bool:
+        """Takes the next part of the volume into use. Returns False if there is none."""
+        end = self._end
+        extent = self._layout.next_data(end, self._device.size)
+        if extent is None:
+            return False
+        if end and end % self._layout.stripe == 0:
+            await self._pages.begin_stripe(end // self._layout.stripe)
+        await self._change(partial(self._index.extend, extent))
+        return True
+
+    @contextmanager
+    def _holding(self, extents: list[Extent]) -> Iterator[None]:
+        self._held[key := object()] = extents
+        try:
+            yield
+        finally:
+            del self._held[key]
+
+    def _all_held(self) -> list[Extent]:
+        return sorted(chain.from_iterable(self._held.values()))
+
+    async def _overwrite(self, extents: list[Extent], operations: list[Awaitable[None]]) -> None:
+        try:
+            await together(operations)
+        except BaseException:
+            self._held[object()] = extents  # it may yet land, until the next writer has fenced this one
+            raise
+
+    async def _write(self, extents: list[Extent], data: memoryview) -> None:
+        offsets = accumulate((count * BLOCK_SIZE for _, count in extents), initial=0)
+        parts = [(start, data[at : at + n * BLOCK_SIZE]) for (start, n), at in zip(extents, offsets, strict=False)]
+        for at in range(0, len(parts), _AT_ONCE):
+            await self._overwrite(extents, [self._device.write(*part) for part in parts[at : at + _AT_ONCE]])
+
+    async def _erase_footers(self, objects: list[list[Extent]]) -> None:
+        """Erases the footers of objects that the durable index does not have. The caller holds their extents.
+
+        A failure is ignored: at worst, a rebuild of the index brings back an object that no file refers to."""
+
+        async def erase(address: int) -> None:
+            with suppress(CurveError):
+                block = footer.without_seal(bytes(await self._device.read(address, 1)))
+                await self._overwrite([(address, 1)], [self._device.write(address, block)])
+
+        addresses = [sum(extents[-1]) - 1 for extents in objects if extents]
+        for at in range(0, len(addresses), _AT_ONCE):
+            await together([erase(address) for address in addresses[at : at + _AT_ONCE]])
+
+    async def _discard(self, freed: list[Extent]) -> None:
+        """Gives back the chunks that have become free with these extents."""
+
+        def unused() -> list[Extent]:
+            runs = ((self._index.free_run(extent[0]), extent) for extent in freed)
+            chunks = {chunk for run, extent in runs for chunk in whole_chunks(run, extent, self._layout.chunk)}
+            return sorted(chunks.intersection(without(sorted(chunks), self._all_held())))
+
+        chunks = await self._database.run(unused)
+        with self._holding(chunks):
+            await self._overwrite(chunks, [self._device.discard(*chunk) for chunk in chunks])
+
+    # ---- errors
+
+    def _where(self, folder: int, name: str = "") -> str:
+        return f"{self._device.where}/{folder}/{name}".rstrip("/")
+
+    def _full(self, what: str) -> NoSpace:
+        todo = "Extend its volume (on Kubernetes: raise objectServer.size), or delete files"
+        return NoSpace(what, where=self._device.where, todo=todo)
+
+    def _no_folder(self, folder: int) -> Unavailable:
+        return Unavailable(
+            "the volume has no folder of this file system",
+            where=self._where(folder),
+            todo="Check that it is the volume which the file system was made with",
+        )
+
+
+class _Folder:
+    """Implements api.ObjectStore. Only `prepare` makes it, and `clear` removes it."""
+
+    def __init__(self, store: VolumeObjects, device: Device, folder: int) -> None:
+        self._store = store
+        self._start = device.start
+        self._folder = folder
+        self.where = store._where(folder)
+
+    async def prepare(self) -> None:
+        await self._start(self._store._prepare(self._folder))
+
+    async def put(self, name: str, data: bytes | memoryview) -> None:
+        await self._start(self._store._put(self._folder, name, bytes(data)))
+
+    async def get(self, name: str, offset: int, length: int) -> bytes:
+        if offset < 0 or length < 0:
+            raise InvalidArgument(f"{length} bytes from {offset} on", where=name, todo="Upgrade the client")
+        return await self._start(self._store._get(self._folder, name, offset, length))
+
+    async def delete(self, names: list[str]) -> None:
+        await self._start(self._store._delete(self._folder, names))
+
+    async def listing(self, after: str) -> list[tuple[str, int]]:
+        return await self._start(self._store._listing(self._folder, after))
+
+    async def clear(self) -> None:
+        await self._start(self._store._clear(self._folder))

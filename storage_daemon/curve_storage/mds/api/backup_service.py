@@ -1,0 +1,126 @@
+"""The gRPC service of backup and restore: translation, and the pieces of what is under way."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from curve_storage.errors import Aborted, FailedPrecondition, InvalidArgument
+from curve_storage.mds.api.base import Context, Leadership, Service
+from curve_storage.mds.api.filesystem_service import access
+from curve_storage.mds.restore import load_backup
+from curve_storage.mds.state import restore_findings
+from curve_storage.mds.state.records import PREFIX, RestoreRecord
+from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.proto import filesystems_pb2
+from curve_storage.proto import metadata_pb2 as pb
+from curve_storage.proto import metadata_pb2_grpc as rpc
+from curve_storage.units import MiB
+
+_PIECE = MiB
+_FORGET_AFTER = 600.0
+"""Seconds from the beginning of a backup or restore; its caller may be gone."""
+
+
+@dataclass(slots=True)
+class _Backup:
+    """offset, piece: what was sent last, for a repetition."""
+
+    source: AsyncGenerator[bytes]
+    offset: int = 0
+    piece: bytes = b""
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class MetadataService(Service, rpc.MetadataServicer):
+    """snapshot: of etcd, see `coordination.snapshot.take`."""
+
+    def __init__(self, leadership: Leadership, snapshot: Callable[[], AsyncGenerator[bytes]]) -> None:
+        super().__init__(leadership)
+        self._snapshot = snapshot
+        self._backups: dict[int, _Backup] = {}
+        self._staged: dict[int, dict[str, bytes]] = {}
+        self._loading = asyncio.Lock()
+
+    async def Backup(self, request: pb.BackupRequest, context: Context[Any, Any]) -> pb.BackupPiece:
+        """Only of metadata that are in service: others would push good backups out of their store."""
+        if not (await self._confirmed(context)).core.tables.pools:
+            raise FailedPrecondition("there is no pool, and so nothing to back up", todo="See `curve status`")
+        backup = self._backups.get(request.id)
+        if backup is None and not request.offset:
+            backup = self._backups[request.id] = _Backup(self._snapshot())
+            asyncio.get_running_loop().call_later(_FORGET_AFTER, self._backups.pop, request.id, None)
+        if backup is None:
+            raise Aborted("the backup was begun at another MDS, or too long ago", todo="Repeat it")
+        async with backup.turn:
+            if request.offset == backup.offset + len(backup.piece):
+                await self._advance(request.id, backup)
+            if request.offset != backup.offset or request.id not in self._backups:
+                raise Aborted("the backup was interrupted", todo="Repeat it")
+            return pb.BackupPiece(data=backup.piece)
+
+    async def _advance(self, number: int, backup: _Backup) -> None:
+        piece = bytearray()
+        try:
+            while len(piece) < _PIECE and (more := await anext(backup.source, None)) is not None:
+                piece += more
+        except BaseException:
+            self._backups.pop(number, None)
+            raise
+        backup.offset, backup.piece = backup.offset + len(backup.piece), bytes(piece)
+
+    async def Stage(self, request: pb.StageRequest, context: Context[Any, Any]) -> pb.Empty:
+        self._leadership.term()
+        if any(not pair.key.startswith(PREFIX) for pair in request.pairs):
+            raise InvalidArgument(f"a key that does not begin with {PREFIX}")
+        if request.id not in self._staged:
+            asyncio.get_running_loop().call_later(_FORGET_AFTER, self._staged.pop, request.id, None)
+        self._staged.setdefault(request.id, {}).update((pair.key, pair.value) for pair in request.pairs)
+        return pb.Empty()
+
+    async def Restore(self, request: pb.RestoreRequest, context: Context[Any, Any]) -> pb.Empty:
+        async with self._loading:
+            term = self._leadership.term()
+            core, under_way = term.core, term.core.tables.restore
+            if under_way is not None and under_way.id == request.id and not under_way.loading:
+                return pb.Empty()  # repeated
+            pairs = self._staged.get(request.id, {}) if request.pairs else None
+            if core.state.surrendered or (pairs is not None and len(pairs) != request.pairs):
+                raise Aborted("the leading MDS has changed while the backup was sent", todo="Repeat the restore")
+            if pairs is None and not core.tables.pools:
+                raise FailedPrecondition("etcd holds no whole backup", todo="Name a file")
+            cluster = core.tables.cluster if pairs is None else await asyncio.to_thread(load_backup.check, pairs)
+            assert cluster is not None
+            load_backup.admit(core, cluster.cluster_id, await term.lineage.clusters_of_disks(), force=request.force)
+            marker = RestoreRecord(id=request.id, skip_unreachable=request.skip_unreachable)
+            await load_backup.load(core, cluster, pairs, marker)
+            self._staged.pop(request.id, None)
+            return pb.Empty()
+
+    async def GetState(self, request: pb.Empty, context: Context[Any, Any]) -> pb.State:
+        core = self._leadership.term().core
+        tables = core.tables
+        return pb.State(
+            prefix=core.config.etcd.prefix,
+            restoring=core.restoring,
+            restored_ms=tables.cluster.restored_ms if tables.cluster is not None else 0,
+            findings=[pb.Finding(kind=f.kind, id=f.id, message=f.message) for _, f in sorted(tables.findings.items())],
+        )
+
+    async def Accept(self, request: pb.AcceptRequest, context: Context[Any, Any]) -> pb.Empty:
+        """That of a file system is all that leads to it, and goes only when it is named."""
+        core = (await self._confirmed(context)).core
+        every = [f for f in core.tables.findings.values() if request.kind in ("", f.kind)]
+        seen = [f for f in every if (f.id in request.ids if request.ids else f.kind != restore_findings.FILESYSTEM)]
+        for start in range(0, len(seen), MAX_CHANGES):
+            await core.state.commit(delete=seen[start : start + MAX_CHANGES])
+        return pb.Empty()
+
+    async def AdoptFilesystem(self, request: pb.AdoptRequest, context: Context[Any, Any]) -> filesystems_pb2.Access:
+        term = await self._confirmed(context)
+        work = term.filesystems.adopt(
+            request.id, request.name, request.store, request.prefix, request.store_options, trial=request.trial
+        )
+        return access(term, await term.run(work))

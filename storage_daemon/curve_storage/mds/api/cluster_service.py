@@ -1,0 +1,229 @@
+"""The gRPC services of the cluster itself: translation only."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import grpc.aio
+
+from curve_storage.mds import health
+from curve_storage.mds.api import convert
+from curve_storage.mds.api.base import Context, Leadership, Service, time_left
+from curve_storage.mds.api.volume_service import NamespaceService
+from curve_storage.mds.leader_term import Term
+from curve_storage.mds.scheduler_loop import NAMES
+from curve_storage.mds.topology.pool_deletion import delete_pool
+from curve_storage.mds.topology.registry import Registration
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.proto import mds_pb2_grpc as rpc
+
+
+class TopologyService(Service, rpc.TopologyServicer):
+    async def RegisterChunkServer(
+        self, request: pb.RegisterChunkServerRequest, context: Context[Any, Any]
+    ) -> pb.RegisterChunkServerReply:
+        wish = Registration(
+            uuid=request.uuid,
+            secret=request.secret,
+            address=request.address,
+            server=request.server,
+            zone=request.zone,
+            physical_pool=request.physical_pool,
+            poolset=request.poolset,
+            disk_type=request.disk_type,
+            disk_path=request.disk_path,
+            capacity=request.capacity,
+            version=request.version,
+            level=request.level,
+            mark=convert.mark(request.mark),
+            kind=request.kind,
+            kept_ms=request.kept_ms,
+            id=request.chunkserver_id,
+        )
+        term = self._leadership.term()
+        returns = wish.secret and term.recovery.running
+        if not (term.topology.knows(wish.uuid) or returns):  # its new id must not be somebody's already
+            await term.lineage.confirmed(time_left(context))
+        record = await term.run(term.topology.register(wish))
+        cluster = term.core.tables.cluster
+        return pb.RegisterChunkServerReply(
+            chunkserver_id=record.id, secret=record.secret, cluster_id=cluster.cluster_id if cluster else ""
+        )
+
+    async def CreatePool(self, request: pb.CreatePoolRequest, context: Context[Any, Any]) -> pb.PoolReply:
+        term = await self._confirmed(context)
+        pool = await term.run(
+            term.topology.create_pool(
+                request.name,
+                physical_pool=request.physical_pool,
+                poolset=request.poolset,
+                replicas=request.replicas,
+                copysets=request.copysets,
+                scatter_width=request.scatter_width,
+                zones=request.zones,
+                kind=request.kind,
+            )
+        )
+        await term.topology.wait_for_leaders(pool, min(term.core.config.pool_wait, time_left(context)))
+        return pb.PoolReply(pool=convert.pool(term.core, pool))
+
+    async def DeletePool(self, request: pb.DeletePoolRequest, context: Context[Any, Any]) -> pb.Empty:
+        term = await self._confirmed(context)
+        await term.run(delete_pool(term.core, request.name))
+        return pb.Empty()
+
+    async def ListPools(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ListPoolsReply:
+        core = self._leadership.term().core
+        return pb.ListPoolsReply(pools=convert.pools(core), poolsets=convert.poolsets(core))
+
+    async def ListServers(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ListServersReply:
+        return pb.ListServersReply(servers=convert.servers(self._leadership.term().core))
+
+    async def ListChunkServers(
+        self, request: pb.ListChunkServersRequest, context: Context[Any, Any]
+    ) -> pb.ListChunkServersReply:
+        core = self._leadership.term().core
+        wanted = request.physical_pool
+        return pb.ListChunkServersReply(
+            chunkservers=[
+                convert.chunkserver(core, record)
+                for _, record in sorted(core.tables.chunkservers.items())
+                if not wanted or record.physical_pool == wanted
+            ]
+        )
+
+    async def SetChunkServerState(self, request: pb.SetChunkServerStateRequest, context: Context[Any, Any]) -> pb.Empty:
+        term = self._leadership.term()  # unconfirmed, too: retiring the lost ones may be what confirms it
+        if term.recovery.running:  # it may hold more than the records say
+            raise term.lineage.not_restored_yet()
+        await term.run(term.topology.set_state(request.chunkserver_id, request.admin))
+        return pb.Empty()
+
+    async def GetCopysets(self, request: pb.GetCopysetsRequest, context: Context[Any, Any]) -> pb.GetCopysetsReply:
+        core = self._leadership.term().core
+        if request.copyset_ids:
+            keys = [(request.pool_id, i) for i in request.copyset_ids if (request.pool_id, i) in core.tables.copysets]
+        else:
+            keys = sorted(key for key in core.tables.copysets if key[0] == request.pool_id)
+        return pb.GetCopysetsReply(copysets=[convert.copyset(core, core.tables.copysets[key]) for key in keys])
+
+    async def ListCopysets(self, request: pb.ListCopysetsRequest, context: Context[Any, Any]) -> pb.GetCopysetsReply:
+        core = self._leadership.term().core
+        found = []
+        for key, record in sorted(core.tables.copysets.items()):
+            if request.pool_id not in (0, key[0]) or (
+                request.chunkserver_id and request.chunkserver_id not in record.members
+            ):
+                continue
+            message = convert.copyset(core, record)
+            if not (request.only_unhealthy and message.healthy):
+                found.append(message)
+        return pb.GetCopysetsReply(copysets=found)
+
+
+async def take_report(term: Term, request: pb.HeartbeatRequest) -> pb.HeartbeatReply:
+    given = await term.run(
+        term.heartbeats.report(
+            request.chunkserver_id,
+            request.secret,
+            address=request.address,
+            full=request.full,
+            beat=convert.beat(request),
+            replicas=convert.replicas(request, term.core.tables),
+            mark=convert.mark(request.mark),
+        )
+    )
+    return convert.answer(given, term.cleaner.removed)
+
+
+class HeartbeatService(Service, rpc.HeartbeatServicer):
+    async def Report(self, request: pb.HeartbeatRequest, context: Context[Any, Any]) -> pb.HeartbeatReply:
+        return await take_report(self._leadership.term(), request)
+
+
+class ScheduleService(Service, rpc.ScheduleServicer):
+    async def GetStatus(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ScheduleStatusReply:
+        term = self._leadership.term()
+        return pb.ScheduleStatusReply(
+            schedulers=[pb.SchedulerStatus(name=name, enabled=term.scheduling.enabled(name)) for name in NAMES],
+            operators=[
+                pb.OperatorInfo(
+                    pool_id=key[0],
+                    copyset_id=key[1],
+                    scheduler=operator.step.scheduler,
+                    step=str(operator.step),
+                    started_ms=int(operator.started_wall * 1000),
+                )
+                for key, operator in sorted(term.core.operators.running.items())
+            ],
+        )
+
+    async def SetScheduler(self, request: pb.SetSchedulerRequest, context: Context[Any, Any]) -> pb.Empty:
+        await self._run(context, lambda term: term.scheduling.switch(request.name, request.enabled))
+        return pb.Empty()
+
+    async def RapidLeader(self, request: pb.RapidLeaderRequest, context: Context[Any, Any]) -> pb.Empty:
+        self._leadership.term().scheduling.rapid_leader(request.pool_id)
+        return pb.Empty()
+
+
+class AdminService(Service, rpc.AdminServicer):
+    async def GetLeader(self, request: pb.Empty, context: Context[Any, Any]) -> pb.LeaderReply:
+        name, address = self._leadership.leader()
+        return pb.LeaderReply(name=name, address=address)
+
+    async def GetStatus(self, request: pb.Empty, context: Context[Any, Any]) -> pb.StatusReply:
+        term = self._leadership.term()
+        core = term.core
+        members = await self._leadership.members()
+        leader = self._leadership.leader()[1]
+        reasons = health.judge(core)
+        counts = health.counts(core)
+        chunkservers = [convert.chunkserver(core, r) for r in core.tables.chunkservers.values()]
+        in_use = [c for c in chunkservers if c.admin != pb.ADMIN_STATE_RETIRED]
+        pools = convert.pools(core)
+        capacity, used = core.space_of(core.tables.pools[p.id] for p in pools if p.kind == pb.POOL_KIND_BLOCK)
+        volumes = [e for e in core.tables.entries.values() if not e.directory and not e.deleted_ms]
+        return pb.StatusReply(
+            cluster_id=core.tables.cluster.cluster_id if core.tables.cluster else "",
+            health=health.word(reasons),
+            reasons=[pb.Reason(code=r.code, message=r.message, critical=r.critical) for r in reasons],
+            mds=[pb.MdsMember(name=n, address=a, leader=a == leader) for n, a in sorted(members)],
+            pools=pools,
+            chunkservers=len(in_use),
+            chunkservers_online=sum(1 for c in in_use if c.online == pb.ONLINE_STATE_ONLINE),
+            copysets=counts.total,
+            copysets_healthy=counts.healthy,
+            copysets_available=counts.available,
+            volumes=len(volumes),
+            capacity=capacity,
+            used=used,
+            versions=sorted({c.version for c in in_use if c.version}),
+            operators_running=len(core.operators.running),
+            volume_bytes=sum(core.tables.live_bytes.values()),
+            feature_level=convert.feature_level(core, term.levels),
+        )
+
+    async def ListNodes(self, request: pb.ListNodesRequest, context: Context[Any, Any]) -> pb.ListNodesReply:
+        term = await self._in_use(context)
+        return convert.nodes(term.core, term.presence.holders(), request.silent_ms / 1000)
+
+    async def FenceNode(self, request: pb.FenceNodeRequest, context: Context[Any, Any]) -> pb.FenceNodeReply:
+        term = await self._in_use(context)
+        await term.run(term.presence.fence(request.node, request.silent_ms / 1000, request.volumes, time_left(context)))
+        found = (term.core.tables.mounts.get(number) for number in request.mounts)
+        mounts = [each for each in found if each is not None and each.node == request.node]
+        return pb.FenceNodeReply(tokens={each.id: term.filesystems.token(each.filesystem, each) for each in mounts})
+
+    async def RaiseFeatureLevel(self, request: pb.Empty, context: Context[Any, Any]) -> pb.FeatureLevel:
+        term = await self._confirmed(context)
+        await term.run(term.levels.raise_now())
+        return convert.feature_level(term.core, term.levels)
+
+
+def add_services(server: grpc.aio.Server, leadership: Leadership) -> None:
+    rpc.add_NamespaceServicer_to_server(NamespaceService(leadership), server)
+    rpc.add_TopologyServicer_to_server(TopologyService(leadership), server)
+    rpc.add_HeartbeatServicer_to_server(HeartbeatService(leadership), server)
+    rpc.add_ScheduleServicer_to_server(ScheduleService(leadership), server)
+    rpc.add_AdminServicer_to_server(AdminService(leadership), server)

@@ -1,0 +1,248 @@
+"""The gRPC service of volumes, their attachments, sessions and segments: translation only."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any
+
+from curve_storage.errors import NotFound
+from curve_storage.mds.api import convert
+from curve_storage.mds.api.authorization import check_server
+from curve_storage.mds.api.base import Context, Service, calling_node, time_left
+from curve_storage.mds.leader_term import Term
+from curve_storage.mds.restore import writer_claims
+from curve_storage.mds.state.records import Entry
+from curve_storage.mds.volumes.attachment import Opened, check_node
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.proto import mds_pb2_grpc as rpc
+from curve_storage.rpc import caller_identity
+
+
+def _narrow(term: Term, path: str, volume: int) -> None:
+    """`check_server`, if there is such a volume: what it means that there is none is the call's to say."""
+    if caller_identity.current.get().role is caller_identity.Role.SERVER:
+        with suppress(NotFound):
+            check_server(term.namespace.find(path, volume))
+
+
+class NamespaceService(Service, rpc.NamespaceServicer):
+    async def _entry(
+        self, context: Context[Any, Any], work: Callable[[Term], Coroutine[Any, Any, Entry]]
+    ) -> pb.VolumeReply:
+        term = await self._confirmed(context)
+        return pb.VolumeReply(volume=convert.volume(term.core, term.sessions, await term.run(work(term))))
+
+    async def CreateVolume(self, request: pb.CreateVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        return await self._entry(
+            context,
+            lambda term: term.namespace.create_volume(
+                request.path,
+                request.size,
+                owner=request.owner,
+                poolset=request.poolset,
+                labels=dict(request.labels),
+                iops=request.throttle.iops,
+                bytes_per_second=request.throttle.bytes_per_second,
+                create_parents=request.create_parents,
+            ),
+        )
+
+    async def CreateDirectory(self, request: pb.CreateDirectoryRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        return await self._entry(
+            context,
+            lambda term: term.namespace.create_directory(
+                request.path, owner=request.owner, create_parents=request.create_parents
+            ),
+        )
+
+    async def GetVolume(self, request: pb.GetVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        term = await self._confirmed(context)
+        entry = term.namespace.find(request.volume.path, request.volume.id)
+        check_node(entry, calling_node())
+        check_server(entry)
+        now_ms = term.core.now_ms() if term.core.knows_time() else 0
+        return pb.VolumeReply(volume=convert.volume(term.core, term.sessions, entry), now_ms=now_ms)
+
+    async def ListDirectory(
+        self, request: pb.ListDirectoryRequest, context: Context[Any, Any]
+    ) -> pb.ListDirectoryReply:
+        term = await self._confirmed(context)
+        entries, more = term.namespace.list_directory(
+            request.path or "/", recursive=request.recursive, limit=request.limit, start_after=request.start_after
+        )
+        return pb.ListDirectoryReply(
+            entries=[convert.volume(term.core, term.sessions, entry) for entry in entries], more=more
+        )
+
+    async def DeleteVolume(self, request: pb.DeleteVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
+        await self._run(
+            context, lambda term: term.namespace.delete(request.volume.path, request.volume.id, force=request.force)
+        )
+        return pb.Empty()
+
+    async def RecoverVolume(self, request: pb.RecoverVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        return await self._entry(
+            context,
+            lambda term: term.namespace.recover(
+                request.volume.path, request.volume.id, target_path=request.target_path
+            ),
+        )
+
+    async def RenameVolume(self, request: pb.RenameVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        return await self._entry(
+            context, lambda term: term.namespace.rename(request.volume.path, request.volume.id, request.target_path)
+        )
+
+    async def ExtendVolume(self, request: pb.ExtendVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        return await self._entry(
+            context, lambda term: term.namespace.extend(request.volume.path, request.volume.id, request.size)
+        )
+
+    async def UpdateVolume(self, request: pb.UpdateVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        throttle = None
+        if request.HasField("throttle"):
+            throttle = (request.throttle.iops, request.throttle.bytes_per_second)
+        return await self._entry(
+            context,
+            lambda term: term.namespace.update(
+                request.volume.path, request.volume.id, throttle=throttle, labels=dict(request.labels)
+            ),
+        )
+
+    async def ListRecycleBin(
+        self, request: pb.ListRecycleBinRequest, context: Context[Any, Any]
+    ) -> pb.ListDirectoryReply:
+        term = await self._confirmed(context)
+        entries = sorted(term.core.tables.recycled(), key=lambda entry: (entry.deleted_ms, entry.id))
+        return pb.ListDirectoryReply(entries=[convert.volume(term.core, term.sessions, e) for e in entries])
+
+    async def PurgeRecycleBin(
+        self, request: pb.PurgeRecycleBinRequest, context: Context[Any, Any]
+    ) -> pb.PurgeRecycleBinReply:
+        return pb.PurgeRecycleBinReply(
+            purged=await self._run(context, lambda term: term.namespace.purge(request.older_than_ms))
+        )
+
+    async def AttachVolume(self, request: pb.AttachVolumeRequest, context: Context[Any, Any]) -> pb.AttachVolumeReply:
+        term = await self._confirmed(context)
+        _narrow(term, request.volume.path, request.volume.id)
+        entry: Entry = await term.run(
+            term.attachments.attach(
+                request.volume.path,
+                request.volume.id,
+                node=request.node,
+                read_only=request.read_only,
+                force=request.force,
+                timeout=time_left(context),
+                by=request.by,
+            )
+        )
+        volume = convert.volume(term.core, term.sessions, entry)
+        return pb.AttachVolumeReply(volume=volume, epoch=entry.attach_epoch or entry.epoch)
+
+    async def ReleaseVolume(self, request: pb.ReleaseVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        _narrow(await self._confirmed(context), request.volume.path, request.volume.id)
+        return await self._entry(
+            context, lambda term: term.attachments.release(request.volume.path, request.volume.id, node=request.node)
+        )
+
+    async def OpenVolume(self, request: pb.OpenVolumeRequest, context: Context[Any, Any]) -> pb.OpenVolumeReply:
+        term = await self._in_use(context)
+        _narrow(term, request.volume.path, request.volume.id)
+        opened: Opened = await term.run(
+            term.attachments.open(
+                request.volume.path,
+                request.volume.id,
+                epoch=request.epoch,
+                write=request.rights == pb.RIGHTS_READ_WRITE,
+                client=request.client,
+                timeout=time_left(context),
+                opener=request.opener,
+                attempt=request.attempt,
+                host=request.host,
+                level=request.level,
+                node=calling_node(),
+            )
+        )
+        term.presence.hear_session(opened.entry, opened.session)
+        return pb.OpenVolumeReply(
+            volume=convert.volume(term.core, term.sessions, opened.entry),
+            session=opened.session.id,
+            session_ttl_ms=int(term.core.config.session_ttl * 1000),
+            epoch=opened.session.epoch,
+            generation=opened.session.generation,
+            token=opened.token,
+            token_expires_ms=opened.token_expires_ms,
+        )
+
+    async def RefreshSession(
+        self, request: pb.RefreshSessionRequest, context: Context[Any, Any]
+    ) -> pb.RefreshSessionReply:
+        if self._leadership.term().recovery.wants_claim(request.volume_id, request.session):
+            return pb.RefreshSessionReply(claim_wanted=True)
+        return await self._refreshed(request.volume_id, request.session, context)
+
+    async def ClaimVolume(self, request: pb.ClaimVolumeRequest, context: Context[Any, Any]) -> pb.RefreshSessionReply:
+        term = self._leadership.term()
+        if not term.recovery.running:
+            await self._in_use(context)
+        claim = writer_claims.proven(term.core, term.sessions, request, calling_node())
+        _narrow(term, "", request.volume.id)
+        check_server(claim.entry)
+        await term.run(term.recovery.claim(claim, time_left(context)))
+        return await self._refreshed(request.volume.id, request.session, context)
+
+    async def _of_volume(self, volume: int, context: Context[Any, Any]) -> Term:
+        """As `_in_use`; a volume that is restored need not wait for the others."""
+        term = self._leadership.term()
+        if not term.recovery.running:
+            return await self._in_use(context)
+        term.core.state.check()
+        if not term.recovery.serves(volume):
+            raise term.lineage.not_restored_yet()
+        return term
+
+    async def _refreshed(self, volume: int, session: str, context: Context[Any, Any]) -> pb.RefreshSessionReply:
+        term = await self._of_volume(volume, context)
+        _narrow(term, "", volume)
+        opened = await term.run(term.attachments.refresh(volume, session, calling_node()))
+        term.presence.hear_session(opened.entry, opened.session)
+        return pb.RefreshSessionReply(
+            volume=convert.volume(term.core, term.sessions, opened.entry),
+            token=opened.token,
+            token_expires_ms=opened.token_expires_ms,
+        )
+
+    async def CloseVolume(self, request: pb.CloseVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
+        _narrow(await self._confirmed(context), "", request.volume_id)
+        await self._run(context, lambda term: term.attachments.close(request.volume_id, request.session))
+        return pb.Empty()
+
+    async def GetSegment(self, request: pb.GetSegmentRequest, context: Context[Any, Any]) -> pb.GetSegmentReply:
+        term = await self._of_volume(request.volume_id, context)
+        _narrow(term, "", request.volume_id)
+        found = term.segments.get(request.volume_id, request.offset, calling_node())
+        if found is None and request.allocate:
+            found = await term.run(
+                term.segments.allocate(
+                    request.volume_id,
+                    request.offset,
+                    session=request.session,
+                    epoch=request.epoch,
+                    timeout=time_left(context),
+                    node=calling_node(),
+                )
+            )
+        if found is None:
+            return pb.GetSegmentReply(allocated=False)
+        return pb.GetSegmentReply(allocated=True, segment=convert.segment(found))
+
+    async def DeallocateSegment(self, request: pb.DeallocateSegmentRequest, context: Context[Any, Any]) -> pb.Empty:
+        await self._run(
+            context,
+            lambda term: term.segments.deallocate(
+                request.volume_id, request.offset, session=request.session, epoch=request.epoch, node=calling_node()
+            ),
+        )
+        return pb.Empty()

@@ -1,0 +1,227 @@
+"""What all services of one term of leadership share."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from curve_storage.clock import Clock
+from curve_storage.errors import FailedPrecondition
+from curve_storage.mds.config import MdsConfig
+from curve_storage.mds.state.locks import KeyedLocks
+from curve_storage.mds.state.records import BLOCK, PoolRecord
+from curve_storage.mds.state.tables import ClusterState, CopysetKey, Tables
+from curve_storage.mds.view import capacity
+from curve_storage.mds.view.builder import RETIRED
+from curve_storage.mds.view.cluster_time import CommonTime
+from curve_storage.mds.view.operations import Operators
+from curve_storage.mds.view.reports import Limits, Monitor, Online
+from curve_storage.wire.token import Identity
+
+DEFAULT_POOLSET = "default"
+LATEST = 3 << 30
+"""Seconds since 1970, in 2072."""
+
+
+class Fencer(Protocol):
+    """Carries FENCE and DELETE_VOLUME to the leaders of copysets."""
+
+    async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
+        """Returns when every copyset has the epoch; Unavailable naming those that have not."""
+        ...
+
+    async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None: ...
+
+    async def hand_over(self, key: CopysetKey, heirs: list[int]) -> None: ...
+
+
+class Signer(Protocol):
+    """wire.token.Keyring."""
+
+    def issued(self, token: bytes) -> Identity: ...
+
+    def sign(self, scope: str, *, epoch: int, rights: str, expires: float) -> bytes: ...
+
+
+@dataclass(slots=True)
+class Core:
+    config: MdsConfig
+    clock: Clock
+    state: ClusterState
+    signer: Signer
+    rng: random.Random
+    fencer: Fencer | None = None
+    locks: KeyedLocks = field(default_factory=KeyedLocks)  # by entry: held for every change of that entry, taken first
+    directories: KeyedLocks = field(default_factory=KeyedLocks)  # by directory: for what it contains, held shortly
+    topology: asyncio.Lock = field(default_factory=asyncio.Lock)  # chunkservers, pools, copysets
+    time: CommonTime = field(init=False)  # `clock`, corrected by what chunkservers say
+    monitor: Monitor = field(init=False)
+    operators: Operators = field(init=False)
+    wake: asyncio.Event = field(default_factory=asyncio.Event)  # set when a step has ended: the next may begin
+    allocating: Counter[int] = field(default_factory=Counter)
+    closing_pools: set[int] = field(default_factory=set)
+    promising: dict[str, int] = field(default_factory=dict)  # poolset → bytes being created just now
+    restoring: str = ""  # what a restore that is under way does or waits for
+    orphans: dict[str, float] = field(default_factory=dict)  # other clusters → when one of their disks last asked
+    on_event: Callable[[str, dict[str, object]], None] = lambda event, fields: None
+
+    def __post_init__(self) -> None:
+        self.clock = self.time = self.clock if isinstance(self.clock, CommonTime) else CommonTime(self.clock)
+        beat = self.config.heartbeat
+        limits = Limits(beat.unhealthy_after, beat.offline_after, beat.grace, self.config.schedulers.cooling)
+        self.monitor = Monitor(limits, self.clock.monotonic())
+        schedulers = self.config.schedulers
+        self.operators = Operators(schedulers.transfer_timeout, schedulers.change_timeout)
+
+    @property
+    def tables(self) -> Tables:
+        return self.state.tables
+
+    def now_ms(self) -> int:
+        return int(self.clock.wall() * 1000)
+
+    def knows_time(self) -> bool:
+        """Whether `now_ms` can be trusted: most chunkservers have spoken in this term, or had the time to."""
+        now = self.clock.monotonic()
+        if now - self.monitor.started >= self.config.heartbeat.grace:
+            return True
+        in_use = [r.id for r in self.tables.chunkservers.values() if r.admin != RETIRED]
+        return 2 * sum(map(self.monitor.heard, in_use)) > len(in_use)
+
+    def lost_clusters(self) -> list[str]:
+        """Those whose disks ask an MDS that has none of its own: its etcd has lost everything."""
+        now, patience = self.clock.monotonic(), self.config.heartbeat.grace
+        if self.tables.chunkservers:
+            return []
+        return sorted(cluster for cluster, last in self.orphans.items() if now - last < patience)
+
+    def scheduler_enabled(self, name: str) -> bool:
+        configured: bool = getattr(self.config.schedulers, name)
+        return self.tables.schedulers.get(name, configured)
+
+    def later_than(self, number: int) -> int:
+        """The epoch or generation after `number`: at least the time in seconds, so that what the last moments before a
+        loss of metadata gave out is not given again. A clock decades ahead does not count: they have 32 bits."""
+        now = int(self.clock.wall())
+        return max(number + 1, now if now < LATEST else 0)
+
+    # ---- pools and space
+
+    def block_pools(self) -> list[PoolRecord]:
+        """Those that volumes can use."""
+        return [p for p in self.tables.pools.values() if p.kind == BLOCK and self.is_open(p)]
+
+    def is_open(self, pool: PoolRecord) -> bool:
+        """Returns whether new data may be placed in the pool."""
+        return pool.complete and pool.id not in self.closing_pools
+
+    @contextmanager
+    def allocating_in(self, pool: int) -> Iterator[None]:
+        """Keeps the pool from being deleted between choosing it and committing the allocation."""
+        self.allocating[pool] += 1
+        try:
+            yield
+        finally:
+            self.allocating[pool] -= 1
+
+    def pools_of(self, poolset: str) -> list[PoolRecord]:
+        return [p for p in self.block_pools() if p.poolset == poolset]
+
+    def require_pools(self, poolset: str) -> list[PoolRecord]:
+        pools = self.pools_of(poolset)
+        if not pools:
+            known = sorted({p.poolset for p in self.block_pools()})
+            hint = f"Poolsets with a pool: {', '.join(known)}" if known else "Create one first: curve pool create"
+            raise FailedPrecondition(f"there is no pool in poolset {poolset!r}", where=poolset, todo=hint)
+        return pools
+
+    def members_of_pool(self, pool: PoolRecord) -> list[int]:
+        """Chunkservers that hold copysets of the pool."""
+        return sorted(self.tables.members_in.get(pool.id, ()))
+
+    def reported(self, chunkserver: int) -> tuple[int, int]:
+        """(capacity, used) in bytes: as last reported, else as stored."""
+        state = self.monitor.servers.get(chunkserver)
+        if state is not None and state.beat.capacity:
+            return state.beat.capacity, state.beat.used
+        record = self.tables.chunkservers.get(chunkserver)
+        return (record.capacity if record else 0), 0
+
+    def pool_capacity(self, pool: PoolRecord) -> int:
+        """Usable bytes, after replication."""
+        return self._usable(pool, self.members_of_pool(pool))
+
+    def space_of(self, pools: Iterable[PoolRecord]) -> tuple[int, int]:
+        """Returns the usable and the used bytes of these pools together, after replication. Each disk counts once.
+
+        A volume's data can go to any of the pools. So where pools share disks, the least economical one decides.
+        """
+        sharing: dict[str, list[PoolRecord]] = {}
+        for pool in pools:
+            sharing.setdefault(pool.physical_pool, []).append(pool)
+        usable = used = 0
+        for group in sharing.values():
+            members = sorted({member for pool in group for member in self.members_of_pool(pool)})
+            usable += min(self._usable(pool, members) for pool in group)
+            used += sum(self.reported(member)[1] for member in members) // max(pool.replicas for pool in group)
+        return usable, used
+
+    def _usable(self, pool: PoolRecord, members: Iterable[int]) -> int:
+        now = self.clock.monotonic()
+        present: dict[int, tuple[str, int]] = {}
+        lost: dict[int, tuple[str, int]] = {}
+        for member in members:
+            record = self.tables.chunkservers.get(member)
+            if record is None or record.admin == RETIRED:
+                continue
+            disks = lost if self.monitor.online(member, now) is Online.OFFLINE else present
+            disks[member] = (record.zone, self.reported(member)[0])
+        return capacity.usable(capacity.by_zone(capacity.counted(present, lost, pool.zones)), pool.replicas, pool.zones)
+
+    def promised(self, poolset: str) -> int:
+        """Bytes that volumes may come to use: the sizes of the live ones, what those in the recycle bin hold."""
+        recycled = sum(self.tables.allocated(e.id) for e in self.tables.recycled() if e.poolset == poolset)
+        return self.tables.live_bytes[poolset] + recycled + self.promising.get(poolset, 0)
+
+    def left(self, poolset: str) -> int:
+        """Bytes that volumes can still be given. Raises FailedPrecondition when the poolset has no pool."""
+        return capacity.left(
+            capacity=self._capacity(poolset),
+            promised=self.promised(poolset),
+            over_provisioning=self.config.over_provisioning,
+        )
+
+    def _capacity(self, poolset: str) -> int:
+        return self.space_of(self.require_pools(poolset))[0]
+
+    def check_space(self, poolset: str, wanted: int) -> None:
+        """Raises PoolsetFull with figures, FailedPrecondition when the poolset has no pool."""
+        capacity.check_promise(
+            poolset=poolset,
+            capacity=self._capacity(poolset),
+            promised=self.promised(poolset),
+            wanted=wanted,
+            over_provisioning=self.config.over_provisioning,
+        )
+
+    def promise(self, poolset: str, size: int) -> Promise:
+        self.check_space(poolset, size)
+        return Promise(self, poolset, size)
+
+
+class Promise:
+    """Keeps the bytes of a creation under way from being promised twice."""
+
+    def __init__(self, core: Core, poolset: str, size: int) -> None:
+        self._core, self._poolset, self._size = core, poolset, size
+
+    def __enter__(self) -> None:
+        self._core.promising[self._poolset] = self._core.promising.get(self._poolset, 0) + self._size
+
+    def __exit__(self, *_: object) -> None:
+        self._core.promising[self._poolset] -= self._size

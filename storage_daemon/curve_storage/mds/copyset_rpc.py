@@ -1,0 +1,174 @@
+"""Carries FENCE and DELETE_VOLUME to copysets: finds each one's leader, tries on until the time is up, all in
+parallel."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+import msgspec
+
+from curve_storage.clock import Clock
+from curve_storage.errors import (
+    Corruption,
+    CurveError,
+    DeadlineExceeded,
+    DiskFailed,
+    Internal,
+    NotFound,
+    NotLeader,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.wire.messages import MessageType, group_id
+
+PARALLEL = 64
+ATTEMPT_TIMEOUT = 2.0
+FIRST_PAUSE = 0.02
+LONGEST_PAUSE = 0.5
+CUT_AFTER = 3.0
+"""Seconds. A leader that others still name after so long without an answer lives, and the link to it is broken."""
+SILENCE_COUNTS = 10.0
+"""Seconds after an unanswered request in which the next one still belongs to the same silence."""
+_OWN_TROUBLE = (NotFound, Unauthenticated, PermissionDenied, DiskFailed, Corruption, Internal)
+
+
+class Transport(Protocol):
+    async def call(self, address: str, type: int, meta: bytes, timeout: float) -> bytes:
+        """One request to one chunkserver → the payload of its reply. Raises its CurveError, Unavailable or
+        DeadlineExceeded."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """Where a copyset is: its members with their addresses ("" unknown) and who is thought to lead it (0 unknown)."""
+
+    members: dict[int, str]
+    leader: int
+
+
+class CopysetCaller:
+    """locate: the present members of a copyset, asked again at every attempt."""
+
+    def __init__(self, transport: Transport, locate: Callable[[CopysetKey], Target], clock: Clock) -> None:
+        self._transport = transport
+        self._locate = locate
+        self._clock = clock
+        self._slots = asyncio.Semaphore(PARALLEL)
+        self._handovers = asyncio.Semaphore(PARALLEL)  # no fence waits for them
+        self._silent: dict[str, tuple[float, float]] = {}  # address → since when, and the last unanswered request
+
+    async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
+        deadline = self._clock.monotonic() + timeout
+        results = await asyncio.gather(
+            *(self._fence_one(volume, epoch, key, deadline) for key in copysets), return_exceptions=True
+        )
+        failed = [(key, e) for key, e in zip(copysets, results, strict=True) if isinstance(e, BaseException)]
+        if not failed:
+            return
+        for _, error in failed:
+            if not isinstance(error, Unavailable):
+                raise error
+        (pool, copyset), first = failed[0]
+        others = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
+        raise Unavailable(
+            f"the older writer of volume {volume} cannot be fenced: copyset {pool}/{copyset}{others} "
+            f"cannot be reached ({first})",
+            where=f"copyset {pool}/{copyset}",
+            todo="Start the chunkservers that are missing (curve status names them); the request may then be repeated",
+        )
+
+    async def _fence_one(self, volume: int, epoch: int, key: CopysetKey, deadline: float) -> None:
+        meta = msgspec.msgpack.encode({"group": group_id(*key), "volume": volume, "epoch": epoch})
+        async with self._slots:
+            await self.call(key, MessageType.FENCE, meta, deadline)
+
+    async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None:
+        meta = msgspec.msgpack.encode({"group": group_id(*copyset), "volume": volume, "chunks": chunks})
+        async with self._slots:
+            await self.call(copyset, MessageType.DELETE_VOLUME, meta, self._clock.monotonic() + timeout)
+
+    async def ask(self, key: CopysetKey, type: int, meta: bytes, timeout: float) -> bytes:
+        async with self._slots:
+            return await self.call(key, type, meta, self._clock.monotonic() + timeout)
+
+    async def call(self, key: CopysetKey, type: int, meta: bytes, deadline: float) -> bytes:
+        """Asks the leader; what answers NotLeader names the next to ask, what does not answer is passed over."""
+        pause = FIRST_PAUSE
+        last: CurveError | None = None
+        hint = 0
+        while True:
+            target = self._locate(key)
+            order = [m for m in (hint, target.leader) if m in target.members]
+            order += [m for m in target.members if m not in order]
+            for member in dict.fromkeys(order):
+                left = deadline - self._clock.monotonic()
+                if left <= 0:
+                    break
+                address = target.members[member]
+                if not address:
+                    continue
+                began = self._clock.monotonic()
+                try:
+                    reply = await self._transport.call(address, type, meta, min(left, ATTEMPT_TIMEOUT))
+                    self._silent.pop(address, None)
+                    return reply
+                except NotLeader as error:
+                    last = error
+                    self._silent.pop(address, None)
+                    named = int(error.leader) if error.leader.isdigit() else 0
+                    since = self._silent_since(target.members.get(named, ""))
+                    if since is not None and self._clock.monotonic() - since >= CUT_AFTER:
+                        await self._ask_to_lead(key, target)
+                        continue
+                    if named and named != member and named in target.members and named != hint:
+                        hint = named
+                        break
+                except CurveError as error:
+                    # A member that refuses the token (its clock is wrong, its keyring is old), whose disk has
+                    # failed, whose replica is damaged or who ends by a defect, leads no longer for long.
+                    if not error.retryable and not isinstance(error, _OWN_TROUBLE):
+                        raise
+                    last = error
+                    if isinstance(error, (Unavailable, DeadlineExceeded)):
+                        since = self._silent_since(address)
+                        self._silent[address] = began if since is None else since, self._clock.monotonic()
+                    if member == hint:
+                        hint = 0
+            left = deadline - self._clock.monotonic()
+            if left <= 0:
+                raise Unavailable(
+                    f"no leader answered, last: {last}" if last else "no member has a known address",
+                    where=f"copyset {key[0]}/{key[1]}",
+                    todo="",
+                )
+            await asyncio.sleep(min(pause, left))
+            pause = min(pause * 2, LONGEST_PAUSE)
+
+    def _silent_since(self, address: str) -> float | None:
+        """None when it has answered, or was not asked for a while: it may have been started again."""
+        known = self._silent.get(address)
+        return known[0] if known is not None and self._clock.monotonic() - known[1] < SILENCE_COUNTS else None
+
+    async def _ask_to_lead(self, key: CopysetKey, target: Target) -> None:
+        """As a client does whose link to the leader is broken; an older chunkserver refuses."""
+        reached = sorted(member for member, address in target.members.items() if self._silent_since(address) is None)
+        await self._tell_reached(key, target, reached)
+
+    async def hand_over(self, key: CopysetKey, heirs: list[int]) -> None:
+        """Asks once that one of these members lead; failures are not told."""
+        async with self._handovers:
+            target = self._locate(key)
+            await self._tell_reached(key, target, [member for member in heirs if target.members.get(member)])
+
+    async def _tell_reached(self, key: CopysetKey, target: Target, reached: list[int]) -> None:
+        meta = msgspec.msgpack.encode({"group": group_id(*key), "client": "mds", "reached": reached})
+        for member in reached:
+            with contextlib.suppress(CurveError):
+                await self._transport.call(target.members[member], MessageType.REACH, meta, ATTEMPT_TIMEOUT)

@@ -1,0 +1,119 @@
+"""What the copysets hold, beyond what the records say."""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import msgspec
+
+from curve_storage.errors import CurveError
+from curve_storage.feature_level import Feature
+from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.state.records import Freed, Segment
+from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.volumes import chunk_ids
+from curve_storage.units import CHUNKS_PER_SEGMENT
+from curve_storage.wire.inventory import DELETED, HeldPartition, Inventory, InventoryRequest
+from curve_storage.wire.messages import MessageType, group_id
+
+_OWNERS_AT_ONCE = 64
+"""Each may cost a read of the disk."""
+_TIMEOUT = 5.0
+
+Writer = tuple[int, int]
+"""(epoch, generation)"""
+
+
+@dataclass(slots=True)
+class Traces:
+    """Of one volume. newest: no older writer may go on. chunks: those that no record names, with their copysets.
+    deleted: its removal had begun. written: the newest writer that has written."""
+
+    newest: Writer = (0, 0)
+    chunks: dict[int, CopysetKey] = field(default_factory=dict)
+    deleted: bool = False
+    written: Writer = (0, 0)
+
+
+@dataclass(slots=True)
+class Survey:
+    """volumes: by id; 0 has the chunks whose volume is not known. unreached: why a copyset has not answered.
+    allocated: the volumes of allocated chunks that no record names. complete: the copysets that know all their
+    allocations."""
+
+    volumes: defaultdict[int, Traces] = field(default_factory=lambda: defaultdict(Traces))
+    partitions: list[tuple[CopysetKey, HeldPartition]] = field(default_factory=list)
+    level: int = 0
+    allocated: dict[tuple[CopysetKey, int], int] = field(default_factory=dict)
+    complete: set[CopysetKey] = field(default_factory=set)
+    unreached: dict[CopysetKey, str] = field(default_factory=dict)
+
+
+def recorded(records: list[Segment | Freed]) -> Callable[[int], bool]:
+    """Whether one of them names a chunk."""
+    spans = sorted((each.first_chunk, each.first_chunk + len(each.copysets) // 4) for each in records)
+    firsts = [first for first, _ in spans]
+    return lambda chunk: (at := bisect_right(firsts, chunk)) > 0 and chunk < spans[at - 1][1]
+
+
+async def take(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], survey: Survey) -> None:
+    """Adds what these copysets hold; each of them is in `unreached` afterwards, or has told everything."""
+    known = recorded([*(s for mine in tables.segments.values() for s in mine.values()), *tables.freed.values()])
+
+    async def one(key: CopysetKey) -> None:
+        try:
+            held = await _ask(caller, key, [])
+            chunks = [chunk for chunk in array("Q", held.chunks) if not known(chunk)]
+            owners: list[int] = []
+            for start in range(0, len(chunks), _OWNERS_AT_ONCE):
+                owners += (await _ask(caller, key, chunks[start : start + _OWNERS_AT_ONCE])).owners
+        except CurveError as error:
+            survey.unreached[key] = error.what
+            return
+        survey.unreached.pop(key, None)
+        survey.level = max(survey.level, held.level)
+        if (table := held.allocations) is not None:
+            survey.level = max(survey.level, Feature.CHUNK_ALLOCATIONS.level)
+            pairs = zip(array("Q", table.chunks), array("Q", table.volumes), strict=True)
+            survey.allocated.update({(key, chunk): volume for chunk, volume in pairs if not known(chunk)})
+            if table.complete:
+                survey.complete.add(key)
+        survey.partitions += [(key, partition) for partition in held.partitions]
+        for chunk, owner in zip(chunks, owners, strict=True):
+            survey.volumes[owner].chunks[chunk] = key
+        for writer in held.writers:
+            traces = survey.volumes[writer.volume]
+            if writer.fence == DELETED:
+                traces.deleted = True
+            else:
+                traces.written = max(traces.written, (writer.epoch, writer.generation))
+                traces.newest = max(traces.newest, (writer.fence, 0), traces.written)
+
+    await asyncio.gather(*map(one, keys))
+    _find_owners(survey)
+
+
+async def _ask(caller: CopysetCaller, key: CopysetKey, owners: list[int]) -> Inventory:
+    request = msgspec.msgpack.encode(InventoryRequest(group_id(*key), owners))
+    return msgspec.msgpack.decode(await caller.ask(key, MessageType.INVENTORY, request, _TIMEOUT), type=Inventory)
+
+
+def _find_owners(survey: Survey) -> None:
+    """A chunk whose header is damaged belongs where the others of its segment do."""
+    if 0 not in survey.volumes:
+        return
+    owners = {
+        chunk // CHUNKS_PER_SEGMENT: volume
+        for volume, traces in survey.volumes.items()
+        for chunk in traces.chunks
+        if volume and chunk_ids.index_of(chunk) is not None
+    }
+    nameless = survey.volumes[0].chunks
+    for chunk in list(nameless):
+        if owner := owners.get(chunk // CHUNKS_PER_SEGMENT):
+            survey.volumes[owner].chunks[chunk] = nameless.pop(chunk)

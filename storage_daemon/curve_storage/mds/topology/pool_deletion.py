@@ -1,0 +1,80 @@
+"""Deletes an empty pool.
+
+The pool is first marked, so that nothing new is placed in it, and then its copysets are deleted. Its record stays as a
+tombstone: a chunkserver that was offline must be told to delete its replicas whenever it returns.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from curve_storage.errors import FailedPrecondition, InUse, NotFound
+from curve_storage.feature_level import Feature, FeatureLevel
+from curve_storage.mds.context import Core
+from curve_storage.mds.state.records import BLOCK, PoolRecord
+from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.units import format_size
+
+
+async def delete_pool(core: Core, name: str) -> None:
+    """Deletes the pool, or continues a deletion that was interrupted. Raises NotFound, InUse and FailedPrecondition."""
+    tables = core.tables
+    FeatureLevel(tables.level).require(Feature.POOL_DELETION)
+    async with core.topology:
+        pool = next((each for each in tables.pools.values() if each.name == name), None)
+        if pool is None:
+            if any(each.name == name for each in tables.deleted_pools.values()):
+                return
+            raise NotFound("there is no such pool", where=f"pool {name}", todo="List the pools: curve pool list")
+        _check_empty(core, pool)
+        # No await lies between the check and this mark, so no allocation can slip in.
+        core.closing_pools.add(pool.id)
+        try:
+            pool = replace(pool, complete=False, deleting=True)
+            await core.state.commit(pool)
+        finally:
+            core.closing_pools.discard(pool.id)
+        keys = list(tables.pool_copysets.get(pool.id, ()))
+        for start in range(0, len(keys), MAX_CHANGES):
+            batch = keys[start : start + MAX_CHANGES]
+            await core.state.commit(delete=[tables.copysets[key] for key in batch])
+            core.operators.cancel(batch, "the pool was deleted", core.clock.monotonic())
+        await core.state.commit(replace(pool, copysets=0, deleted=True))
+        core.on_event("pool_deleted", {"pool": name, "id": pool.id})
+
+
+def _check_empty(core: Core, pool: PoolRecord) -> None:
+    tables, where = core.tables, f"pool {pool.name}"
+    if tables.findings or tables.restore is not None:
+        raise FailedPrecondition(
+            "cannot delete a pool before a restore has been accepted, because the restore may find data in it",
+            where=where,
+            todo="Finish the restore first: curve metadata status",
+        )
+    if (
+        core.allocating[pool.id]
+        or tables.pool_segments[pool.id]
+        or any(f.pool == pool.id for f in tables.freed.values())
+    ):
+        raise InUse(
+            "cannot delete the pool: volumes have, or have had, data in it",
+            where=where,
+            todo="Delete those volumes and empty the recycle bin first",
+        )
+    if names := [each.name for each in tables.filesystems.values() if any(p == pool.id for p, _ in each.partitions)]:
+        raise InUse(
+            f"cannot delete the pool: it holds the metadata of the file system {names[0]}",
+            where=where,
+            todo="Delete its file systems first",
+        )
+    if pool.kind == BLOCK and pool.complete:
+        pools = core.pools_of(pool.poolset)
+        remaining, _ = core.space_of(each for each in pools if each.id != pool.id)
+        promised = core.promised(pool.poolset)
+        if remaining < core.space_of(pools)[0] and promised > remaining * core.config.over_provisioning:
+            raise InUse(
+                f"cannot delete the pool: the volumes of poolset {pool.poolset} may grow to {format_size(promised)}, "
+                f"and its other pools hold {format_size(remaining)}",
+                where=where,
+                todo="Delete volumes or add another pool first",
+            )

@@ -1,0 +1,50 @@
+"""Before a playground goes down: its volume host lets go of all volumes and file systems."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from grpc.aio import AioRpcError
+
+from curve_storage.errors import CurveError
+from curve_storage.playground.layout import NODE, Layout
+from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
+from curve_storage.rpc.channel import unix_channel
+from curve_storage.rpc.errors import from_rpc_error
+from curve_storage.rpc.mds_client import MdsClient
+
+DETACH_TIMEOUT = 20.0
+_UNMOUNT_TIMEOUT = 45.0
+
+
+async def let_go(layout: Layout, progress: Callable[[str], None]) -> list[str]:
+    """By force where need be. Returns a sentence for everything that has failed."""
+    problems = []
+    client = MdsClient(layout.mds_addresses, deadline=3.0)
+    try:
+        async with unix_channel(layout.host_socket) as channel:
+            host, everything = volumehost_pb2_grpc.VolumeHostStub(channel), volumehost_pb2.ListRequest()
+            try:
+                attached = (await host.List(everything, timeout=5.0)).attachments
+                for mount in (
+                    (await host.ListMounts(everything, timeout=5.0)).mounts if layout.state.metaservers else ()
+                ):
+                    progress(f"unmounting {mount.path}")
+                    unmount = volumehost_pb2.UnmountRequest(path=mount.path, force=True)
+                    await host.UnmountFilesystem(unmount, timeout=_UNMOUNT_TIMEOUT)
+            except AioRpcError as error:
+                return [str(from_rpc_error(error, where="volume host"))]
+            for one in attached:
+                progress(f"detaching {one.path}")
+                try:
+                    request = volumehost_pb2.DetachRequest(volume_id=one.volume_id, force=True)
+                    await host.Detach(request, timeout=DETACH_TIMEOUT)
+                    release = mds_pb2.ReleaseVolumeRequest(volume=mds_pb2.VolumeRef(id=one.volume_id), node=NODE)
+                    await client.namespace.ReleaseVolume(release, timeout=3.0)
+                except AioRpcError as error:
+                    problems.append(f"{one.path}: {from_rpc_error(error, where='volume host')}")
+                except CurveError as error:
+                    problems.append(f"{one.path}: {error}")
+    finally:
+        await client.close()
+    return problems

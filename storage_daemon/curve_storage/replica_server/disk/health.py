@@ -1,0 +1,74 @@
+"""Whether the disk can be trusted and written to, whatever it holds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from curve_storage.errors import CurveError, StoreReadOnly
+from curve_storage.proto import mds_pb2
+from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
+from curve_storage.system.atomic_file import write_atomic
+from curve_storage.telemetry import logs
+
+PROBE = "space-probe"
+_PROBE_SIZE = 1 << 20
+
+log = logs.get("disk")
+
+
+class DiskState:
+    """on_failed: called once, with the error after which the disk is not trusted."""
+
+    def __init__(self, directory: Path, on_failed: Callable[[CurveError], None]) -> None:
+        self._directory = directory
+        self._on_failed = on_failed
+        self._exhausted = ""
+        self.failure: CurveError | None = None
+
+    def exhausted(self, what: str) -> StoreReadOnly:
+        """Small files cannot be written for want of space: the store is read-only from now on."""
+        if not self._exhausted:
+            log.error("the file system is full, the store is read-only", reason=what)
+        self._exhausted = what
+        return self.store_read_only()
+
+    def look_again(self) -> None:
+        """Writable again when a small file can be written."""
+        if not self._exhausted:
+            return
+        probe = self._directory / PROBE
+        try:
+            write_atomic(probe, bytes(_PROBE_SIZE))
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                self.failed(disk_failed(error, probe))
+            return
+        probe.unlink()
+        self._exhausted = ""
+        log.info("the file system has space again, the store is writable")
+
+    def failed(self, error: CurveError) -> None:
+        if self.failure is None:
+            self.failure = error
+            log.critical("this daemon ends", error=str(error), code=error.code)
+            self._on_failed(error)
+
+    @property
+    def read_only(self) -> bool:
+        """Nothing at all may be written."""
+        return bool(self._exhausted)
+
+    def store_read_only(self) -> StoreReadOnly:
+        return StoreReadOnly(
+            f"the store is read-only: the file system is full ({self._exhausted})",
+            todo="Free space on that daemon's file system; it becomes writable by itself",
+        )
+
+    def state(self) -> tuple[mds_pb2.DiskState.ValueType, str]:
+        """The state for a heartbeat with a sentence on why it is not normal."""
+        if self.failure is not None:
+            return mds_pb2.DISK_STATE_ERROR, str(self.failure)
+        if self._exhausted:
+            return mds_pb2.DISK_STATE_FULL, str(self.store_read_only())
+        return mds_pb2.DISK_STATE_NORMAL, ""

@@ -1,0 +1,110 @@
+"""A daemon with replicas as a program: `curve-<name> --config FILE`. Exit codes: 0 stopped by a signal, 1 could not
+start, 74 the disk failed, 78 the configuration is wrong."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import os
+import resource
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol
+
+import uvloop
+
+from curve_storage.config import load
+from curve_storage.errors import ConfigError, CurveError
+from curve_storage.replica_server.config import DaemonConfig
+from curve_storage.replica_server.daemon import Daemon
+from curve_storage.replica_server.disk.errors import disk_failed
+from curve_storage.telemetry import logs
+
+EXIT_FAILED = 1
+EXIT_DISK = 74
+EXIT_CONFIG = 78
+
+
+class Server(Protocol):
+    daemon: Daemon
+
+    async def start(self) -> None: ...
+
+    async def stop(self) -> None: ...
+
+
+def run(name: str, description: str, model: type[DaemonConfig], make: Callable[..., Server]) -> None:
+    """Does not return. make: called with the configuration and `on_failed`, see `Daemon`."""
+    parser = argparse.ArgumentParser(prog=f"curve-{name}", description=description)
+    parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/install.md")
+    arguments = parser.parse_args()
+    try:
+        config = load(model, arguments.config)
+        logs.configure(config.log_level, name, config.name)
+        _raise_file_limit()
+        sys.exit(uvloop.run(_run(name, config, make)))
+    except ConfigError as error:
+        _complain(name, error)
+        sys.exit(EXIT_CONFIG)
+    except CurveError as error:
+        _complain(name, error)
+        sys.exit(EXIT_FAILED)
+    except OSError as error:
+        _complain(name, disk_failed(error, Path(error.filename or config.data)))
+        sys.exit(EXIT_DISK)
+
+
+async def _run(name: str, config: DaemonConfig, make: Callable[..., Server]) -> int:
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Event()
+    server: Server = make(config, on_failed=lambda error: _die(name, server, error))
+    starting = asyncio.create_task(server.start())
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop.set)
+    waiting = asyncio.create_task(stop.wait())
+    try:
+        await asyncio.wait({starting, waiting}, return_when=asyncio.FIRST_COMPLETED)
+        if starting.done():
+            _check_start(server, starting, config.data)
+            gc.collect()
+            gc.freeze()  # what is there now stays: never to be searched for garbage again
+            await waiting
+        else:
+            starting.cancel()
+            await asyncio.gather(starting, return_exceptions=True)
+    finally:
+        waiting.cancel()
+        await server.stop()
+    return 0
+
+
+def _check_start(server: Server, starting: asyncio.Task[None], data: Path) -> None:
+    """Raises what the start has failed with."""
+    try:
+        starting.result()
+    except CurveError as error:
+        server.daemon.say_last_word(error)
+        raise
+    except OSError as error:
+        server.daemon.say_last_word(disk_failed(error, Path(error.filename or data)))
+        raise
+
+
+def _die(name: str, server: Server, error: CurveError) -> None:
+    """At once and without cleaning up: nothing may be acknowledged any more."""
+    _complain(name, error)
+    server.daemon.say_last_word(error)
+    sys.stderr.flush()
+    os._exit(EXIT_DISK if error.code == "disk_failed" else EXIT_FAILED)
+
+
+def _complain(name: str, error: CurveError) -> None:
+    print(f"curve-{name}: {error}", file=sys.stderr)
+
+
+def _raise_file_limit() -> None:
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -1,0 +1,76 @@
+"""Makes this disk known to the MDS; also tells it a new address after a restart."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from curve_storage import __version__
+from curve_storage.errors import CurveError
+from curve_storage.feature_level import LEVEL
+from curve_storage.proto import mds_pb2
+from curve_storage.replica_server.config import DaemonConfig
+from curve_storage.replica_server.disk import identity as identity_file
+from curve_storage.replica_server.disk.identity import Identity
+from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.telemetry import logs
+
+_TIMEOUT = 5.0
+_PAUSE = 1.0
+
+log = logs.get("registration")
+
+
+async def register(
+    mds: MdsClient,
+    config: DaemonConfig,
+    identity: Identity,
+    mark: mds_pb2.MetadataMark,
+    *,
+    address: str,
+    capacity: int,
+    kind: mds_pb2.PoolKind.ValueType,
+    kept_ms: int,
+    patience: float | None,
+) -> Identity:
+    """Registers and stores what the MDS assigned. mark: the one this disk was told last. kind: of the pools it can
+    serve. kept_ms: `MetadataMark.kept_ms` of the disk. patience: seconds of retrying while no MDS answers, None = for
+    ever.
+
+    Raises FailedPrecondition (disk of another cluster), or what the MDS refuses with."""
+    request = mds_pb2.RegisterChunkServerRequest(
+        uuid=identity.uuid,
+        secret=identity.secret,
+        chunkserver_id=identity.chunkserver_id,
+        address=address,
+        server=config.server or config.name,
+        zone=config.zone,
+        physical_pool=config.physical_pool,
+        poolset=config.poolset,
+        disk_type=config.disk_type,
+        disk_path=str(config.data),
+        capacity=capacity,
+        version=__version__,
+        kind=kind,
+        kept_ms=kept_ms,
+        level=LEVEL,
+        mark=mds_pb2.MetadataMark(cluster_id=identity.cluster_id, term=mark.term, stamp=mark.stamp),
+    )
+    loop = asyncio.get_running_loop()
+    deadline = None if patience is None else loop.time() + patience
+    while True:
+        try:
+            reply = await mds.topology.RegisterChunkServer(request, timeout=_TIMEOUT)
+            break
+        except CurveError as error:
+            if not error.retryable or (deadline is not None and loop.time() >= deadline):
+                raise
+            log.warning("registration waits for the MDS", error=str(error))
+            await asyncio.sleep(_PAUSE)
+    registered = identity.registered_as(
+        reply.chunkserver_id, reply.secret, reply.cluster_id, where=str(Path(config.data).absolute())
+    )
+    if registered != identity:
+        identity_file.save(config.data, registered)
+    log.info("registered", chunkserver=registered.chunkserver_id, cluster=registered.cluster_id, address=address)
+    return registered

@@ -1,0 +1,276 @@
+"""The beat to the MDS: what this disk and its copysets are, and the orders that come back.
+
+Reports go on change, in full every n-th time, after a failed beat, and when the MDS asks. Orders are level-triggered:
+one that does not fit (another epoch, a change under way) is dropped, and comes again if it still holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from curve_storage import __version__
+from curve_storage.clock import ClusterClock, to_next
+from curve_storage.consensus.api import ConsensusHost, GroupStatus, Role
+from curve_storage.consensus.host.disk_watchdog import DiskWait
+from curve_storage.errors import CurveError, DiskFailed, NewerVersion, NotFound
+from curve_storage.feature_level import LEVEL, FeatureLevel
+from curve_storage.proto import mds_pb2
+from curve_storage.replica_server.copysets import Copysets
+from curve_storage.replica_server.disk.address_book import AddressBook
+from curve_storage.replica_server.disk.identity import Identity
+from curve_storage.replica_server.disk.metadata_version import MetadataMark
+from curve_storage.replica_server.heartbeat import reports
+from curve_storage.replica_server.heartbeat.lagging_voters import Stragglers
+from curve_storage.replica_server.store import Store
+from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.telemetry import logs
+from curve_storage.wire.messages import group_id
+
+_Order = mds_pb2.CopysetOrder
+HUNG_AFTER = 600.0
+"""Seconds for one write until the disk counts as failed: as long as the MDS waits for a silent one."""
+
+log = logs.get("heartbeat")
+
+
+class Heartbeat:
+    def __init__(
+        self,
+        mds: MdsClient,
+        identity: Identity,
+        address: str,
+        host: ConsensusHost,
+        copysets: Copysets[Any],
+        store: Store,
+        book: AddressBook,
+        mark: MetadataMark,
+        clock: ClusterClock,
+        *,
+        interval: float,
+        full_every: int,
+        level: FeatureLevel | None = None,
+    ) -> None:
+        """level: told what the MDS says of the cluster's."""
+        self._mds = mds
+        self._identity = identity
+        self._address = address
+        self._host = host
+        self._copysets = copysets
+        self._store = store
+        self._book = book
+        self._mark = mark
+        self._clock = clock
+        self.unreached: Callable[[GroupStatus], frozenset[int]] = lambda _: frozenset()
+        """Members of a copyset led here that some client does not reach."""
+        self.on_unknown: Callable[[], None] = lambda: None
+        """The MDS does not know this disk: its metadata may be from a backup."""
+        self.disk_wait = DiskWait(clock.monotonic, lambda: False)
+        """Shared with the log, where there is one."""
+        self.failure = mds_pb2.DiskFailure()
+        """The disk's last one, of an earlier life."""
+        self._interval = interval
+        self._full_every = full_every
+        self._quiet = 0.0
+        self._beats = 0
+        self._want_full = True
+        self._wanted = asyncio.Event()
+        self._last: mds_pb2.HeartbeatRequest | None = None
+        self._sent: dict[int, tuple[object, ...]] = {}  # group → what the MDS has acknowledged
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.last_success: float | None = None
+        self.problem = ""
+        self.retired = False
+        self._stragglers = Stragglers()
+        self._level = level or FeatureLevel()
+
+    async def run(self) -> None:
+        """Beats until cancelled."""
+        try:
+            while True:
+                wanted = self._wanted.is_set()
+                self._wanted.clear()  # before the beat: who asks meanwhile gets another one
+                await self.beat(sparing=not wanted)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(to_next(self._interval, self._clock.monotonic())):
+                        await self._wanted.wait()
+        finally:
+            for task in list(self._tasks):
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def report(self) -> None:
+        """The next beat comes at once."""
+        self._wanted.set()
+
+    async def beat(self, *, sparing: bool = False) -> bool:
+        """One exchange; False when the MDS did not take it. sparing: left out without news, where the MDS can wait for
+        the next one."""
+        request, signatures = self._request()
+        if sparing and request == self._last and self._can_wait():
+            return True
+        request.now_ms = int(self._clock.own_wall() * 1000)
+        try:
+            reply = await self._mds.heartbeat.Report(request, timeout=max(3.0, 3 * self._interval))
+        except CurveError as error:
+            self._want_full = True
+            if str(error) != self.problem:
+                log.warning("heartbeat failed", error=str(error))
+            self.problem = str(error)
+            if isinstance(error, NotFound):
+                self.on_unknown()
+            return False
+        if self.problem:
+            log.info("heartbeat works again")
+            self.problem = ""
+        self.last_success = self._clock.monotonic()
+        if reply.now_ms:
+            self._clock.hear(reply.now_ms / 1000)
+        self._level.hear(reply.cluster_level)
+        self._want_full = reply.want_full
+        self._quiet = reply.quiet_ms / 1000
+        request.ClearField("now_ms")  # no news
+        self._last = request
+        self._sent = signatures
+        if reply.retired and not self.retired:
+            log.warning("the MDS has retired this chunkserver")
+        self.retired = reply.retired
+        self._book.update(reply.addresses)
+        if self._mark.wants(reply.mark, reply.now_ms):
+            self._start(self._keep(reply.mark, reply.now_ms))
+        for order in reply.orders:
+            try:
+                self._carry_out(order)
+            except DiskFailed as error:
+                self._store.failed(error)
+            except CurveError as error:
+                log.warning(
+                    "order not carried out", order=order.kind, group=(order.pool_id, order.copyset_id), error=str(error)
+                )
+        return True
+
+    async def _keep(self, mark: mds_pb2.MetadataMark, now_ms: int) -> None:
+        try:
+            await self.disk_wait.write(self._mark.keep(mark, now_ms))
+        except DiskFailed as error:
+            self._store.failed(error)
+
+    def _can_wait(self) -> bool:
+        next_one = self._clock.monotonic() + self._interval
+        return self.last_success is not None and next_one - self.last_success <= self._quiet
+
+    def _request(self) -> tuple[mds_pb2.HeartbeatRequest, dict[int, tuple[object, ...]]]:
+        copysets, changed = self._copysets, self._host.news()
+        gone = self._sent.keys() - copysets.by_group.keys() - copysets.damaged.keys() - copysets.sealed
+        full = self._want_full or bool(gone) or self._beats % self._full_every == 0
+        self._beats += 1
+        known = {} if full else self._sent
+        statuses = self._host.statuses() if full else changed
+        signatures = dict(known)
+        self._stragglers.forget(gone)
+        news, now = [], self._clock.monotonic()
+        for one in statuses:
+            unreached, behind = self.unreached(one), self._stragglers.look(one, now)
+            signatures[one.group] = reports.signature(one, unreached, behind)
+            if known.get(one.group) != signatures[one.group]:
+                halted_ms = self._time_of_day(one.halted_since) if one.halted else 0
+                news.append(reports.report(one, unreached, halted_ms, behind))
+        signatures.update(dict.fromkeys(copysets.damaged, reports.DAMAGED))
+        news += [reports.damaged(group) for group in copysets.damaged if known.get(group) != reports.DAMAGED]
+        usage = self._store.usage()
+        if self.disk_wait.seconds(now) >= HUNG_AFTER:
+            hangs = f"a write has not returned for more than {HUNG_AFTER:g} s"
+            usage = replace(usage, state=mds_pb2.DISK_STATE_ERROR, message=hangs)
+        request = mds_pb2.HeartbeatRequest(
+            chunkserver_id=self._identity.chunkserver_id,
+            secret=self._identity.secret,
+            address=self._address,
+            full=full,
+            copysets=news,
+            disk=usage.state,
+            disk_message=usage.message,
+            capacity=usage.capacity,
+            used=usage.used,
+            format_percent=usage.format_percent,
+            read_iops=usage.read_iops,
+            write_iops=usage.write_iops,
+            read_bps=usage.read_bps,
+            write_bps=usage.write_bps,
+            version=__version__,
+            level=LEVEL,
+            mark=self._mark.shown,
+            failure=self.failure,
+            kept_ms=self._mark.kept_ms,
+        )
+        return request, signatures
+
+    def _time_of_day(self, monotonic: float) -> int:
+        return int(1000 * (self._clock.wall() - self._clock.monotonic() + monotonic))
+
+    def _carry_out(self, order: mds_pb2.CopysetOrder) -> None:
+        group = group_id(order.pool_id, order.copyset_id)
+        if order.kind not in _Order.Kind.values():
+            raise NewerVersion(f"order {order.kind} is not known to this version", todo="Run a newer version here")
+        if order.kind == _Order.CREATE:
+            self._copysets.create(group, reports.founding_membership(order), self._host)
+            return
+        if order.kind == _Order.DELETE_COPYSET:
+            if group in self._copysets.by_group:
+                self._start(self._removal(group))
+            else:
+                self._remove(group, order.epoch)
+            return
+        if order.kind == _Order.REMOVE_REPLICA:
+            self._remove(group, order.epoch)
+            return
+        if group not in self._copysets.by_group:
+            return
+        status = self._host.status(group)
+        if status.role is not Role.LEADER or order.epoch != status.membership.epoch or status.change == "running":
+            return
+        if order.kind == _Order.TRANSFER_LEADER:
+            self._host.transfer_leader(group, order.target)
+            return
+        voters = reports.voters_after(order, status.membership)
+        if voters is not None:
+            log.info("membership change ordered", group=group, voters=voters)
+            self._host.change_members(group, voters)
+
+    def _remove(self, group: int, epoch: int) -> None:
+        """Purges a replica that is no member any more. One that knows a newer configuration than the order stays."""
+        if group in self._copysets.by_group:
+            status = self._host.status(group)
+            newer = epoch and epoch < status.membership.epoch
+            if newer or (status.role is Role.LEADER and self._host.node_id in status.membership.voters):
+                log.warning("removal refused: this replica is a member", group=group, epoch=status.membership.epoch)
+                return
+        elif group not in self._copysets.damaged and group not in self._copysets.sealed:
+            return
+        self._start(self._removal(group))
+
+    async def _removal(self, group: int) -> None:
+        try:
+            await self._copysets.remove(group, self._host)
+        except DiskFailed as error:
+            self._store.failed(error)
+        except CurveError as error:
+            log.warning("replica not removed", group=group, error=str(error))
+
+    async def keep_house(self, interval: float = 1.0) -> None:
+        """Until cancelled."""
+        while True:
+            await asyncio.sleep(to_next(interval, self._clock.monotonic()))
+            try:
+                await self._store.housekeeping()
+            except DiskFailed as error:
+                self._store.failed(error)
+            except CurveError as error:
+                log.warning("the disk is not kept in order", error=str(error))
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)

@@ -1,0 +1,65 @@
+"""Answers INVENTORY: by the leader alone, with everything that was acknowledged before the request."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Generic, TypeVar
+
+import msgspec
+
+from curve_storage.errors import CurveError, Internal, NotLeader, Unavailable
+from curve_storage.replica_server.daemon import Daemon
+from curve_storage.telemetry import logs
+from curve_storage.wire.inventory import Inventory, InventoryRequest
+from curve_storage.wire.messages import MessageType
+from curve_storage.wire.server import Request
+
+MachineT = TypeVar("MachineT")
+
+log = logs.get("inventory")
+
+
+class InventoryService(Generic[MachineT]):
+    """take: looks into one replica; raises CurveError."""
+
+    def __init__(
+        self,
+        daemon: Daemon,
+        groups: Mapping[int, MachineT],
+        take: Callable[[MachineT, InventoryRequest], Awaitable[Inventory]],
+    ) -> None:
+        self._daemon = daemon
+        self._groups = groups
+        self._take = take
+
+    def register(self) -> None:
+        self._daemon.server.handle(MessageType.INVENTORY, self._begin, scope="cluster")
+
+    def _begin(self, request: Request) -> None:
+        self._daemon.start(self._answer(request, msgspec.msgpack.decode(request.meta, type=InventoryRequest)))
+
+    async def _answer(self, request: Request, wish: InventoryRequest) -> None:
+        try:
+            request.reply(b"", msgspec.msgpack.encode(await self._inventory(wish)))
+        except CurveError as error:
+            request.fail(error)
+        except Exception as error:
+            log.exception("no inventory", group=wish.group)
+            request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
+
+    async def _inventory(self, wish: InventoryRequest) -> Inventory:
+        host = self._daemon.host
+        assert host is not None
+        self._machine(wish.group)
+        leader = host.status(wish.group).leader
+        if leader != host.node_id:
+            raise NotLeader("another one leads this copyset", leader=str(leader or ""))
+        await host.read_barrier(wish.group)
+        found = await self._take(self._machine(wish.group), wish)
+        found.level = self._daemon.level.number
+        return found
+
+    def _machine(self, group: int) -> MachineT:
+        if group not in self._groups:
+            raise Unavailable("there is no such replica here", where=f"copyset {group:#x}")
+        return self._groups[group]

@@ -1,0 +1,102 @@
+"""Unsynced writes that were refused and kept aside on this node (see `client.files.aside`).
+
+Each mount has a directory `kept/<mount id>` with its journals and staged writes. Nothing applies them: an
+administrator can list, export and discard them, and they are deleted when they exceed the age or size limit.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from curve_storage.fs.client.data.staging import Stage
+from curve_storage.fs.client.kept_writes import ORIGIN
+from curve_storage.fs.client.open_file import batches_of
+from curve_storage.fs.client.write_behind.journal import Journal
+from curve_storage.telemetry import logs
+
+FOLDER: Final = "kept"
+
+_log = logs.get("salvage")
+
+
+@dataclass(frozen=True)
+class KeptWrites:
+    """What is kept of one mount. `size` is in bytes, and `since` in seconds since the epoch."""
+
+    mount: str
+    filesystem: str
+    path: str
+    size: int
+    since: float
+
+
+def find(folder: Path) -> list[KeptWrites]:
+    """Lists what is kept in the directory, oldest first."""
+    found = []
+    for each in folder.glob("[0-9a-f]" * 16):
+        filesystem = path = ""
+        with suppress(OSError, ValueError, KeyError, TypeError):  # on a full disk the file may be missing
+            origin = json.loads((each / ORIGIN).read_bytes())
+            filesystem, path = origin["filesystem"], origin["path"]
+        with suppress(FileNotFoundError):  # it was discarded meanwhile
+            size = sum(file.stat().st_size for file in each.glob("*/*"))
+            found.append(KeptWrites(each.name, filesystem, path, size, each.stat().st_mtime))
+    return sorted(found, key=lambda kept: kept.since)
+
+
+def trim(folder: Path, now: float, *, max_age: float, max_size: int) -> None:
+    """Deletes what is older than `max_age` seconds, then the oldest until at most `max_size` bytes are left."""
+    found = find(folder)
+    total = sum(kept.size for kept in found)
+    for kept in found:
+        if now - kept.since > max_age or total > max_size:
+            _log.warning("deleting kept writes that exceed the age or size limit", mount=kept.mount, bytes=kept.size)
+            shutil.rmtree(folder / kept.mount, ignore_errors=True)
+            total -= kept.size
+
+
+def export(source: Path, target: Path) -> list[str]:
+    """Writes one mount's kept writes to the new directory `target`, and returns a message for each damaged file.
+
+    Staged writes become sparse files `inode-<number>`, and `ranges.txt` lists the written ranges. Journals become
+    files with one change in JSON on each line. Raises OSError.
+    """
+    target.mkdir(mode=0o700)
+    for path in source.glob("journals/*"):
+        changes = (
+            {"change": type(line.command).__name__, "arguments": msgspec.structs.asdict(line.command)}
+            for line in Journal(path).read()
+        )
+        (target / f"journal-{path.name}.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(changes))
+    problems = []
+    with (target / "ranges.txt").open("w") as index:
+        for node, number in sorted(_numbers(path.name) for path in source.glob("staged/[0-9]*.[0-9]*")):
+            stage = Stage(source / "staged", node, number)
+            output = os.open(target / f"inode-{node}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            try:
+                list(stage.check())
+            except OSError as error:
+                problems.append(f"the staged writes {node}.{number} are exported, but are damaged: {error}")
+            try:
+                for ranges in batches_of(stage):
+                    for start, end in ranges:
+                        os.pwrite(output, stage.read(start, end - start), start)
+                        index.write(f"inode-{node} {start} {end - start}\n")
+            except OSError as error:
+                problems.append(f"the staged writes {node}.{number} are exported only in part: {error}")
+            finally:
+                os.close(output)
+                stage.close()
+    return problems
+
+
+def _numbers(name: str) -> list[int]:
+    return [int(part) for part in name.split(".")]

@@ -1,0 +1,169 @@
+"""The mounts of file systems on this node."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+from curve_storage.clock import Clock
+from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.proto import filesystems_pb2
+from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.telemetry import logs
+from curve_storage.volumehost.config import VolumeHostConfig
+from curve_storage.volumehost.fs import mount_state
+from curve_storage.volumehost.fs.cache_gc import LeftCaches
+from curve_storage.volumehost.fs.crash_recovery import Salvages
+from curve_storage.volumehost.fs.mount import FileMount
+from curve_storage.volumehost.fs.mount_state import UNRELEASED, MountState
+from curve_storage.volumehost.ipc.client import KeeperClient
+from curve_storage.volumehost.supervisor.warm_spare import Spare
+
+_log = logs.get("mounts")
+_RETRY = 5.0
+_MDS_TIMEOUT = 5.0
+_PREDECESSORS = 10.0
+"""Seconds that a new mount waits for what lost mounts of its file system have left."""
+
+
+class FileMounts:
+    """mds: raises CurveError when there is none to ask."""
+
+    def __init__(
+        self, config: VolumeHostConfig, keeper: KeeperClient, clock: Clock, mds: Callable[[], MdsClient]
+    ) -> None:
+        self.all: dict[int, FileMount] = {}
+        self.spare = Spare(config.root, "curve_storage.volumehost.filesystem_process")
+        """There is one from the first mount on."""
+        self._config = config
+        self._keeper = keeper
+        self._clock = clock
+        self._mds = mds
+        self._releases: set[asyncio.Task[None]] = set()
+        self._salvages = Salvages(config)
+        self._trimming: asyncio.Task[None] | None = None
+
+    async def start(self) -> list[str]:
+        """Every mount gets its data process back; a sentence for each that cannot."""
+        problems = self._salvages.start()
+        self._trimming = asyncio.create_task(LeftCaches(self._config.caches, self._config.file_cache).keep(self._clock))
+        for note in self._config.mounts.glob("[0-9a-f]" * 16 + UNRELEASED):
+            self._release_beside(int(note.stem, 16))
+        for folder in sorted(self._config.mounts.glob("[0-9a-f]" * 16)):
+            try:
+                state = mount_state.load(folder)
+                if state is None:
+                    shutil.rmtree(folder)
+                    continue
+                mount = self._add(state)
+                async with mount.lock:
+                    await mount.resume()
+            except (CurveError, OSError) as error:
+                problems.append(f"mount {folder.name}: {error}")
+                _log.error("a mount cannot be resumed", folder=str(folder), reason=str(error))
+        if self.all:
+            self.spare.start()
+        return problems
+
+    async def stop(self) -> None:
+        """Data processes go on serving."""
+        self.spare.close()
+        for task in self._releases:
+            task.cancel()
+        if self._trimming is not None:
+            self._trimming.cancel()
+        for mount in list(self.all.values()):
+            await mount.release()
+        await self._salvages.stop()
+
+    async def mount(self, filesystem: str, path: str, *, read_only: bool) -> FileMount:
+        """Idempotent. Raises FailedPrecondition when another one is there, or the opening's own error."""
+        if (
+            not path.startswith("/")
+            or Path(path).is_relative_to(self._config.root)
+            or self._config.root.is_relative_to(path)
+        ):
+            raise InvalidArgument(f"nothing can be mounted at {path!r}", todo="Choose the absolute path of a directory")
+        if not self._at(path):
+            await self._refuse_to_hide_store(filesystem, path)
+        if not any(there.mounted() for there in self._at(path)):
+            await self._wait_for_predecessors(filesystem)
+        for there in self._at(path):
+            async with there.lock:
+                if not any(each.target == Path(path) for each in there.mounted()):
+                    continue  # it is unmounted, and ends by itself
+                if (there.state.filesystem, there.state.read_only) != (filesystem, read_only):
+                    how = " read-only" if there.state.read_only else ""
+                    raise FailedPrecondition(
+                        f"{there.state.filesystem} is mounted there{how}", where=path, todo="Unmount it first"
+                    )
+                return there
+        mount = self._add(MountState(secrets.randbits(63) or 1, filesystem, path, read_only))
+        async with mount.lock:
+            await mount.mount()
+        _log.info("mounted", filesystem=filesystem, path=path, mount=mount.state.name)
+        return mount
+
+    async def _wait_for_predecessors(self, filesystem: str) -> None:
+        """Programs that start again are to find what they have written, and would have it refused by changing the
+        same."""
+        until = self._clock.monotonic() + _PREDECESSORS
+        while self._clock.monotonic() < until and (
+            any(each.filesystem == filesystem for each in self._salvages.pending.values())
+            or any(each.state.filesystem == filesystem and each.ending for each in self.all.values())
+        ):
+            await asyncio.sleep(0.05)
+
+    async def _refuse_to_hide_store(self, filesystem: str, path: str) -> None:
+        """Its data process would wait for itself, and those of its other mounts with it."""
+        known = await self._mds().filesystems.Get(filesystems_pb2.NameRequest(name=filesystem), timeout=_MDS_TIMEOUT)
+        if Path(known.store, known.prefix).is_relative_to(path):
+            raise InvalidArgument(
+                f"a mount here would hide its own store, {known.store}", where=path, todo="Choose another directory"
+            )
+
+    async def unmount(self, path: str, *, force: bool) -> None:
+        """Raises NotFound, and as `FileMount.unmount`."""
+        if not (found := self._at(path)):
+            raise NotFound("no file system of Curve is mounted here", where=path, todo="See `curve fs mounts`")
+        for mount in reversed(found):
+            async with mount.lock:
+                if mount.state.id in self.all:
+                    await mount.unmount(force=force)
+
+    def _at(self, path: str) -> list[FileMount]:
+        return [each for each in self.all.values() if each.state.path == path]
+
+    def _add(self, state: MountState) -> FileMount:
+        mount = self.all[state.id] = FileMount(
+            self._config, self._keeper, self._clock, self.spare, state, self._salvages, self._gone
+        )
+        return mount
+
+    def _gone(self, mount: FileMount) -> None:
+        self.all.pop(mount.state.id, None)
+        _log.info("unmounted", filesystem=mount.state.filesystem, path=mount.state.path)
+        if not mount.released:
+            self._release_beside(mount.state.id)
+
+    def _release_beside(self, number: int) -> None:
+        task = asyncio.get_running_loop().create_task(self._release(number))
+        self._releases.add(task)
+        task.add_done_callback(self._releases.discard)
+
+    async def _release(self, number: int) -> None:
+        """No data process has told the MDS."""
+        if number in self._salvages.unreadable:
+            return  # the next host may be able to save it
+        await self._salvages.ended(number)
+        while True:
+            try:
+                await self._mds().filesystems.ReleaseMount(filesystems_pb2.ReleaseRequest(mount_id=number))
+                (self._config.mounts / f"{number:016x}{UNRELEASED}").unlink(missing_ok=True)
+                return
+            except CurveError as error:
+                _log.warning("the MDS does not know yet that a mount has ended", reason=str(error))
+            await asyncio.sleep(_RETRY)

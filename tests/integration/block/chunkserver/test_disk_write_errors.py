@@ -1,0 +1,152 @@
+"""A real file system on a disk that fails a write: whoever syncs must hear of it, and nobody may go by what only the
+page cache holds."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import os
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.copyset import state_machine as copyset_module
+from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.registry import create_directory
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, Surroundings
+from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
+from curve_storage.block.chunkserver.disk.writeback import write_back
+from curve_storage.consensus.api import Membership
+from curve_storage.consensus.config import LogConfig
+from curve_storage.consensus.entry import Entry, HardState
+from curve_storage.consensus.wal.disk import RealDisk
+from curve_storage.consensus.wal.shared_log import SharedLog
+from curve_storage.errors import CurveError, DiskFailed
+from curve_storage.proto import mds_pb2
+from curve_storage.replica_server.entrypoint import EXIT_DISK
+from curve_storage.units import BLOCK_SIZE, MiB
+from curve_storage.wire.messages import ChunkMeta
+from e2e.chaos.disks import Disk
+
+GROUP = 7
+
+
+@pytest.fixture
+def failing(tmp_path: Path, real: SimpleNamespace) -> Iterator[Disk]:
+    if not real.root:
+        pytest.fail("this test mounts a file system: run it as root", pytrace=False)
+    disk = Disk("disk", tmp_path, 1 << 30, 1)
+    disk.create()
+    try:
+        yield disk
+    finally:
+        gc.collect()  # descriptors are closed with their last reference
+        problems = disk.remove()
+    assert problems == []
+
+
+async def test_a_checkpoint_tells_of_a_write_that_failed(failing: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One, and everything after it succeeds. Else the log would go, and with it the only copy here of what was
+    acknowledged."""
+    failures: list[CurveError] = []
+    root = failing.data / "cs"
+    pool = ChunkPool(root / "pool", PoolConfig(size=3 * 17 * MiB, first_batch=3, ready=1), failures.append)
+    pool.scan(0)
+    while pool.step():
+        pass
+    with ThreadPoolExecutor(1) as io:
+        around = Surroundings(
+            pool, OpenFiles(16), io, DiskMonitor(root, pool, failures.append), lambda error: failures.append(error)
+        )
+        path = root / "copyset"
+        create_directory(path, GROUP)
+        copyset = Copyset(path, GROUP, around)
+        meta = ChunkMeta(GROUP, 1, 5, 1, 1, 0, BLOCK_SIZE, 0, 1, 1)
+        copyset.apply(1, 1, commands.WRITE_PREFIX + meta.pack(), memoryview(b"a" * BLOCK_SIZE))
+        copyset.settle()
+
+        def failing_for_a_moment(descriptor: int) -> None:
+            failing.tell("eio 1.0 write")
+            try:
+                write_back(descriptor)
+            finally:
+                assert failing.tell("ok")["write"]
+
+        monkeypatch.setattr(copyset_module, "write_back", failing_for_a_moment)
+        with pytest.raises(DiskFailed):
+            await copyset.checkpoint()
+        assert copyset.durable_index() == 0
+        assert [error.code for error in failures] == ["disk_failed"]
+        copyset.chunks.close_all()
+
+
+def test_a_log_that_failed_to_sync_is_read_from_the_disk(failing: Disk) -> None:
+    """The process ends and starts in place: the entry is in the page cache, but a vote for it would be a lie."""
+    config = LogConfig(segment_size=4 * MiB, max_size=16 * MiB)
+
+    closing = contextlib.ExitStack()
+
+    def opened() -> SharedLog:
+        log = SharedLog(RealDisk(failing.data / "log"), config)
+        closing.callback(log.close)
+        log.open()
+        return log
+
+    def sync(log: SharedLog) -> None:
+        batch = log.take_batch()
+        assert batch is not None
+        batch.write()
+        log.finish(batch)
+
+    with closing:
+        log = opened()
+        group = log.create_group(GROUP, Membership(voters=(1, 2, 3)))
+        log.save(group, HardState(3, 0), [Entry(1, 3, 0, b"h", b"x" * 8000)], None)
+        sync(log)
+        log.save(group, None, [Entry(2, 3, 0, b"h", os.urandom(8000))], None)
+        failing.tell("eio 1.0 write")
+        with pytest.raises(DiskFailed):
+            sync(log)
+        failing.tell("ok")
+        log.close()
+        again = opened()
+        assert again.groups[GROUP].last_index == 1 and not again.groups[GROUP].corrupt
+        again.save(again.groups[GROUP], None, [Entry(2, 3, 0, b"h", b"y" * 8000)], None)
+        sync(again)
+        again.close()
+        failing.forget_cache()
+        third = opened()
+        assert third.groups[GROUP].last_index == 2 and not third.damage
+
+
+async def test_a_chunkserver_says_that_its_disk_has_failed(failing: Disk, cluster: Any, block: Any) -> None:
+    """To the MDS, before it ends; else it would be started, trusted and ended again for ever."""
+    await cluster.mds.start()
+    process = cluster.add("cs1", data=str(failing.data / "cs"))
+    heard: list[Any] = []
+    for _ in range(3):  # half a second may be too short on a busy machine
+        process.start()
+        group = await cluster.copyset(1, [1])
+        client = cluster.client(group)
+        await client.write(1, 0, block(1))
+        failing.tell("eio 1.0 write")
+        write = asyncio.create_task(client.write(1, 1, block(2)))
+        assert await process.wait() == EXIT_DISK
+        write.cancel()
+        await asyncio.gather(write, return_exceptions=True)
+        failing.tell("ok")
+        heard.append(cluster.mds.beats[1])
+        if heard[-1].disk == mds_pb2.DISK_STATE_ERROR:
+            break
+        cluster.mds.reports.clear()
+    assert heard[-1].disk == mds_pb2.DISK_STATE_ERROR, heard
+    said = heard[-1].failure  # EIO, or EROFS when the file system's journal met the error first
+    assert said.at_ms and said.message and f"curve-chunkserver: {said.message}" in process.text()

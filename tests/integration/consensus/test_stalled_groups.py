@@ -1,0 +1,178 @@
+"""A group without a majority keeps what it has in the log: the log of a loaded process stays bounded all the same."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from curve_storage.consensus.api import Membership
+from curve_storage.consensus.entry import COMMAND, Entry, HardState
+from curve_storage.consensus.wal.disk import RealDisk
+from curve_storage.consensus.wal.record import RESTORE, unpack_header
+from curve_storage.consensus.wal.shared_log import SharedLog
+from curve_storage.errors import DiskFailed, StoreReadOnly
+from curve_storage.feature_level import LEVEL, OLDEST, FeatureLevel
+from tests.integration.consensus.hosts import GROUP, SMALL, Cluster, Commands, Node
+
+STILL = GROUP + 1
+SEGMENT = SMALL.log.segment_size
+LIMIT = SMALL.log.max_size // SEGMENT
+DATA = bytes(8000)
+
+
+def prepare(directory: Path, segments: float) -> int:
+    """The log of a member that has lost both others with so much that was not committed. Returns its last index."""
+    directory.mkdir(parents=True)
+    log = SharedLog(RealDisk(directory), SMALL.log)
+    log.open()
+    group = log.create_group(STILL, Membership(voters=(1, 2, 3)))
+    log.save(group, HardState(1, 1), [], None)
+    last = int(segments * SEGMENT) // len(DATA)
+    for index in range(1, last + 1):
+        log.save(group, None, [Entry(index, 1, COMMAND, b"%d" % index, DATA)], None)
+        log.pool.prepare()
+        if (batch := log.take_batch()) is not None:
+            batch.write()
+            log.finish(batch)
+    assert not log.stalled
+    log.close()
+    return last
+
+
+async def load(cluster: Cluster, segments: int) -> int:
+    """Another group writes so much. Returns how many files the log had at most."""
+    files = 0
+    for _ in range(segments * SEGMENT // len(DATA) // 10):
+        await asyncio.gather(*[cluster.propose(b"busy", DATA) for _ in range(10)])
+        files = max(files, len(list((cluster.directory / "node1" / "log").glob("segment-*.log"))))
+    return files
+
+
+def check(node: Node, last: int) -> None:
+    group = node.live.engine.groups[STILL]
+    assert group.raft is not None and node.fatal == []
+    entries = group.log.read(1, last, 1 << 30)
+    assert [entry.header for entry in entries] == [b"%d" % index for index in range(1, last + 1)]
+    assert all(entry.payload == DATA for entry in entries)
+
+
+async def start(cluster: Cluster) -> Node:
+    node = await cluster.add(1, Membership(voters=(1,)) if 1 not in cluster.nodes else None)
+    node.live.add_group(STILL, Commands(cluster.directory / "still"))
+    return node
+
+
+# The copies come on top of a full log, and begin in a new file. Where they need most of it, it is twice as large first.
+@pytest.mark.parametrize(("needed", "bound"), [(3, LIMIT + 3 + 1), (6, 3 * 6 + 3)], ids=["some", "most of the log"])
+async def test_the_log_stays_bounded_beside_a_group_that_needs_many_segments(
+    needed: int, bound: int, tmp_path: Path
+) -> None:
+    last = prepare(tmp_path / "node1" / "log", needed)
+    cluster = Cluster(tmp_path)
+    try:
+        node = await start(cluster)
+        assert await load(cluster, 60) <= bound
+        check(node, last)
+        await node.kill()
+        check(await start(cluster), last)
+    finally:
+        await cluster.stop()
+
+
+@pytest.mark.parametrize("level", [FeatureLevel(OLDEST), FeatureLevel(LEVEL)], ids=["oldest", "newest"])
+@pytest.mark.parametrize("needed", [0.1, 0.6])
+async def test_others_go_on_when_the_file_system_has_no_room_for_another_segment(
+    needed: float, level: FeatureLevel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_room(*_: object) -> None:
+        raise DiskFailed("cannot create: No space left on device")
+
+    last = prepare(tmp_path / "node1" / "log", needed)
+    for path in sorted((tmp_path / "node1" / "log").glob("segment-*.log"))[3:]:
+        path.unlink()  # free ones: the log has not grown to its limit yet
+    monkeypatch.setattr(RealDisk, "create", no_room)
+    cluster = Cluster(tmp_path)
+    cluster.level = level
+    try:
+        for _ in range(2):
+            node = await start(cluster)
+            assert await asyncio.wait_for(load(cluster, 6), 40) == 3
+            check(node, last)
+            await node.kill()
+    finally:
+        await cluster.stop()
+
+
+async def test_no_record_that_the_release_before_does_not_know_before_the_level_rises(tmp_path: Path) -> None:
+    last = prepare(tmp_path / "node1" / "log", 3)
+    cluster = Cluster(tmp_path)
+    cluster.level = FeatureLevel(OLDEST)
+    try:
+        node = await start(cluster)
+        assert await load(cluster, 15) > LIMIT
+        check(node, last)
+    finally:
+        await cluster.stop()
+    found = set()
+    for path in (tmp_path / "node1" / "log").glob("segment-*.log"):
+        data, offset = path.read_bytes(), 0
+        while (record := unpack_header(data, offset)) is not None:
+            found.add(record.type)
+            offset += record.length
+    assert found and max(found) <= RESTORE
+
+
+def fill_file_system(directory: Path, files: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log has so many files, and gets no more."""
+
+    def no_room(*_: object) -> None:
+        raise DiskFailed("cannot create: No space left on device")
+
+    for number in range(1, LIMIT + 1):
+        path = directory / f"segment-{number:04d}.log"
+        if number > files:
+            path.unlink(missing_ok=True)
+        elif not path.exists():
+            path.write_bytes(bytes(SEGMENT))
+    monkeypatch.setattr(RealDisk, "create", no_room)
+
+
+@pytest.mark.parametrize("files", [3, LIMIT])
+async def test_others_go_on_when_there_is_room_for_checkpoints_again_but_for_no_segment(
+    files: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refused(_: Commands) -> int:
+        raise StoreReadOnly("the file system is full")
+
+    last = prepare(tmp_path / "node1" / "log", 0.1)
+    fill_file_system(tmp_path / "node1" / "log", files, monkeypatch)
+    cluster = Cluster(tmp_path)
+    try:
+        with monkeypatch.context() as full:
+            full.setattr(Commands, "checkpoint", refused)
+            node = await start(cluster)
+            loading, log = asyncio.ensure_future(load(cluster, files + 3)), node.live.engine.log
+            while not (loading.done() or (log.stalled and len(log.segments) == files)):
+                await asyncio.sleep(0.05)
+            await asyncio.sleep(0.3)
+        await asyncio.wait_for(loading, 40)
+        check(node, last)
+    finally:
+        await cluster.stop()
+
+
+@pytest.mark.parametrize("files", [3, LIMIT])
+async def test_a_log_that_cannot_grow_does_not_wait_for_a_member_that_is_sent_a_copy(
+    files: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    last = prepare(tmp_path / "node1" / "log", files * 0.4)
+    fill_file_system(tmp_path / "node1" / "log", files, monkeypatch)
+    cluster = Cluster(tmp_path)
+    try:
+        kept = (await start(cluster)).live.engine.groups[STILL].log
+        kept.released, kept.pinned = last, 0
+        await asyncio.wait_for(load(cluster, files + 3), 40)
+    finally:
+        await cluster.stop()

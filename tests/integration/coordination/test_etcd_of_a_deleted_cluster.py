@@ -1,0 +1,94 @@
+"""A cluster was deleted with its data while a node was off, and made again: etcd with the flags of the operator."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from curve_operator.components.etcd import command as etcd_command
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.disk_setup import main
+from curve_operator.etcd.member_list import directory
+from curve_operator.model.settings import Settings
+from curve_storage.config import EtcdConfig
+from curve_storage.coordination.etcd import EtcdClient
+from curve_storage.errors import Unavailable
+from tests.support.etcd_cluster import EtcdCluster
+
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(120)]
+
+
+def settings(namespace: str, name: str, uid: str = "u") -> Settings:
+    metadata = {"namespace": namespace, "name": name, "uid": uid}
+    return interpret({"metadata": metadata}, default_image="i")
+
+
+def flags(uid: str) -> tuple[str, ...]:
+    """Of the resource with this uid, those that every machine can take."""
+    command = etcd_command(settings("curve", "demo", uid), "demo-etcd-a")
+    return tuple(flag for flag in command if flag.startswith("--initial-cluster-token="))
+
+
+def ask(cluster: EtcdCluster, member: int) -> EtcdClient:
+    return EtcdClient(EtcdConfig(endpoints=[cluster.endpoints[member]]), deadline=3)
+
+
+async def test_a_node_that_comes_back_does_not_bring_the_old_metadata(tmp_path: Path) -> None:
+    with EtcdCluster(tmp_path, 3, extra=flags("first")) as cluster:
+        first = ask(cluster, 0)
+        for _ in range(40):
+            await first.put(b"volume", b"old")
+        await first.close()
+        for member in range(3):
+            cluster.kill(member)
+        for member in range(2):
+            shutil.rmtree(tmp_path / f"etcd{member}")
+
+        cluster.extra = flags("second")
+        for member in range(2):
+            cluster.start(member)
+        cluster.wait_healthy()
+        second = ask(cluster, 0)
+        await second.put(b"volume", b"new")
+
+        cluster.start(2)
+        deadline = time.monotonic() + 20
+        while "cluster ID mismatch" not in cluster.log(2):
+            assert time.monotonic() < deadline, "the member is taken with its old data"
+            await asyncio.sleep(0.1)
+        returned = ask(cluster, 2)
+        with pytest.raises(Unavailable):
+            await returned.get(b"volume")
+
+        cluster.kill(2)
+        shutil.rmtree(tmp_path / "etcd2")
+        cluster.start(2)
+        cluster.wait_healthy()
+        for client in (second, returned):
+            found = await client.get(b"volume")
+            assert found is not None and found.value == b"new"
+            await client.close()
+
+
+def test_a_wipe_leaves_the_metadata_of_a_cluster_with_the_same_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """That was deleted without its data, which shall be there when it is made again."""
+    one, other = settings("team-a", "db"), settings("team", "a-db")
+    assert directory(one, one.etcd_member(0)) == directory(other, other.etcd_member(0))
+    url = f"http://{one.etcd_host(one.etcd_member(0))}:2380"
+    extra = ("--initial-advertise-peer-urls", url, "--initial-cluster", f"etcd0={url}")
+    with EtcdCluster(tmp_path / "etcd", 1, extra=extra):
+        pass
+    member = tmp_path / "folder" / "member"
+    member.parent.mkdir()
+    (tmp_path / "etcd" / "etcd0").rename(member)
+    for wiped, left in ((other, True), (one, False)):
+        monkeypatch.setenv(main.ETCD_SERVICE, f"{wiped.etcd_service}.{wiped.namespace}.svc")
+        assert main.main(["wipe", "--cluster", "u", "--etcd", str(member.parent)]) == 0
+        assert member.exists() == left
+        assert ("of db-etcd-a-0.db-etcd.team-a.svc: it is left alone" in capsys.readouterr().err) == left

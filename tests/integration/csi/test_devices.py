@@ -1,0 +1,155 @@
+"""The node service's work on real block devices that fail: reads refused, power cut while a file system is made."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from curve_csi.block import blank_check, filesystem
+from curve_csi.host import mounts
+from curve_storage.block.attach import loop
+from curve_storage.block.attach.device import Buffer
+from curve_storage.block.attach.file_device import FileDevice
+from curve_storage.block.attach.volume_file import FILE_NAME, VolumeFile
+from curve_storage.clock import SystemClock
+from curve_storage.errors import CurveError, Unavailable
+from curve_storage.fuse import mount
+from curve_storage.fuse.session import Session
+from curve_storage.units import MiB
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
+SIZE = 320 * MiB
+STATES = int(os.environ.get("MKFS_STATES", "10"))
+
+
+class Faulty(FileDevice):
+    """refused: how many more reads of the first 4 KiB fail. room: how many more writes succeed; after that all fail
+    until something is read, and the next read of the first 4 KiB fails, too. writes: (offset, data) in the order in
+    which they came."""
+
+    refused = 0
+    room: int | None = None
+    writes: list[tuple[int, bytes]]
+
+    async def read(self, offset: int, length: int) -> Buffer:
+        if self.room == 0:
+            self.room, self.refused = None, 1
+        if self.refused and offset < 4096:
+            self.refused -= 1
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return await super().read(offset, length)
+
+    async def write(self, offset: int, data: memoryview) -> None:
+        if self.room == 0:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        if self.room:
+            self.room -= 1
+        self.writes.append((offset, bytes(data)))
+        await super().write(offset, data)
+
+    async def discard(self, offset: int, length: int) -> None:
+        self.writes.append((offset, bytes(length)))
+        await super().discard(offset, length)
+
+
+@asynccontextmanager
+async def attached(folder: Path) -> AsyncIterator[tuple[Faulty, str]]:
+    """A device over a loop device over FUSE, as a volume is, and its path."""
+    backing, point = folder / "backing", folder / "fuse"
+    point.mkdir(exist_ok=True)
+    with backing.open("ab") as file:
+        file.truncate(SIZE)
+    device = Faulty(backing)
+    device.writes = []
+    descriptor = mount.open_device()
+    mount.mount(descriptor, point, "curve-csi-test")
+    Session(descriptor, VolumeFile(device), clock=SystemClock(), on_end=lambda: None).start()
+    try:
+        bound = await asyncio.to_thread(loop.attach, point / FILE_NAME)
+        try:
+            yield device, str(bound.path)
+        finally:
+            await asyncio.to_thread(loop.detach, bound, patience=10)
+    finally:
+        await mounts.unmount(str(point))
+
+
+@pytest.mark.parametrize(("kind", "refused"), [("ext4", 2), ("ext4", 100), ("xfs", 2)])
+async def test_a_volume_that_cannot_be_read_is_not_formatted(tmp_path: Path, kind: str, refused: int) -> None:
+    folder = str(tmp_path / "files")
+    Path(folder).mkdir()
+    async with attached(tmp_path) as (device, path):
+        await filesystem.prepare(path, kind, "", read_only=False)
+        await mounts.mount(path, folder, kind, [])
+        await asyncio.to_thread((Path(folder) / "data").write_text, "precious")
+        await mounts.unmount(folder)
+        device.writes.clear()
+        device.refused = refused
+        with pytest.raises(Unavailable, match="Input/output error"):
+            await filesystem.prepare(path, kind, "", read_only=False)
+        assert not device.writes, "something was written to a volume that could not be read"
+        device.refused = 0
+        await filesystem.prepare(path, kind, "", read_only=False)
+        await mounts.mount(path, folder, kind, [])
+        try:
+            assert await asyncio.to_thread((Path(folder) / "data").read_text) == "precious"
+        finally:
+            await mounts.unmount(folder)
+
+
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+async def test_storage_that_fails_while_the_file_system_is_made(tmp_path: Path, kind: str) -> None:
+    """Once it is well again the next staging makes a sound one."""
+    async with attached(tmp_path) as (device, path):
+        device.room = 10
+        with pytest.raises(CurveError, match="Input/output error"):
+            await filesystem.prepare(path, kind, "", read_only=False)
+        device.room, device.refused = None, 0
+        assert not await blank_check.is_blank(path, everywhere=True), "mkfs had written nothing yet"
+        await filesystem.prepare(path, kind, "", read_only=False)
+        check = ["e2fsck", "-f", "-n"] if kind == "ext4" else ["xfs_repair", "-n"]
+        checked = await asyncio.to_thread(subprocess.run, [*check, path], capture_output=True, text=True)
+        assert checked.returncode == 0, f"damaged file system: {checked.stdout[-500:]}"
+
+
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+async def test_a_power_cut_while_the_file_system_is_made(tmp_path: Path, kind: str) -> None:
+    """After any number of the writes that reached the volume, staging it again gives a sound file system."""
+    async with attached(tmp_path) as (device, path):
+        await filesystem.prepare(path, kind, "", read_only=False)
+        writes = list(device.writes)
+    assert len(writes) > 10
+    chosen = {len(writes) * step // STATES for step in range(STATES)} | {
+        1,
+        len(writes) - 2,
+        len(writes) - 1,
+        len(writes),
+    }
+    disk, state = tmp_path / "disk", tmp_path / "state"
+    with disk.open("wb") as file:
+        file.truncate(SIZE)
+    unfinished = 0
+    for number in range(len(writes) + 1):
+        if number in chosen:
+            subprocess.run(["cp", "--sparse=always", disk, state], check=True)
+            if not await blank_check.is_blank(str(state), everywhere=True):
+                unfinished += not await filesystem.probe(str(state), kind)
+            await filesystem.prepare(str(state), kind, "", read_only=False)
+            check = ["e2fsck", "-f", "-n"] if kind == "ext4" else ["xfs_repair", "-n", "-f"]
+            checked = subprocess.run([*check, state], capture_output=True, text=True)
+            assert checked.returncode == 0, f"damaged file system after {number} writes: {checked.stdout[-500:]}"
+            place = await blank_check.read(str(state), blank_check.mark_place(SIZE), blank_check.MARK_SIZE)
+            assert place == bytes(len(place)), f"the mark is still there after {number} writes"
+        if number < len(writes):
+            with disk.open("r+b") as file:
+                file.seek(writes[number][0])
+                file.write(writes[number][1])
+    print(f"{kind}: {len(writes)} writes, {len(chosen)} states tried, {unfinished} of them unfinished")
+    assert unfinished

@@ -1,0 +1,372 @@
+"""Recovery with the chart's own rights, between a real API server, its controllers and the real attacher on one side,
+and a playground on the other. Kubelets and scheduler are pretended; all times are shorter than in a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from curve_csi.block.backend import BlockBackend
+from curve_csi.kube.client import Api
+from curve_csi.kube.credentials import anywhere
+from curve_csi.main import Driver
+from curve_csi.options import parse
+from curve_csi.recovery.controller import Pace, Recovery
+from curve_csi.recovery.kube_objects import Objects
+from curve_csi.recovery.pod_policy import Pod
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import load_client_config
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.errors import Fenced
+from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.client.meta.access_grant import FileGrant
+from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.protocol.model import ROOT
+from curve_storage.fs.protocol.requests import Renew
+from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.playground.layout import Layout
+from curve_storage.proto import filesystems_pb2 as files
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.units import GiB
+from tests.support import control_plane
+from tests.support.control_plane import ControlPlane, program
+from tests.support.waiting import WaitTimeout
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.timeout(400),
+    pytest.mark.turns(
+        3, "csi/curve_csi/recovery", "storage_daemon/curve_storage/mds/volumes/node_liveness.py", "charts/curve-csi"
+    ),
+]
+CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-csi"
+BLOCK, FS = "block.csi.curve.io", "fs.csi.curve.io"
+NODES = ("n1", "n2", "n3", "n4", "n5")
+AFTER = 4
+PODS = "/api/v1/namespaces/default/pods"
+ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
+LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
+READY = {"type": "Ready", "status": "True"}
+FOREIGN = "kubernetes.io/csi/other^x"
+
+
+@pytest.fixture(scope="module")
+def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Layout]:
+    playground, usual = Playground(tmp_path_factory.mktemp("loss")), Layout._mds
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Layout, "_mds", lambda self, n: {**usual(self, n), "session_ttl": 3, "over_provisioning": 8})
+        try:
+            options = PlaygroundOptions(pool_size=3 * GiB, volumehost=False, files=True)
+            yield asyncio.run(playground.up(options, timeout=180))
+        finally:
+            asyncio.run(playground.down(delete=True))
+
+
+@pytest.fixture(scope="module")
+def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    with pytest.MonkeyPatch.context() as patch:
+        more = ",persistentvolume-attach-detach-controller,persistentvolume-binder-controller,job-controller"
+        patch.setattr(control_plane, "CONTROLLERS", control_plane.CONTROLLERS + more)
+        with ControlPlane(tmp_path_factory.mktemp("plane")) as made:
+            yield made
+
+
+@pytest.fixture(scope="module")
+def installed(plane: ControlPlane) -> tuple[list[str], Path]:
+    """The controller's arguments as the chart has them, and a kubeconfig of its service account."""
+    text = subprocess.check_output([program("helm"), "template", "r", CHART, "--namespace=default"], text=True)
+    documents = [each for each in yaml.safe_load_all(text) if each]
+    plane.make(
+        *(each for each in documents if "Role" in each["kind"] or each["kind"] in ("ServiceAccount", "CSIDriver"))
+    )
+    config = yaml.safe_load(plane.kubeconfig.read_text())
+    config["users"][0]["user"] = {"token": plane.kubectl("create", "token", "curve-csi-controller").stdout.strip()}
+    (own := plane.kubeconfig.with_name("controller.conf")).write_text(json.dumps(config))
+    for name in NODES:
+        annotations = {"volumes.kubernetes.io/controller-managed-attach-detach": "true"}
+        plane.make(
+            manifest("v1", "Node", name, {}, annotations=annotations),
+            manifest("storage.k8s.io/v1", "CSINode", name, {"drivers": [{"name": BLOCK, "nodeID": name}]}),
+            manifest("coordination.k8s.io/v1", "Lease", name, {"leaseDurationSeconds": 6}, namespace="kube-node-lease"),
+        )
+    controller = next(each for each in documents if each["kind"] == "Deployment")
+    return controller["spec"]["template"]["spec"]["containers"][0]["args"], own
+
+
+def manifest(api: str, kind: str, name: str, spec: Any, **metadata: Any) -> dict[str, Any]:
+    return {"apiVersion": api, "kind": kind, "metadata": {"name": name, **metadata}, "spec": spec}
+
+
+async def until(what: str, found: Callable[[], Awaitable[Any]], patience: float = 60.0) -> Any:
+    deadline = time.monotonic() + patience
+    while not (result := await found()):
+        if time.monotonic() >= deadline:
+            raise WaitTimeout(f"waited in vain for: {what}")
+        await asyncio.sleep(0.2)
+    return result
+
+
+class World:
+    """running: nodes whose kubelet renews its Lease. before_delete: called before recovery deletes a pod.
+    asked: how often it has read each node, as it does to judge a silent one."""
+
+    def __init__(self, plane: ControlPlane, api: Api, cluster: Cluster, stack: AsyncExitStack) -> None:
+        self.plane, self.api, self.cluster, self.stack = plane, api, cluster, stack
+        self.running = set(NODES)
+        self.asked = Counter[str]()
+        self.before_delete: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+
+    async def merge(self, path: str, changes: Any) -> None:
+        await self.api._ask("PATCH", path, changes, headers={"Content-Type": "application/merge-patch+json"})
+
+    async def kubelets(self) -> None:
+        for name in NODES:
+            await self.merge(f"/api/v1/nodes/{name}/status", {"status": {"conditions": [READY]}})
+        while True:
+            now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+            for name in list(self.running):
+                await self.merge(f"{LEASES}/{name}", {"spec": {"renewTime": now}})
+            await asyncio.sleep(0.7)
+
+    async def claim(self, name: str, driver: str, handle: str) -> None:
+        common = {"accessModes": ["ReadWriteOnce" if driver == BLOCK else "ReadWriteMany"], "storageClassName": ""}
+        source = {"capacity": {"storage": "1Gi"}, "csi": {"driver": driver, "volumeHandle": handle}}
+        wanted = {"resources": {"requests": {"storage": "1Gi"}}, "volumeName": name}
+        volume = manifest("v1", "PersistentVolume", name, common | source)
+        await asyncio.to_thread(self.plane.make, volume, manifest("v1", "PersistentVolumeClaim", name, common | wanted))
+
+    async def volume(self, name: str) -> tuple[int, str]:
+        backend = BlockBackend(self.cluster.mds, BLOCK)
+        made = await backend.create(name, GiB, 0, poolset="", owner="", labels={})
+        await self.claim(name, BLOCK, handle := str(await backend.id_of(made)))
+        return made.id, handle
+
+    async def workload(self, name: str, *claims: str, owner: bool = True) -> None:
+        """Its pod is NAME-0."""
+        volumes = [{"name": each, "persistentVolumeClaim": {"claimName": each}} for each in claims]
+        mounts = [{"name": each, "mountPath": f"/{each}"} for each in claims]
+        spec = {"containers": [{"name": "main", "image": "none", "volumeMounts": mounts}], "volumes": volumes}
+        template = {"metadata": {"labels": {"app": name}}, "spec": spec}
+        stateful = manifest(
+            "apps/v1", "StatefulSet", name, {"selector": {"matchLabels": {"app": name}}, "template": template}
+        )
+        await asyncio.to_thread(self.plane.make, stateful if owner else manifest("v1", "Pod", f"{name}-0", spec))
+
+    async def pod(self, name: str) -> Any:
+        return await self.api.get(f"{PODS}/{name}-0")
+
+    async def attachment(self, name: str, node: str) -> Any:
+        found = [each for each in await self.api.items(ATTACHMENTS) if each["status"]["attached"]]
+        wanted = {"attacher": BLOCK, "nodeName": node, "source": {"persistentVolumeName": name}}
+        return next((each for each in found if each["spec"] == wanted), None)
+
+    async def start(self, name: str, node: str, volume: tuple[int, str]) -> BlockVolume:
+        """As scheduler and kubelet do it, once there is a pod that waits."""
+
+        async def waiting() -> bool:
+            pod = await self.pod(name)
+            return pod is not None and not pod["spec"].get("nodeName")
+
+        await until(f"a new pod of {name}", waiting)
+        await self.api.create(f"{PODS}/{name}-0/binding", {"metadata": {"name": f"{name}-0"}, "target": {"name": node}})
+        attachment = await until(f"{name} attached to {node}", lambda: self.attachment(name, node))
+        used = [*(await self.in_use(node) or [FOREIGN]), f"kubernetes.io/csi/{BLOCK}^{volume[1]}"]
+        await self.merge(f"/api/v1/nodes/{node}/status", {"status": {"volumesInUse": used}})
+        epoch = int(attachment["status"]["attachmentMetadata"]["epoch"])
+        opened = await BlockVolume.open(self.cluster, volume_id=volume[0], epoch=epoch, patience=30)
+        self.stack.push_async_callback(opened.close)
+        await self.merge(f"{PODS}/{name}-0/status", {"status": {"phase": "Running", "conditions": [READY]}})
+        return opened
+
+    async def in_use(self, node: str) -> list[str]:
+        return (await self.api.get(f"/api/v1/nodes/{node}") or {})["status"].get("volumesInUse") or []
+
+    async def taints(self, node: str) -> list[str]:
+        return [each["key"] for each in (await self.api.get(f"/api/v1/nodes/{node}") or {})["spec"].get("taints", [])]
+
+    async def told(self, name: str, reason: str) -> list[Any]:
+        return await self.api.items("/api/v1/events", fieldSelector=f"involvedObject.name={name},reason={reason}")
+
+    async def holder(self, number: int) -> str:
+        request = mds.GetVolumeRequest(volume=mds.VolumeRef(id=number))
+        return str((await self.cluster.mds.namespace.GetVolume(request)).volume.attached_node)
+
+
+@pytest.fixture
+async def world(
+    layout: Layout,
+    plane: ControlPlane,
+    installed: tuple[list[str], Path],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> AsyncIterator[World]:
+    """With two replicas of recovery."""
+    arguments, own = installed
+    socket = tmp_path / "csi.sock"
+    given = [f"--endpoint=unix://{socket}", f"--client={layout.client_file}", *(f"--node={each}" for each in NODES)]
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    async with AsyncExitStack() as stack:
+        cluster = Cluster(load_client_config(layout.client_file))
+        stack.push_async_callback(cluster.close)
+        monkeypatch.setenv("KUBECONFIG", str(plane.kubeconfig))
+        made = World(plane, Api(anywhere()), cluster, stack)
+        stack.push_async_callback(made.api.close)
+        monkeypatch.setenv("KUBECONFIG", str(own))
+
+        class Observed(Objects):
+            async def node(self, name: str) -> Any:
+                made.asked[name] += 1
+                return await super().node(name)
+
+            async def delete_pod(self, pod: Pod, *, force: bool) -> bool:
+                await made.before_delete()
+                return await super().delete_pod(pod, force=force)
+
+        driver = Driver(parse(["controller", *given]))
+        await driver.start()
+        stack.push_async_callback(driver.stop)
+        with (tmp_path / "attacher.log").open("wb") as log:
+            command = [program("csi-attacher"), f"--csi-address={socket}", f"--kubeconfig={own}"]
+            attacher = subprocess.Popen(command, stdout=log, stderr=log)
+        stack.callback(attacher.wait)
+        stack.callback(attacher.kill)
+        options = parse(["controller", *arguments, *given, f"--node-loss-after={AFTER}"])
+        pace = Pace(lost=0.4, dead=0.7, forgotten=1.0, patience=1.0, gone=AFTER)
+        replicas = [
+            Recovery(options, cluster, Observed(Api(anywhere()), options.recover, cluster.clock), pace) for _ in "ab"
+        ]
+        for work in (made.kubelets(), *(each.run() for each in replicas)):
+            task = asyncio.create_task(work)
+            stack.push_async_callback(asyncio.wait, [task])
+            stack.callback(task.cancel)
+        yield made
+
+
+def cut_off(volume: BlockVolume) -> None:
+    """The MDS hears no more of it, and it knows nothing of what happens."""
+    assert volume._session._renewal is not None
+    volume._session._renewal.cancel()
+
+
+async def mount(world: World, name: str, node: str) -> Partitions:
+    await lifecycle.create(world.cluster, name, store="", options={})
+    await world.claim(name, FS, f"/{name}")
+    wish = files.Mount(id=7, node=node, path=f"/var/lib/curve/filesystems/{name}/mount")
+
+    async def ask() -> Any:
+        return await world.cluster.mds.filesystems.OpenMount(files.MountRequest(name=name, mount=wish))
+
+    stall = StallMonitor(world.cluster.clock, name)
+    partitions = Partitions(world.cluster, FileGrant(await ask(), ask, 1), stall, session=wish.id, patience=30)
+    world.stack.push_async_callback(partitions.close)
+    await partitions.change(ROOT, Renew())
+    return partitions
+
+
+async def test_a_lost_node_is_fenced_before_its_pods_go(world: World) -> None:
+    volumes = {name: await world.volume(name) for name in ("db", "bare", "busy")}
+    shared = await mount(world, "shared", "n1")
+    await world.workload("db", "db", "shared")
+    await world.workload("bare", "bare", owner=False)
+    await world.workload("busy", "busy")
+    db, bare, busy = [
+        await world.start(*each, volumes[each[0]]) for each in (("db", "n1"), ("bare", "n1"), ("busy", "n2"))
+    ]
+    await db.write(0, memoryview(b"a" * 4096))
+    await bare.write(0, memoryview(b"a" * 4096))
+    before = {name: (await world.pod(name))["metadata"] for name in volumes}
+    late: list[Any] = []
+
+    async def write_late() -> None:
+        late.extend(
+            await asyncio.gather(
+                db.write(0, memoryview(b"z" * 4096)), shared.change(ROOT, Renew()), return_exceptions=True
+            )
+        )
+
+    world.before_delete = write_late
+    cut_off(db)
+    cut_off(bare)
+    world.asked.clear()
+
+    async def judged() -> bool:
+        return bool(late) or world.asked["n1"] >= 10
+
+    await until("the silent node to be judged again and again", judged)
+    assert not late, "a node whose kubelet runs was taken for lost"
+    world.running -= {"n1", "n2"}  # of n2 only the kubelet
+    stopped = time.monotonic()
+    await until("the event", lambda: world.told("db-0", "CurveNodeFenced"))
+    assert late and all(isinstance(each, Fenced) for each in late), f"a late write was accepted: {late}"
+    assert await world.taints("n1") == [f"{BLOCK}/fenced"]
+    moved = await world.start("db", "n3", volumes["db"])
+    assert bytes(await moved.read(0, 4096)) == b"a" * 4096, "an acknowledged write is missing"
+    await moved.write(0, memoryview(b"b" * 4096))
+    print(f"written on another node {time.monotonic() - stopped:.1f} s after the kubelet stopped")
+    assert await world.in_use("n1") == [FOREIGN, f"kubernetes.io/csi/{BLOCK}^{volumes['bare'][1]}"]
+    assert not (await world.cluster.mds.filesystems.Get(files.NameRequest(name="shared"))).mounts
+    assert await world.told("n1", "CurveNodeFenced") and await world.told("bare-0", "CurvePodNotMoved")
+    for name, volume in (("bare", bare), ("busy", busy)):
+        assert (await world.pod(name))["metadata"]["uid"] == before[name]["uid"]
+        await volume.write(0, memoryview(b"b" * 4096))
+    world.running |= {"n1", "n2"}
+
+    async def clean() -> bool:
+        return not await world.taints("n1")
+
+    await until("the taint to go", clean)
+    assert not await world.taints("n2")
+
+
+async def test_attachments_that_were_removed_by_hand(world: World) -> None:
+    volumes = {name: await world.volume(name) for name in ("fenced", "forgotten", "manual")}
+    request = mds.AttachVolumeRequest(volume=mds.VolumeRef(id=volumes["manual"][0]), node="n4")
+    await world.cluster.mds.namespace.AttachVolume(request)
+    for name in ("fenced", "forgotten"):
+        await world.workload(name, name, owner=name == "fenced")
+        await world.start(name, "n4", volumes[name])
+    # Past the attacher, and with a pod that is gone: nobody tells the MDS.
+    await world.api.delete(f"{PODS}/forgotten-0", (await world.pod("forgotten"))["metadata"]["uid"], force=True)
+    metadata = (await world.attachment("forgotten", "n4"))["metadata"]
+    await world.merge(f"{ATTACHMENTS}/{metadata['name']}", {"metadata": {"finalizers": None}})
+    await world.api.delete(f"{ATTACHMENTS}/{metadata['name']}", metadata["uid"])
+    await until("the release", lambda: world.told("n4", "CurveVolumeReleased"))
+    assert [await world.holder(number) for number, _ in volumes.values()] == ["n4", "", "n4"]
+    # In the usual way: Kubernetes attaches it again, which fences the running pod.
+    assert "deletionTimestamp" not in (await world.pod("fenced"))["metadata"]
+    metadata = (await world.attachment("fenced", "n4"))["metadata"]
+    await world.api.delete(f"{ATTACHMENTS}/{metadata['name']}", metadata["uid"])
+    await until("the event", lambda: world.told("fenced-0", "CurveMountDead"))
+    assert (await world.pod("fenced"))["metadata"]["deletionGracePeriodSeconds"] > 0
+
+
+async def test_a_job_can_ignore_the_loss_of_a_node(world: World) -> None:
+    await world.volume("batch")
+    volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": "batch"}}]
+    pod = {"containers": [{"name": "main", "image": "none"}], "volumes": volumes, "restartPolicy": "Never"}
+    policy = {"rules": [{"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}]}
+    spec = {"backoffLimit": 0, "podFailurePolicy": policy, "template": {"spec": {**pod, "nodeName": "n5"}}}
+    await asyncio.to_thread(world.plane.make, manifest("batch/v1", "Job", "batch", spec))
+    await until("the attachment", lambda: world.attachment("batch", "n5"))
+    (first,) = await world.api.items(PODS, labelSelector="job-name=batch")
+    world.running.remove("n5")
+
+    async def successor() -> bool:
+        job = await world.api.get("/apis/batch/v1/namespaces/default/jobs/batch") or {}
+        assert not job["status"].get("failed")
+        found = await world.api.items(PODS, labelSelector="job-name=batch")
+        return any(each["metadata"]["uid"] != first["metadata"]["uid"] for each in found)
+
+    await until("another pod of the Job", successor)

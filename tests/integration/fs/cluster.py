@@ -1,0 +1,150 @@
+"""A playground with file systems, as tests use it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from curve_storage.cli.connect import volume_host
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import load_client_config
+from curve_storage.fs.admin import lifecycle
+from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.playground.processes import identity, kill
+from curve_storage.proto import volumehost_pb2 as pb
+from tests.support.waiting import WaitTimeout
+
+UP_TIMEOUT = 120.0
+PATIENCE = 90.0
+LOG_SIZE = 64 << 20
+KEYS = {"AWS_ACCESS_KEY_ID": "tester", "AWS_SECRET_ACCESS_KEY": "not-so-secret"}
+METASERVERS = ("metaserver1", "metaserver2", "metaserver3")
+
+
+def until(condition: Callable[[], Any], seconds: float = PATIENCE, error: type[Exception] = WaitTimeout) -> Any:
+    """Wait for a process or mount to reach a state, and return the condition's value."""
+    deadline = time.monotonic() + seconds
+    while not (found := condition()):
+        if time.monotonic() >= deadline:
+            raise error(f"not within {seconds:g} s")
+        time.sleep(0.05)
+    return found
+
+
+def until_data(condition: Callable[[], Any], seconds: float = PATIENCE) -> Any:
+    """Wait for the contents or attributes of files. Unlike with `until`, a test that fails here is not retried."""
+    return until(condition, seconds, AssertionError)
+
+
+@dataclass(frozen=True)
+class Mounted:
+    """one, other: two mounts of it, each with a data process of its own."""
+
+    name: str
+    one: Path
+    other: Path
+    objects: Path
+
+
+class Files:
+    def __init__(self, playground: Playground, folder: Path) -> None:
+        self.playground = playground
+        self.folder = folder
+
+    def curve(
+        self, *arguments: object, status: int = 0, environment: Mapping[str, str] = {}
+    ) -> subprocess.CompletedProcess[str]:
+        layout = self.playground.layout()
+        places = {"CURVE_CLIENT_CONFIG": str(layout.client_file), "CURVE_VOLUMEHOST": str(layout.host_socket)}
+        command = [sys.executable, "-m", "curve_storage.cli.main", *map(str, arguments)]
+        done = subprocess.run(
+            command, env={**os.environ, **places, **environment}, capture_output=True, text=True, timeout=150
+        )
+        assert done.returncode == status and "Traceback" not in done.stderr, done.stderr
+        return done
+
+    def data(self, *arguments: object) -> Any:
+        return json.loads(self.curve(*arguments, "-o", "json").stdout)
+
+    def host(self, method: str, request: Any) -> Any:
+        async def call() -> Any:
+            async with volume_host(self.playground.layout().host_socket) as host:
+                return await host.call(method, request, timeout=PATIENCE)
+
+        return asyncio.run(call())
+
+    def on_cluster(self, work: Callable[[Cluster], Any]) -> Any:
+        async def connected() -> Any:
+            cluster = Cluster(load_client_config(self.playground.layout().client_file))
+            try:
+                return await work(cluster)
+            finally:
+                await cluster.close()
+
+        return asyncio.run(connected())
+
+    def mount_at(self, path: Path) -> pb.Mount | None:
+        return next((one for one in self.host("ListMounts", pb.ListRequest()).mounts if one.path == str(path)), None)
+
+    def data_process(self, path: Path) -> int:
+        """Its pid, when one serves."""
+        return int(until(lambda: (one := self.mount_at(path)) and one.health == pb.HEALTH_HEALTHY and one.pid))
+
+    def kill(self, *victims: str | int) -> None:
+        """kill -9 of processes of the playground, and of pids."""
+        found = [self.playground.identity(one) if isinstance(one, str) else identity(one) for one in victims]
+        kill([one for one in found if one is not None])
+
+    def heal(self) -> None:
+        asyncio.run(self.playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT))
+
+    @contextmanager
+    def configured(self, **file_cache: bool | float | str) -> Iterator[None]:
+        """The volume host."""
+
+        def restart(settings: Mapping[str, bool | float | str]) -> None:
+            self.kill("volumehost")
+            asyncio.run(self.playground.up(PlaygroundOptions(file_cache=settings), timeout=UP_TIMEOUT))
+
+        before = self.playground.layout().state.file_cache
+        restart(file_cache)
+        try:
+            yield
+        finally:
+            restart(before)
+
+    def make_lead(self, name: str, change: Callable[[], Any]) -> None:
+        """Of the two metaservers that run in the end, this one alone has the newest entry. change: makes one."""
+        behind, last = (each for each in METASERVERS if each != name)
+        self.kill(behind)
+        change()
+        self.kill(last)
+        self.playground.start_missing(self.playground.layout(), leave=[last])
+        change()
+
+    @contextmanager
+    def made(self, name: str, store: str = "", options: Mapping[str, str] = {}) -> Iterator[Mounted]:
+        keep = lifecycle.LEAST_KEEP
+        made = self.on_cluster(lambda c: lifecycle.create(c, name, store=store, options=options, keep=keep))
+        paths = [self.folder / f"{name}-{number}" for number in (1, 2)]
+        try:
+            for path in paths:
+                path.mkdir()
+                self.host("MountFilesystem", pb.MountRequest(filesystem=name, path=str(path)))
+            yield Mounted(name, paths[0], paths[1], Path(made.store) / made.prefix)
+        finally:
+            for log in (self.playground.layout().host_root / "mounts").glob("*/process.log"):
+                print(f"--- {log}\n{log.read_text()[-3000:]}")
+            self.heal()
+            for path in paths:
+                if self.mount_at(path) is not None:
+                    self.host("UnmountFilesystem", pb.UnmountRequest(path=str(path), force=True))

@@ -1,0 +1,121 @@
+"""One playground with metaservers for all tests here, and for each test a file system of its own, mounted twice."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import itertools
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from curve_storage.playground import Playground, PlaygroundOptions, cleanup
+from curve_storage.playground.layout import Layout
+from curve_storage.playground.processes import alive
+from curve_storage.units import GiB
+from e2e.testcluster.paths import Places
+from tests.integration.fs.cluster import KEYS, LOG_SIZE, UP_TIMEOUT, Files, Mounted, until
+
+_numbers = itertools.count(1)
+
+
+@cache
+def _own_mounts() -> None:
+    """Once: from a second namespace, what a playground that runs already mounts would not be seen."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    new_namespace, recursive, private = 0x20000, 0x4000, 0x40000
+    if libc.unshare(new_namespace) or libc.mount(b"none", b"/", None, recursive | private, None):
+        pytest.fail(f"no mount namespace: {os.strerror(ctypes.get_errno())}")
+
+
+@contextmanager
+def _running() -> Iterator[Files]:
+    if os.geteuid() != 0:
+        pytest.skip("mounting needs root")
+    _own_mounts()
+    folder = Path(tempfile.mkdtemp(prefix="cf"))
+    folder.chmod(0o755)  # other users work in the mounts
+    playground = Playground(folder / "pg")
+    try:
+        options = PlaygroundOptions(pool_size=GiB, log_size=LOG_SIZE, files=True)
+        asyncio.run(playground.up(options, timeout=UP_TIMEOUT))
+        yield Files(playground, folder)
+    finally:
+        processes = playground.processes() if playground.exists else []
+        problems = asyncio.run(playground.down(delete=True))
+        assert not problems
+        assert not [known for known in processes if alive(known)]
+        assert not cleanup.fuse_mounts(playground.directory / "volumehost")
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+@pytest.fixture(scope="package")
+def files() -> Iterator[Files]:
+    with _running() as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def own_files(request: pytest.FixtureRequest) -> Iterator[Files]:
+    """A playground for this module alone; its `MDS` has further settings of the MDS."""
+    usual = Layout._mds
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Layout, "_mds", lambda layout, n: usual(layout, n) | request.module.MDS)
+        with _running() as running:
+            yield running
+
+
+@pytest.fixture
+def mounted(files: Files) -> Iterator[Mounted]:
+    with files.made(f"fs{next(_numbers)}") as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def _shared(files: Files) -> Iterator[Mounted]:
+    with files.made(f"fs{next(_numbers)}") as made:
+        yield made
+
+
+@pytest.fixture
+def here(_shared: Mounted) -> Path:
+    """A new directory in a file system that the module's tests share."""
+    folder = _shared.one / f"test{next(_numbers)}"
+    folder.mkdir()
+    folder.chmod(0o777)
+    return folder
+
+
+@pytest.fixture
+def there(_shared: Mounted, here: Path) -> Path:
+    """The same in another mount."""
+    return _shared.other / here.name
+
+
+@pytest.fixture
+def s3(tmp_path: Path) -> Iterator[str]:
+    """The endpoint of a server with the bucket `bucket`, which is the directory of that name."""
+    (tmp_path / "bucket").mkdir()
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    command = [Places.default().bin / "versitygw", "--port", f"127.0.0.1:{port}", "--quiet"]
+    command += ["--access", KEYS["AWS_ACCESS_KEY_ID"], "--secret", KEYS["AWS_SECRET_ACCESS_KEY"], "posix", tmp_path]
+
+    def listens() -> bool:
+        with socket.socket() as client:
+            return client.connect_ex(("127.0.0.1", port)) == 0
+
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+        try:
+            until(listens)
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            server.kill()

@@ -1,0 +1,98 @@
+"""A file system with a claim and a store that a test can fill."""
+
+from __future__ import annotations
+
+import errno
+import os
+import subprocess
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from curve_storage.units import KiB, MiB
+from tests.integration.fs.cluster import Files, until
+
+STORE_SIZE = 512 * MiB
+
+
+@dataclass(frozen=True)
+class Claim:
+    """A directory with a quota.
+
+    `mounts` are the two mount points, `paths` the claim's directory in each, and `store` the tmpfs with the objects.
+    """
+
+    files: Files
+    filesystem: str
+    mounts: tuple[Path, Path]
+    paths: tuple[Path, Path]
+    store: Path
+
+    def kill_data_process(self, side: int) -> None:
+        self.files.kill(self.files.data_process(self.mounts[side]))
+
+    @contextmanager
+    def full(self, what: str, free: int = 64 * KiB) -> Iterator[None]:
+        """Leaves only `free` bytes in the "claim" or in the "store" while the block runs."""
+        if what == "store":
+            done = threading.Event()
+
+            def keep_full() -> None:
+                while not done.wait(0.2):
+                    self._shrink_store(free)
+
+            self._shrink_store(free)
+            shrinking = threading.Thread(target=keep_full)  # garbage collection frees space in the meantime
+            shrinking.start()
+            try:
+                yield
+            finally:
+                done.set()
+                shrinking.join()
+                self._resize_store(STORE_SIZE, check=True)
+            return
+        filler = self.paths[0] / "filler"
+        with filler.open("wb", buffering=0) as file:
+            try:
+                while (excess := _available(self.paths[0]) - free) > 0:
+                    file.write(os.urandom(min(excess, 4 * MiB)))
+                    os.fsync(file.fileno())
+            except OSError as error:
+                # A running database may take the last bytes first.
+                if error.errno != errno.ENOSPC:
+                    raise
+        try:
+            yield
+        finally:
+            filler.unlink()
+        until(lambda: all(_available(path) > free + MiB for path in self.paths))
+
+    def _shrink_store(self, free: int) -> None:
+        usage = os.statvfs(self.store)
+        if usage.f_bfree * usage.f_frsize > free:  # the remount fails if a writer has filled more in the meantime
+            self._resize_store((usage.f_blocks - usage.f_bfree) * usage.f_frsize + free, check=False)
+
+    def _resize_store(self, size: int, *, check: bool) -> None:
+        subprocess.run(["mount", "-o", f"remount,size={size}", self.store], check=check)
+
+
+def _available(path: Path) -> int:
+    usage = os.statvfs(path)
+    return usage.f_bavail * usage.f_frsize
+
+
+@contextmanager
+def claim(files: Files, name: str, size: str) -> Iterator[Claim]:
+    """Creates the file system `name` with a claim of `size`, such as "4Mi", and mounts it twice."""
+    store = files.folder / f"{name}-store"
+    store.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={STORE_SIZE}", "store", store], check=True)
+    try:
+        with files.made(name, store=str(store)) as mounted:
+            files.curve("fs", "quota", name, "--tree", "claim", "--size", size)
+            mounts = (mounted.one, mounted.other)
+            yield Claim(files, name, mounts, (mounted.one / "claim", mounted.other / "claim"), store)
+    finally:
+        subprocess.run(["umount", "--lazy", store], check=True)

@@ -1,0 +1,140 @@
+"""The kernel's caches do not show data or attributes that are known to be out of date."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import mmap
+import os
+import struct
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.integration.fs.cluster import Files, Mounted
+
+
+def test_reader_that_follows_a_log_gets_only_appended_bytes(here: Path) -> None:
+    lines = [b"%068d\n" % number for number in range(150)]
+    log = here / "log"
+    log.touch()
+
+    def append() -> None:
+        with log.open("ab", buffering=0) as writer:
+            for line in lines:
+                writer.write(line)
+
+    seen = b""
+    with log.open("rb", buffering=0) as reader, ThreadPoolExecutor() as pool:
+        writing = pool.submit(append)
+        while not writing.done():
+            seen += reader.read(1 << 20)
+            time.sleep(0.002)
+        writing.result()
+        seen += reader.readall()
+    assert seen == b"".join(lines)
+
+
+def test_open_finds_the_replacement_while_the_old_file_is_open(here: Path, there: Path) -> None:
+    (here / "counter").write_text("1")
+    with (there / "counter").open() as old:
+        (here / "new").write_text("2")
+        (here / "new").rename(here / "counter")
+        assert (there / "counter").read_text() == "2"
+        assert Path(f"/proc/self/fd/{old.fileno()}").read_text() == "1"
+
+
+def test_lock_discards_cached_attributes(here: Path, there: Path) -> None:
+    (here / "journal").touch()
+    (here / "lock").touch()
+    with (there / "lock").open() as lock:
+        assert os.fstat(lock.fileno()).st_nlink == 1
+        assert (there / "journal").stat().st_size == 0
+        (here / "journal").write_text("undo")
+        (here / "lock").unlink()
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert (there / "journal").stat().st_size == 4
+        assert os.fstat(lock.fileno()).st_nlink == 0
+
+
+def test_file_handles_are_refused(here: Path) -> None:
+    libc = ctypes.CDLL(None, use_errno=True)
+    handle, mount_id = ctypes.create_string_buffer(struct.pack("I", 128), 136), ctypes.c_int()
+    assert libc.name_to_handle_at(-1, bytes(here), handle, ctypes.byref(mount_id), 0) == -1
+    assert ctypes.get_errno() == errno.EOPNOTSUPP
+
+
+def test_reader_gets_only_written_bytes_from_extending_direct_writes(here: Path) -> None:
+    record = mmap.mmap(-1, 100)
+    record.write(b"x" * 100)
+    writer = os.open(here / "log", os.O_WRONLY | os.O_CREAT | os.O_DIRECT)
+    seen = b""
+    with (here / "log").open("rb", buffering=0) as reader, ThreadPoolExecutor() as pool:
+        writing = pool.submit(lambda: [os.write(writer, record) for _ in range(100)])
+        while not writing.done():
+            seen += reader.read(1 << 20)
+        writing.result()
+        seen += reader.readall()
+    os.close(writer)
+    assert seen == b"x" * 10_000
+
+
+@pytest.mark.parametrize("call", ["open", "truncate", "chmod", "link"])
+def test_call_by_path_does_not_reach_a_rotated_file(here: Path, there: Path, call: str) -> None:
+    (here / "log").write_text("old")
+    mode = (there / "log").stat().st_mode
+    (here / "log").rename(here / "log.1")
+    (here / "log").write_text("new")
+    if call == "open":
+        (there / "log").write_text("")
+    elif call == "truncate":
+        os.truncate(there / "log", 0)
+    elif call == "chmod":
+        (there / "log").chmod(0o600)
+    else:
+        os.link(there / "log", there / "link")
+    rotated = (there / "log.1").stat()
+    assert (rotated.st_size, rotated.st_mode, rotated.st_nlink) == (3, mode, 1)
+
+
+def test_lock_discards_cached_names(here: Path, there: Path) -> None:
+    for name in ("current", "next"):
+        (here / name).mkdir()
+        (here / name / "version").write_text(name)
+    with (there / "lock").open("w") as lock:
+        assert (there / "current/version").read_text() == "current"
+        (here / "current").rename(here / "previous")
+        (here / "next").rename(here / "current")
+        (here / "lock").unlink()
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert (there / "current/version").read_text() == "next"
+        assert not (there / "lock").exists()
+
+
+def test_flock_is_free_after_close(here: Path, there: Path) -> None:
+    for _ in range(10):
+        with (here / "lock").open("w") as first, (there / "lock").open("w") as second:
+            fcntl.flock(first, fcntl.LOCK_EX)
+            first.close()
+            fcntl.flock(second, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_locks_command_names_the_holder(files: Files, mounted: Mounted) -> None:
+    with (mounted.one / "lock").open("w") as lock:
+        fcntl.lockf(lock, fcntl.LOCK_EX, 10, 5)
+        (row,) = files.data("fs", "locks", mounted.name, "/lock")
+        assert (row["pid"], row["type"], row["mode"], row["range"]) == (os.getpid(), "fcntl", "write", "5-14")
+        assert row["node"]
+
+
+def test_nothing_is_cached_with_timeouts_of_zero(files: Files) -> None:
+    with files.configured(entry_timeout=0.0, attribute_timeout=0.0), files.made("uncached") as mounted:
+        (mounted.one / "file").touch()
+        assert (mounted.other / "file").stat().st_size == 0
+        (mounted.one / "file").write_text("text")
+        assert (mounted.other / "file").stat().st_size == 4
+        (mounted.one / "file").rename(mounted.one / "moved")
+        assert not (mounted.other / "file").exists()

@@ -1,0 +1,318 @@
+"""The CSI driver of the file system as a process of its own, called as sidecars and kubelet do."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from curve_csi.proto import csi_pb2 as csi
+from curve_csi.proto import csi_pb2_grpc
+from curve_storage.fs.admin import lifecycle
+from curve_storage.proto import filesystems_pb2
+from curve_storage.proto import volumehost_pb2 as pb
+from curve_storage.system import mountinfo
+from curve_storage.units import MiB
+from tests.integration.fs.cluster import PATIENCE, Files, until
+
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900)]
+Mode = csi.VolumeCapability.AccessMode
+Code = grpc.StatusCode
+FILESYSTEM = "claims"
+IN_TURN = pytest.mark.turns(3, "csi/curve_csi", "storage_daemon/curve_storage/volumehost")
+
+
+def capability(mode: int = Mode.MULTI_NODE_MULTI_WRITER, **mount: Any) -> csi.VolumeCapability:
+    return csi.VolumeCapability(access_mode={"mode": mode}, mount=mount)
+
+
+@contextmanager
+def refused(code: grpc.StatusCode, words: str) -> Iterator[None]:
+    with pytest.raises(grpc.RpcError) as caught:
+        yield
+    assert caught.value.code() == code and words in caught.value.details()
+
+
+class Driver:
+    """It has a mount namespace of its own, as in a pod: the tests see only what propagates."""
+
+    def __init__(self, files: Files) -> None:
+        self.files = files
+        self.folder = files.folder / "csi"
+        self.socket = self.folder / "csi.sock"
+        self.log = self.folder / "driver.log"
+
+    def start(self) -> None:
+        layout = self.files.playground.layout()
+        self.socket.unlink(missing_ok=True)
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(
+                [
+                    "unshare", "--mount", "--propagation=unchanged", sys.executable, "-m", "curve_csi", "all",
+                    "--kind=fs", f"--endpoint=unix://{self.socket}", f"--client={layout.client_file}", "--node-id=node",
+                    f"--volumehost={layout.host_socket}", f"--mounts-dir={self.folder}/filesystems",
+                ],
+                stdout=log, stderr=subprocess.STDOUT,
+            )  # fmt: skip
+        until(lambda: self.socket.exists() or self.process.poll() is not None)
+        self._channel = grpc.insecure_channel(f"unix:{self.socket}")
+        grpc.channel_ready_future(self._channel).result(PATIENCE)
+        self.controller, self.node = csi_pb2_grpc.ControllerStub(self._channel), csi_pb2_grpc.NodeStub(self._channel)
+
+    def kill(self) -> None:
+        self._channel.close()
+        self.process.kill()
+        self.process.wait()
+
+    def create(self, name: str, size: int = 4 * MiB, **parameters: str) -> str:
+        request = csi.CreateVolumeRequest(
+            name=name, capacity_range={"required_bytes": size}, volume_capabilities=[capability()],
+            parameters={"filesystem": FILESYSTEM, **parameters},
+        )  # fmt: skip
+        return str(self.controller.CreateVolume(request, timeout=PATIENCE).volume.volume_id)
+
+    def delete(self, volume: str) -> None:
+        self.controller.DeleteVolume(csi.DeleteVolumeRequest(volume_id=volume), timeout=PATIENCE)
+
+    def publish(self, volume: str, pod: str, how: csi.VolumeCapability | None = None, readonly: bool = False) -> Path:
+        target = self.folder / "pods" / pod
+        request = csi.NodePublishVolumeRequest(
+            volume_id=volume, target_path=str(target), volume_capability=how or capability(), readonly=readonly
+        )
+        self.node.NodePublishVolume(request, timeout=PATIENCE)
+        return target
+
+    def unpublish(self, volume: str, *targets: Path) -> None:
+        for target in targets:
+            request = csi.NodeUnpublishVolumeRequest(volume_id=volume, target_path=str(target))
+            self.node.NodeUnpublishVolume(request, timeout=PATIENCE)
+            assert target.name not in os.listdir(target.parent)
+
+    def stats(self, volume: str, target: Path) -> csi.NodeGetVolumeStatsResponse:
+        request = csi.NodeGetVolumeStatsRequest(volume_id=volume, volume_path=str(target))
+        return self.node.NodeGetVolumeStats(request, timeout=PATIENCE)
+
+    def served(self) -> list[pb.Mount]:
+        found = self.files.host("ListMounts", pb.ListRequest()).mounts
+        return [one for one in found if one.path.startswith(str(self.folder))]
+
+    def filesystems(self) -> dict[str, filesystems_pb2.Filesystem]:
+        reply = self.files.on_cluster(lambda cluster: cluster.mds.filesystems.List(filesystems_pb2.ListRequest()))
+        return {one.name: one for one in reply.filesystems}
+
+    def nothing_is_mounted(self) -> None:
+        """For the kernel at once, for volume host and MDS soon."""
+        assert not [one.target for one in mountinfo.mounts() if self.folder in one.target.parents]
+        until(lambda: not self.served() and not self.filesystems()[FILESYSTEM].mounts)
+
+
+@pytest.fixture(scope="module")
+def driver(files: Files) -> Iterator[Driver]:
+    made = Driver(files)
+    (made.folder / "pods").mkdir(parents=True)
+    subprocess.run(["mount", "--bind", "--make-shared", made.folder, made.folder], check=True)
+    files.on_cluster(lambda cluster: lifecycle.create(cluster, FILESYSTEM, store="", options={}))
+    made.start()
+    try:
+        yield made
+    finally:
+        made.kill()
+        print(made.log.read_text(errors="replace")[-6000:])
+        subprocess.run(["umount", "--lazy", made.folder], check=True)
+    until(lambda: not made.served())
+    files.on_cluster(lambda cluster: lifecycle.delete(cluster, FILESYSTEM))
+
+
+@pytest.mark.turns(2, "csi/curve_csi")
+@pytest.mark.parametrize("dedicated", ["false", "true"])
+def test_sanity(driver: Driver, dedicated: str) -> None:
+    cache = os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve"
+    program = os.environ.get("CSI_SANITY") or shutil.which("csi-sanity") or f"{cache}/bin/csi-sanity"
+    parameters = driver.folder / "parameters.yaml"
+    parameters.write_text(f'filesystem: {FILESYSTEM}\ndedicated: "{dedicated}"\n')
+    done = subprocess.run(
+        [
+            program, f"--csi.endpoint=unix://{driver.socket}", f"--csi.mountdir={driver.folder}/mount",
+            f"--csi.stagingdir={driver.folder}/staging", f"--csi.testvolumeparameters={parameters}",
+            "--ginkgo.no-color",
+        ],
+        capture_output=True, text=True, timeout=800,
+    )  # fmt: skip
+    summary = re.search(r"(\d+) Passed \| 0 Failed", done.stdout)
+    assert summary is not None and done.returncode == 0, done.stdout[-12000:]
+    print(f"csi-sanity, dedicated {dedicated}: {summary[0]}")
+    # Skipped are the tests of what is not advertised: attaching, staging, snapshots, clones, groups, attributes.
+    assert int(summary[1]) >= 44
+    driver.nothing_is_mounted()
+    assert not [name for name in driver.filesystems() if name.startswith("csi.")]
+
+
+def test_pods_share_one_mount_that_goes_with_the_last(driver: Driver) -> None:
+    one, other = driver.create("one"), driver.create("other")
+    with ThreadPoolExecutor(6) as pool:
+        *pods, stranger = pool.map(driver.publish, [one] * 5 + [other], "abcdef")
+        assert len(driver.served()) == 1
+        (pods[0] / "file").write_text("of one")
+        assert [(pod / "file").read_text() for pod in pods] == ["of one"] * 5 and not os.listdir(stranger)
+        driver.kill()
+        driver.start()
+        assert driver.publish(one, "a") == pods[0]
+        list(pool.map(lambda pod: driver.unpublish(one, pod), pods))
+        (stranger / "file").write_text("still served")
+        driver.unpublish(other, stranger, stranger)
+        driver.nothing_is_mounted()
+
+        def come_and_go(name: str) -> None:
+            for _ in range(4):
+                pod = driver.publish(one, name)
+                assert os.listdir(pod) == ["file"]
+                driver.unpublish(one, pod)
+
+        list(pool.map(come_and_go, "ab"))
+    driver.nothing_is_mounted()
+    driver.delete(one)
+    with refused(Code.NOT_FOUND, "has no directory one"):
+        driver.publish(one, "late")
+    driver.nothing_is_mounted()
+
+
+def test_the_default_file_limit_follows_the_size_of_a_claim(driver: Driver) -> None:
+    volume = driver.create("default-limit", 8 * MiB)
+    pod = driver.publish(volume, "default-limit")
+    assert driver.stats(volume, pod).usage[1].total == 2048
+    request = csi.ControllerExpandVolumeRequest(volume_id=volume, capacity_range={"required_bytes": 16 * MiB})
+    driver.controller.ControllerExpandVolume(request)
+    assert driver.stats(volume, pod).usage[1].total == 4096
+    driver.unpublish(volume, pod)
+
+
+def test_a_claim_holds_what_it_has_asked_for_and_grows(driver: Driver) -> None:
+    volume = driver.create("small", 2 * MiB, maxFiles="100")
+    pod = driver.publish(volume, "small")
+    (pod / "first").write_bytes(os.urandom(MiB))
+    space, files = driver.stats(volume, pod).usage
+    assert (space.total, space.used, files.total) == (2 * MiB, MiB, 100)
+    with pytest.raises(OSError) as caught:
+        (pod / "second").write_bytes(os.urandom(2 * MiB))
+    assert caught.value.errno in (errno.ENOSPC, errno.EDQUOT)
+    for size in (8 * MiB, MiB):
+        request = csi.ControllerExpandVolumeRequest(volume_id=volume, capacity_range={"required_bytes": size})
+        assert driver.controller.ControllerExpandVolume(request).capacity_bytes == 8 * MiB
+    (pod / "second").write_bytes(os.urandom(2 * MiB))
+    assert driver.stats(volume, pod).usage[0].total == 8 * MiB
+    driver.unpublish(volume, pod)
+    driver.delete(volume)
+
+
+def test_modes_options_and_groups(driver: Driver) -> None:
+    volume = driver.create("modes")
+    alone = capability(Mode.SINGLE_NODE_SINGLE_WRITER)
+    writer = driver.publish(volume, "writer", alone)
+    with refused(Code.FAILED_PRECONDITION, "one pod"):
+        driver.publish(volume, "second", alone)
+    (writer / "folder").mkdir(0o700)
+    (writer / "folder" / "program").write_text("#!/bin/sh\n")
+    (writer / "folder" / "program").chmod(0o700)
+    readers = [
+        driver.publish(volume, "asked", capability(volume_mount_group="7"), readonly=True),
+        driver.publish(volume, "by mode", capability(Mode.MULTI_NODE_READER_ONLY)),
+        driver.publish(volume, "by option", capability(mount_flags=["ro", "noexec"])),
+    ]
+    for reader in readers:
+        with pytest.raises(OSError, match="Read-only"):
+            (reader / "file").touch()
+        assert os.statvfs(reader).f_flag & os.ST_NOSUID
+    assert [os.access(pod / "folder" / "program", os.X_OK) for pod in readers] == [True, True, False]
+    with refused(Code.ALREADY_EXISTS, "other options"):
+        driver.publish(volume, "asked")
+    assert writer.stat().st_gid == 0
+
+    member = driver.publish(volume, "member", capability(volume_mount_group="2000"))
+    script = "echo >> folder/program && touch folder/new"
+    subprocess.run(["sh", "-c", script], cwd=member, user=1000, group=1000, extra_groups=[2000], check=True)
+    assert (writer / "folder" / "new").stat().st_gid == 2000
+    os.chown(writer / "folder" / "new", -1, 5)
+    again = driver.publish(volume, "again", capability(volume_mount_group="2000"))
+    assert (again / "folder" / "new").stat().st_gid == 5, "the volume was walked again"
+    driver.unpublish(volume, writer, member, again, *readers)
+    driver.nothing_is_mounted()
+
+
+def test_volumes_written_by_hand_are_served_and_never_deleted(driver: Driver) -> None:
+    whole = driver.publish(f"/{FILESYSTEM}", "whole")
+    (whole / "by hand").mkdir()
+    (whole / "way out").symlink_to("/etc")
+    part = driver.publish(f"/{FILESYSTEM}/by hand", "part")
+    (part / "file").touch()
+    with refused(Code.NOT_FOUND, "no directory"):
+        driver.publish(f"/{FILESYSTEM}/way out", "out")
+    with refused(Code.INVALID_ARGUMENT, "not made by this driver"):
+        driver.delete(f"/{FILESYSTEM}/by hand")
+    driver.unpublish(f"/{FILESYSTEM}/by hand", part)
+    assert os.listdir(whole / "by hand") == ["file"]
+    driver.unpublish(f"/{FILESYSTEM}", whole)
+    with refused(Code.FAILED_PRECONDITION, "there is no file system absent"):
+        driver.create("nowhere", filesystem="absent")
+
+
+def test_a_mount_that_a_plugin_has_left_is_given_up_by_the_next(driver: Driver) -> None:
+    pod = driver.publish(driver.create("left"), "left")
+    driver.kill()
+    subprocess.run(["umount", pod], check=True)
+    driver.start()
+    until(lambda: not driver.served())
+    driver.nothing_is_mounted()
+
+
+@IN_TURN
+def test_pods_can_go_while_nothing_answers(driver: Driver, files: Files) -> None:
+    volume = driver.create("silent")
+    pod = driver.publish(volume, "silent")
+    (pod / "file").write_text("kept")
+    (served,) = driver.served()
+    files.kill("volumehost")
+    os.kill(served.pid, signal.SIGSTOP)
+    with subprocess.Popen(["stat", "-f", pod], stdout=subprocess.DEVNULL) as waiting:
+        try:
+            until(lambda: "request_wait" in Path(f"/proc/{waiting.pid}/wchan").read_text())
+            driver.unpublish(volume, pod)
+        finally:
+            files.kill(served.pid)
+            files.heal()
+    driver.nothing_is_mounted()
+    assert (driver.publish(volume, "silent") / "file").read_text() == "kept"
+    driver.unpublish(volume, pod)
+
+
+@IN_TURN
+@pytest.mark.usefixtures("mounted")  # a playground without any living mount would remove the dead ones
+def test_after_the_loss_of_a_mount_new_pods_get_a_new_one(driver: Driver, files: Files) -> None:
+    """What a restart of the node leaves, but for the binds. The MDS learns of it even when it is away at first."""
+    volume = driver.create("lost")
+    old, kept = driver.publish(volume, "old"), driver.publish(volume, "kept")
+    (old / "file").write_text("kept")
+    files.kill("volumehost", "keeper", driver.served()[0].pid)
+    files.heal()
+    until(lambda: "lost" in driver.stats(volume, old).volume_condition.message)
+    assert (driver.publish(volume, "kept") / "file").read_text() == "kept"
+    assert driver.stats(volume, old).volume_condition.abnormal
+    assert not driver.stats(volume, kept).volume_condition.abnormal
+    files.kill("mds1", "mds2", "mds3")
+    driver.unpublish(volume, old)
+    until(lambda: len(driver.served()) == 1)
+    files.kill("volumehost")
+    files.heal()
+    driver.unpublish(volume, kept)
+    driver.nothing_is_mounted()

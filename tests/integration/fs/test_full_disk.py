@@ -1,0 +1,114 @@
+"""Others fill the disk of a metaserver's replicas."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from curve_storage.playground.processes import alive
+from curve_storage.proto import mds_pb2
+from curve_storage.units import MiB
+from tests.integration.fs.cluster import Files, Mounted, until
+from tests.integration.fs.test_tools import settle
+
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
+
+
+@contextmanager
+def on_a_small_disk(files: Files, folder: Path) -> Iterator[None]:
+    """This folder of the first metaserver, which is killed before and after."""
+    aside = folder.with_name("aside")
+    files.kill("metaserver1")
+    folder.rename(aside)
+    folder.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "small", folder], check=True)
+    try:
+        shutil.copytree(aside, folder, dirs_exist_ok=True)
+        yield
+    finally:
+        files.kill("metaserver1")
+        shutil.rmtree(aside)
+        shutil.copytree(folder, aside, ignore=shutil.ignore_patterns("filler"))
+        subprocess.run(["umount", "--lazy", folder], check=True)
+        folder.rmdir()
+        aside.rename(folder)
+
+
+def fill(folder: Path) -> None:
+    with suppress(OSError), open(folder / "filler", "ab", buffering=0) as filler:
+        while True:
+            filler.write(bytes(MiB))
+
+
+@pytest.mark.turns(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
+def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, mounted: Mounted) -> None:
+    layout, folder = files.playground.layout(), files.playground.directory / "metaserver1" / "copysets"
+    log = layout.logs / "metaserver1.log"
+    files.curve("scheduler", "disable", "leader")
+    with ExitStack() as undo:
+        undo.callback(files.curve, "scheduler", "enable", "leader")
+        undo.enter_context(on_a_small_disk(files, folder))
+        files.heal()
+        process, values = files.playground.identity("metaserver1"), []
+
+        def set_one() -> bool:
+            values.append(os.urandom(60_000))
+            path = mounted.one / str(len(values) - 1)
+            path.touch()
+            os.setxattr(path, "user.large", values[-1])
+            settle(mounted.one)
+            return "this replica waits" in log.read_text()
+
+        files.make_lead("metaserver1", set_one)
+        files.heal()
+        fill(folder)
+        until(lambda: any(set_one() for _ in range(50)))
+        for _ in range(20):
+            set_one()
+        (folder / "filler").unlink()
+        until(lambda: "the replica goes on" in log.read_text())
+        assert alive(process)
+        assert "asked to lead" in log.read_text()
+        files.make_lead("metaserver1", set_one)
+        assert [os.getxattr(mounted.other / str(number), "user.large") for number in range(len(values))] == values
+
+
+@pytest.mark.turns(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
+def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(files: Files, mounted: Mounted) -> None:
+    layout, folder = files.playground.layout(), files.playground.directory / "metaserver1"
+    log = layout.logs / "metaserver1.log"
+    os.setxattr(mounted.one, "user.before", b"1")
+    settle(mounted.one)
+    with on_a_small_disk(files, folder):
+        start = log.stat().st_size
+
+        def said(words: str) -> bool:
+            assert alive(files.playground.identity("metaserver1")), log.read_bytes()[start:].decode()
+            return words.encode() in log.read_bytes()[start:]
+
+        def starts_without_room() -> bool:
+            """A start frees its trash, and what a kill has left half written: then it takes another."""
+            files.kill("metaserver1")
+            fill(folder)
+            files.playground.start_missing(layout)
+            deadline = time.monotonic() + 15
+            until(lambda: said("this replica waits") or time.monotonic() > deadline)
+            return said("this replica waits")
+
+        until(starts_without_room)
+        until(lambda: "Free space on it" in str(files.on_cluster(lambda c: c.mds.admin.GetStatus(mds_pb2.Empty()))))
+        os.setxattr(mounted.one, "user.meanwhile", b"2")
+        settle(mounted.one)
+        subprocess.run(["mount", "-o", "remount,size=2g", folder], check=True)  # more than its reserve
+        until(lambda: said("the replica goes on"))
+        files.heal()
+        files.make_lead("metaserver1", lambda: (os.setxattr(mounted.one, "user.after", b"3"), settle(mounted.one)))
+        found = [os.getxattr(mounted.other, f"user.{name}") for name in ("before", "meanwhile", "after")]
+        assert found == [b"1", b"2", b"3"] and not said("replica damaged")

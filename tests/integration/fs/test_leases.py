@@ -1,0 +1,112 @@
+"""Write-behind with real processes: what a mount has under a lease, seen from another one and after its death."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from curve_storage.fs.protocol.requests import LEASE_TTL
+from tests.integration.fs.cluster import Files, Mounted, until
+
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
+
+MAKER = """
+import os, select, sys
+os.makedirs(sys.argv[1]); os.chdir(sys.argv[1])
+count = 0
+while not select.select([sys.stdin], [], [], 0)[0]:
+    file = os.open("new", os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+    os.write(file, b"%d" % count)
+    os.close(file)
+    os.link("new", "second name")
+    os.rename("new", str(count))
+    os.unlink("second name")
+    count += 1
+    print(count, flush=True)
+"""
+
+
+def journals(files: Files) -> list[Path]:
+    return list((files.playground.layout().host_root / "mounts").glob("*/journals/*"))
+
+
+class Maker:
+    """A program that makes the files 0, 1, … under a lease, as fast as it can."""
+
+    def __init__(self, files: Files, directory: Path, log: Path) -> None:
+        self._files, self._log = files, log
+        with log.open("w") as out:
+            self._program = subprocess.Popen(
+                [sys.executable, "-c", MAKER, directory], stdin=subprocess.PIPE, stdout=out, stderr=out
+            )
+
+    def made(self) -> int:
+        return self._log.read_text().count("\n")
+
+    def goes_on(self) -> None:
+        goal = self.made() + 50
+        until(lambda: self._program.poll() is not None or (self.made() >= goal and journals(self._files)))
+        assert self._program.poll() is None, self._log.read_text()[-1000:]
+
+    def end(self, status: int = 0) -> None:
+        self._program.communicate(timeout=120)
+        assert self._program.returncode == status, self._log.read_text()[-1000:]
+
+
+def whole_files(directory: Path) -> int:
+    """They are 0, 1, … without a gap."""
+    numbers = sorted(int(name) for name in os.listdir(directory) if name.isdigit())
+    assert numbers == list(range(len(numbers))), "acknowledged files are missing"
+    for number in numbers[-200:]:
+        assert (directory / str(number)).read_bytes() == b"%d" % number
+    return len(numbers)
+
+
+def test_a_journal_outlives_its_data_process_and_the_metaservers(
+    files: Files, mounted: Mounted, tmp_path: Path
+) -> None:
+    maker = Maker(files, mounted.one / "a" / "b", tmp_path / "log")
+    for others in ([], [], ["metaserver1", "metaserver2", "metaserver3", "volumehost"]):
+        maker.goes_on()
+        files.kill(files.data_process(mounted.one), *others)
+        files.heal()
+    maker.goes_on()
+    maker.end()
+    assert whole_files(mounted.other / "a" / "b") == maker.made()
+    until(lambda: not journals(files))
+
+
+def test_another_mount_sees_what_was_closed_under_a_lease(files: Files, mounted: Mounted) -> None:
+    for turn in range(5):
+        directory = Path(f"turn{turn}", "inner")
+        (mounted.one / directory).mkdir(parents=True)
+        for number in range(30):
+            (mounted.one / directory / str(number)).write_bytes(b"%d" % number)
+        assert whole_files(mounted.other / directory) == 30
+
+
+@pytest.mark.turns(2, "storage_daemon/curve_storage/fs/client")
+def test_a_node_that_is_lost_leaves_its_changes_up_to_some_moment(
+    files: Files, mounted: Mounted, tmp_path: Path
+) -> None:
+    directory = Path("a", "b")
+    maker = Maker(files, mounted.one / directory, tmp_path / "log")
+    maker.goes_on()
+    synced, opened = maker.made(), os.open(mounted.one / directory, os.O_DIRECTORY)
+    os.fsync(opened)
+    os.close(opened)
+    maker.goes_on()
+    lost = [files.data_process(mounted.one)]
+    os.kill(lost[0], signal.SIGSTOP)
+    files.kill("volumehost", "keeper", *lost)
+    began = time.monotonic()
+    maker.end(status=1)
+    files.heal()
+    assert synced <= whole_files(mounted.other / directory) <= maker.made() + 1
+    print(f"the other mount had them after {time.monotonic() - began:.1f} s; a lease lasts {LEASE_TTL:g} s")

@@ -1,0 +1,196 @@
+"""Backups of the metadata, and a restore into an etcd that has lost everything, while volumes and files are written."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_operator.controllers.cluster.backup import FOLDER, plan_backups
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.model.actions import Plan
+from curve_operator.model.observed import Observed
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.proto import filesystems_pb2, mds_pb2
+from curve_storage.proto import volumehost_pb2 as host
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from tests.integration.fs.cluster import KEYS, Files
+
+pytestmark = [
+    pytest.mark.timeout(600),
+    pytest.mark.turns(
+        3, "storage_daemon/curve_storage/mds/restore", "storage_daemon/curve_storage/cli/commands/metadata.py"
+    ),
+]
+MDS = {"over_provisioning": 100, "session_ttl": 9, "heartbeat": {"grace": 5}}
+
+
+def block(text: object) -> bytes:
+    return str(text).encode().ljust(BLOCK_SIZE, b".")
+
+
+async def made(cluster: Cluster, path: str, size: int) -> BlockVolume:
+    await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=path, size=size))
+    return await BlockVolume.open(cluster, path=path, patience=None)
+
+
+async def write_on(volume: BlockVolume, file: Path, stop: asyncio.Event) -> int:
+    """Returns the last number that both have."""
+    for number in itertools.count():
+        await volume.write(GiB, block(number))
+        await asyncio.to_thread(file.write_text, str(number))
+        await asyncio.sleep(0.5)
+        if stop.is_set():
+            break
+    return number
+
+
+def lose_etcd(files: Files) -> None:
+    files.kill("etcd")
+    shutil.rmtree(files.playground.directory / "etcd")
+    files.playground.start_missing(files.playground.layout())
+
+
+async def reasons(cluster: Cluster) -> list[str]:
+    return [each.code for each in (await cluster.mds.admin.GetStatus(mds_pb2.Empty(), timeout=60)).reasons]
+
+
+async def through_a_restore(files: Files, cluster: Cluster, backup: Path, folder: Path) -> None:
+    async def curve(*arguments: object, status: int = 0) -> Any:
+        return await asyncio.to_thread(files.curve, *arguments, status=status)
+
+    namespace = cluster.mds.namespace
+    busy, quiet, doomed = [await made(cluster, path, GiB) for path in ("/busy", "/quiet", "/doomed")]
+    await doomed.write(0, block("doomed"))
+    await doomed.close()
+    await curve("metadata", "backup", backup)
+
+    # What the backup lacks
+    await namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=mds_pb2.VolumeRef(path="/doomed"), force=True))
+    for volume in (busy, quiet):
+        await namespace.ExtendVolume(
+            mds_pb2.ExtendVolumeRequest(volume=mds_pb2.VolumeRef(id=volume.volume_id), size=3 * GiB)
+        )
+        await volume.refresh()
+        await volume.write(GiB, block(volume.path))
+    late, idle = await made(cluster, "/late", 2 * GiB), await made(cluster, "/idle", 4 * GiB)
+    await late.write(0, block("late"))
+    await idle.write(GiB + CHUNK_SIZE, block("idle"))
+    for volume in (quiet, idle):
+        await volume.close()
+    await curve("fs", "create", "newer")
+    newer = await cluster.mds.filesystems.Get(filesystems_pb2.NameRequest(name="newer"))
+    for name in ("older", "newer"):
+        (folder / name).mkdir()
+        await asyncio.to_thread(
+            files.host, "MountFilesystem", host.MountRequest(filesystem=name, path=str(folder / name))
+        )
+        (folder / name / "file").write_text(name)
+    stop = asyncio.Event()
+    writer = asyncio.create_task(write_on(busy, folder / "older" / "counter", stop))
+
+    await asyncio.to_thread(lose_etcd, files)
+    while await reasons(cluster) != ["metadata_lost"]:
+        await asyncio.sleep(0.5)
+    whole, broken = backup.read_bytes(), backup.with_name("broken")
+    broken.write_bytes(whole[:9000] + bytes([whole[9000] ^ 1]) + whole[9001:])
+    assert "checksum" in (await curve("metadata", "restore", broken, status=1)).stderr
+    assert await reasons(cluster) == ["metadata_lost"]
+    waiting = asyncio.create_task(busy.write(2 * GiB, block("waited")))  # for a segment
+    said = (await curve("metadata", "restore", backup)).stdout
+    await waiting
+    stop.set()
+    last = await writer
+
+    for line in (
+        f"volume_found {late.volume_id}",
+        f"volume_found {idle.volume_id}",
+        f"volume_grown {quiet.volume_id}",
+        f"found {newer.id}",
+    ):
+        assert line in said
+    assert "restore_findings" in await reasons(cluster) and "LACK" not in said
+    await curve("metadata", "adopt", idle.volume_id, "/kept/idle", "--size", "4GiB", "--label", "object-store=f")
+    assert "object-store=f" in (await curve("volume", "show", "/kept/idle")).stdout
+    await curve("metadata", "adopt-fs", newer.id, "newer", status=5)
+    await curve("metadata", "adopt-fs", newer.id, "newer", "--prefix", newer.prefix)
+    await curve("metadata", "accept")
+    await late.write(CHUNK_SIZE, block("later"))  # where only its writer knew the copyset
+    for volume in (busy, late):
+        await volume.close()
+    expected = {
+        "/busy": {GiB: last, 2 * GiB: "waited"}, "/quiet": {GiB: "/quiet"}, "/late": {0: "late", CHUNK_SIZE: "later"},
+        "/kept/idle": {GiB + CHUNK_SIZE: "idle"},
+    }  # fmt: skip
+    for path, blocks in expected.items():
+        volume = await BlockVolume.open(cluster, path=path)
+        assert {at: bytes(await volume.read(at, BLOCK_SIZE)) for at in blocks} == {
+            at: block(text) for at, text in blocks.items()
+        }
+        await volume.close()
+    listed = await namespace.ListDirectory(mds_pb2.ListDirectoryRequest(path="/"))
+    assert "/doomed" not in [each.path for each in listed.entries]
+    fresh = await made(cluster, "/fresh", GiB)
+    assert fresh.volume_id > idle.volume_id
+    await fresh.close()
+    assert "restore_findings" not in await reasons(cluster)
+
+    assert (folder / "older" / "counter").read_text() == str(last)
+    for name in ("older", "newer"):  # both mounts are known again, and go on
+        assert len((await cluster.mds.filesystems.Get(filesystems_pb2.NameRequest(name=name))).mounts) == 1
+        assert (folder / name / "file").read_text() == name
+        (folder / name / "after").write_text(name)
+
+
+def test_a_restore_into_an_empty_etcd(own_files: Files, tmp_path: Path) -> None:
+    files = own_files
+    files.curve("fs", "create", "older")
+    try:
+        files.on_cluster(lambda cluster: through_a_restore(files, cluster, tmp_path / "backup", files.folder))
+    finally:
+        for log in sorted((files.playground.directory / "logs").glob("mds*.log")):
+            print(log.read_text()[-4000:])
+        for path in (files.folder / "older", files.folder / "newer"):
+            if files.mount_at(path) is not None:
+                files.host("UnmountFilesystem", host.UnmountRequest(path=str(path), force=True))
+
+
+def commands_of_the_operator(spec: dict[str, Any], claim: Path) -> list[list[str]]:
+    """The arguments of `curve` in its CronJobs. claim: stands for where that is mounted."""
+    resource = {"metadata": {"name": "c", "namespace": "n", "uid": "u"}, "spec": {"etcd": {"backup": spec}}}
+    plan = Plan()
+    plan_backups(interpret(resource, default_image="i"), Observed(resource=resource, objects={}), plan)
+    pods = [each.manifest["spec"]["jobTemplate"]["spec"]["template"]["spec"] for each in plan.actions]
+    return [[word.replace(FOLDER, str(claim)) for word in pod["containers"][0]["command"][1:]] for pod in pods]
+
+
+def test_backups_in_folders_and_streams(own_files: Files, s3: str, tmp_path: Path) -> None:
+    """Each is read back whole: only then does the MDS say that it needs none."""
+    files = own_files
+    cluster = files.data("status")["cluster_id"]
+    old = [f"curve-{cluster}-2020010{day}T000000Z.db" for day in (1, 2)]
+    others = ["notes.txt", "curve-another-20200101T000000Z.db"]
+    in_s3 = {"s3": {"bucket": "bucket", "path": "a/b", "endpoint": s3}}
+    for folder, place in (("plain", {"volumeClaim": "plain"}), ("bucket/a/b", in_s3)):
+        save, restore = commands_of_the_operator({**place, "keep": 2}, tmp_path / folder)
+        (tmp_path / folder).mkdir(parents=True)
+        for name in (*old, *others):
+            (tmp_path / folder / name).write_text("old")
+        files.curve(*save, environment=KEYS)
+        (new,) = set(os.listdir(tmp_path / folder)) - {*old, *others}
+        assert set(os.listdir(tmp_path / folder)) == {old[1], new, *others}
+        said = files.curve(*restore, f"--cluster={cluster}", status=5, environment=KEYS).stderr
+        assert new in said and "--force" in said
+    command = [sys.executable, "-m", "curve_storage.cli.main", "metadata"]
+    config = ["-", "--config", str(files.playground.layout().client_file)]
+    taken = subprocess.run([*command, "backup", *config], capture_output=True, check=True).stdout
+    for data, status in ((taken, 5), (taken[:-4096], 1)):
+        assert subprocess.run([*command, "restore", *config], input=data, capture_output=True).returncode == status

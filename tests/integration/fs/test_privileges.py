@@ -1,0 +1,108 @@
+"""Setuid, setgid and capabilities go when they do on a local file system."""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import os
+import stat
+import struct
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.integration.fs.test_posix import NOBODY, as_user, opened
+
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
+
+CAPABILITY = ("security.capability", struct.pack("<5I", 0x2000001, 1 << 13, 0, 0, 0))
+
+
+def through(flags: int, change: Callable[[int], object]) -> Callable[[Path], None]:
+    def run(path: Path) -> None:
+        with opened(path, os.O_WRONLY | flags) as file:
+            change(file)
+
+    return run
+
+
+def write(file: int) -> None:
+    os.write(file, b"changed")
+
+
+def write_without_append(file: int) -> None:
+    fcntl.fcntl(file, fcntl.F_SETFL, 0)
+    write(file)
+
+
+CHANGES: dict[str, Callable[[Path], object]] = {
+    "write": through(0, write),
+    "append": through(os.O_APPEND, write),
+    "append no more": through(os.O_APPEND, write_without_append),
+    "open to cut": through(os.O_TRUNC, lambda _: None),
+    "allocate": through(0, lambda file: os.posix_fallocate(file, 0, 9)),
+    "truncate": lambda path: os.truncate(path, 1),
+    "touch": os.utime,
+    "chown": lambda path: os.chown(path, -1, os.getegid()),
+    "chown nothing": lambda path: os.chown(path, -1, -1),
+}
+
+
+def left(path: Path, change: str, mode: int, capable: bool, owner: int, user: int) -> tuple[str, list[str]]:
+    path.mkdir() if stat.S_ISDIR(mode) else path.write_bytes(b"program")
+    os.chown(path, owner, NOBODY)
+    path.chmod(stat.S_IMODE(mode))
+    if capable:
+        os.setxattr(path, *CAPABILITY)
+    with as_user(user), suppress(PermissionError, IsADirectoryError):
+        CHANGES[change](path)
+    return stat.filemode(path.stat().st_mode), os.listxattr(path)
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_as_on_a_local_file_system(here: Path, change: str) -> None:
+    """But for the three cases that the documentation names."""
+    kinds = [(0o777, True), (0o6777, False), (0o6755, False), (stat.S_IFDIR | 0o2777, False)]
+    with tempfile.TemporaryDirectory() as local:
+        os.chmod(local, 0o777)
+        for number, (kind, who) in enumerate(itertools.product(kinds, [(0, 0), (0, NOBODY), (NOBODY, NOBODY)])):
+            ours, theirs = (left(Path(folder, str(number)), change, *kind, *who) for folder in (here, local))
+            assert ours == theirs, (kind, who)
+
+
+def test_a_stranger_takes_no_setuid_from_a_file_that_is_open(here: Path) -> None:
+    with opened(here / "program") as file:
+        os.fchmod(file, 0o4755)
+        with as_user(NOBODY), suppress(PermissionError):
+            os.chown(here / "program", -1, -1)
+        assert stat.S_IMODE(os.fstat(file).st_mode) == 0o4755
+
+
+@pytest.mark.parametrize("change", ["write", "truncate", "allocate"])
+def test_capabilities_that_another_mount_has_just_given_go(here: Path, there: Path, change: str) -> None:
+    (here / "program").write_bytes(b"program")
+    (here / "program").chmod(0o777)
+    (there / "program").stat()
+    with opened(here / "program") as file:
+        os.fstat(file)
+        write(file)  # from here on the kernel believes that it has none
+    os.setxattr(there / "program", *CAPABILITY)
+    with as_user(NOBODY):
+        CHANGES[change](here / "program")
+    assert not os.listxattr(there / "program")
+
+
+def test_taking_setuid_does_not_undo_the_chmod_of_another_mount(here: Path, there: Path) -> None:
+    (here / "program").touch()
+    (here / "program").chmod(0o4777)
+    with as_user(NOBODY), opened(here / "program", os.O_WRONLY | os.O_APPEND) as file:
+        os.seteuid(0)
+        (there / "program").chmod(0o4700)
+        os.seteuid(NOBODY)
+        write(file)
+    with opened(there / "program") as file:
+        os.fsync(file)
+    assert stat.S_IMODE((here / "program").stat().st_mode) == 0o700

@@ -1,0 +1,165 @@
+"""Random operations on two mounts, checked as they run, while programs and data processes are killed.
+
+CURVE_TEST_SEED repeats the operations of a run, though not its timing. CURVE_TEST_ROUNDS makes a run longer.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+
+import pytest
+
+from tests.integration.fs import random_concurrent
+from tests.integration.fs.cluster import Files, Mounted, until
+from tests.integration.fs.random_io import READ_MODES
+from tests.integration.fs.space import claim
+
+ROUNDS = int(os.environ.get("CURVE_TEST_ROUNDS", "4"))
+SEED = int(os.environ.get("CURVE_TEST_SEED") or random.getrandbits(30))
+
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(300 + 100 * ROUNDS)]
+
+
+class Program:
+    """A process that runs one of the `random_*.py` scripts, and exits with an error when a check fails."""
+
+    def __init__(self, script: str, seed: int, arguments: tuple[object, ...], folder: Path) -> None:
+        self.script, self.arguments = script, arguments
+        self.log = folder / f"{script}-{seed}.out"
+        command = [sys.executable, "-m", f"tests.integration.fs.random_{script}", str(seed)]
+        with self.log.open("a") as out:
+            self.process = subprocess.Popen(
+                [*command, *map(str, arguments)], stdin=subprocess.PIPE, stdout=out, stderr=out
+            )
+
+    def operations(self) -> int:
+        return self.log.read_bytes().count(b"\n")
+
+    def last_operations(self) -> str:
+        return "\n".join([f"--- {self.script} {self.arguments}", *self.log.read_text().splitlines()[-30:]])
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.communicate()
+
+
+class Programs:
+    """The programs of one test."""
+
+    def __init__(self, folder: Path) -> None:
+        self.rng = random.Random(SEED)
+        self.running: list[Program] = []
+        self._folder = folder
+
+    def start(self, script: str, *arguments: object) -> Program:
+        self.running.append(Program(script, self.rng.getrandbits(40), arguments, self._folder))
+        return self.running[-1]
+
+    def kill_and_restart(self, program: Program) -> Program:
+        self._check(program, None)
+        program.kill()
+        self.running.remove(program)
+        return self.start(program.script, *program.arguments)
+
+    def advance(self, operations: int) -> None:
+        """Waits until every program has done this many more operations."""
+        goals = {program: program.operations() + operations for program in self.running}
+
+        def reached() -> bool:
+            for program in self.running:
+                self._check(program, None)
+            return all(program.operations() >= goal for program, goal in goals.items())
+
+        until(reached)
+
+    def finish(self) -> None:
+        for program in self.running:
+            program.process.communicate(timeout=120)
+            self._check(program, 0)
+
+    def _check(self, program: Program, status: int | None) -> None:
+        if program.process.poll() != status:
+            summary = f"CURVE_TEST_SEED={SEED}: a program ended with status {program.process.poll()}"
+            pytest.fail(f"{summary}\n{program.last_operations()}", pytrace=False)
+
+
+@contextmanager
+def programs(folder: Path) -> Iterator[Programs]:
+    print(f"CURVE_TEST_SEED={SEED}")
+    started = Programs(folder)
+    try:
+        yield started
+        started.finish()
+    finally:
+        for program in started.running:
+            program.process.kill()
+        for program in started.running:
+            print(program.last_operations())
+
+
+def kill_a_data_process(files: Files, mounts: tuple[Path, Path], rng: random.Random) -> None:
+    victim = rng.choice(mounts)
+    print(f"killing the data process of {victim}")
+    files.kill(files.data_process(victim))
+
+
+def test_two_mounts_give_the_results_of_a_local_directory(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+    mounts = (mounted.one, mounted.other)
+    with programs(tmp_path) as load:
+        for name in ("first", "second"):
+            for root in (mounted.one, tmp_path):
+                (root / name).mkdir()
+            load.start("compare", mounted.one / name, mounted.other / name, tmp_path / name)
+        for _ in range(ROUNDS):
+            load.advance(60)
+            kill_a_data_process(files, mounts, load.rng)
+        load.advance(60)
+
+
+def test_concurrent_readers_and_lock_holders_see_only_correct_data(
+    files: Files, mounted: Mounted, tmp_path: Path
+) -> None:
+    mounts = (mounted.one, mounted.other)
+    random_concurrent.prepare(mounted.one, tmp_path)
+    with programs(tmp_path) as load:
+        writers = [load.start("concurrent", "append:single.log", mounted.one, tmp_path)]
+        load.start("concurrent", "extend", mounted.one, tmp_path)
+        for mount in mounts:
+            for role in ("append:shared.log", "overwrite", "count", "count"):
+                writers.append(load.start("concurrent", role, mount, tmp_path))
+            for mode in READ_MODES:
+                load.start("concurrent", f"follow:{mode}", mount, tmp_path)
+        for number in range(ROUNDS):
+            load.advance(10)
+            for index in load.rng.sample(range(len(writers)), 3):
+                writers[index] = load.kill_and_restart(writers[index])
+            if number % 2:
+                kill_a_data_process(files, mounts, load.rng)
+        load.advance(10)
+    for mount in mounts:
+        random_concurrent.verify(mount, tmp_path)
+
+
+@pytest.mark.parametrize("what", ["claim", "store"])
+def test_no_write_is_lost_silently_when_space_runs_out(files: Files, tmp_path: Path, what: str) -> None:
+    with claim(files, f"random-{what}", "1Mi" if what == "claim" else "1Gi") as space, programs(tmp_path) as load:
+        program = load.start("full", *space.paths, what)
+        for _ in range(ROUNDS):
+            with space.full("store", free=1 << 20) if what == "store" else nullcontext():
+                refusals = program.log.read_text().count("no space")
+                load.advance(20)
+                for _ in range(50):
+                    if program.log.read_text().count("no space") > refusals:
+                        break
+                    load.advance(5)
+                else:
+                    pytest.fail(f"the {what} never became full")
+                kill_a_data_process(files, space.mounts, load.rng)
+                load.advance(5)
+            load.advance(5)

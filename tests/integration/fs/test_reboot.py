@@ -1,0 +1,286 @@
+"""A node loses its power, or its keeper and data process, and comes back."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import random
+import signal
+import struct
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from curve_storage.fs.admin import lifecycle
+from curve_storage.playground import cluster
+from curve_storage.playground.processes import spawn
+from curve_storage.proto import volumehost_pb2 as pb
+from curve_storage.units import MiB
+from tests.integration.fs.cluster import METASERVERS, Files, Mounted, until
+from tests.integration.fs.test_leases import Maker, whole_files
+from tests.integration.fs.test_passthrough import Cached, folder_of
+
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
+
+DATA = random.Random(1).randbytes(MiB + 12345)
+CODE = ("storage_daemon/curve_storage/volumehost", "storage_daemon/curve_storage/fs/client")
+_SHUTDOWN, _WITHOUT_ITS_LOG = 0x8004587D, 2
+
+
+def root_of(files: Files) -> Path:
+    return files.playground.layout().host_root
+
+
+def host_log(files: Files) -> str:
+    return (files.playground.layout().logs / "volumehost.log").read_text()
+
+
+def mount(files: Files, name: str, path: Path) -> None:
+    files.host("MountFilesystem", pb.MountRequest(filesystem=name, path=str(path)))
+
+
+def unmount(files: Files, path: Path) -> None:
+    files.host("UnmountFilesystem", pb.UnmountRequest(path=str(path)))
+
+
+def unsaved(files: Files) -> list[Path]:
+    return list(root_of(files).glob("salvage/*"))
+
+
+def saver(files: Files) -> int | None:
+    for each in Path("/proc").glob("[0-9]*/cmdline"):
+        with suppress(OSError):
+            if f"--folder={root_of(files)}/salvage/".encode() in each.read_bytes():
+                return int(each.parent.name)
+    return None
+
+
+@contextmanager
+def unclosed(*paths: Path) -> Iterator[list[int]]:
+    """The mount is lost by the end."""
+    opened = [os.open(path, os.O_CREAT | os.O_WRONLY) for path in paths]
+    try:
+        yield opened
+    finally:
+        for file in opened:
+            with suppress(OSError):
+                os.close(file)
+
+
+@contextmanager
+def without_its_store(mounted: Mounted) -> Iterator[None]:
+    mounted.objects.rename(away := mounted.objects.with_name("away"))
+    try:
+        yield
+    finally:
+        away.rename(mounted.objects)
+
+
+def lose(files: Files, pid: int, *others: str) -> None:
+    """The mount of this data process. The others give their descriptors to the next keeper."""
+    os.kill(pid, signal.SIGSTOP)
+    files.kill("volumehost", "keeper", pid, *others)
+
+
+def test_a_lost_mount_is_saved_while_nothing_waits_for_that(files: Files, mounted: Mounted) -> None:
+    """With the metaservers away at first, and with its process and its host killed in between."""
+    pid, directory = files.data_process(mounted.one), mounted.one / "a" / "b"
+    with unclosed(mounted.one / "mine", mounted.one / "contested") as (mine, contested):
+        os.fsync(mine)
+        node = os.fstat(contested).st_ino
+        for file in (mine, contested):
+            os.write(file, DATA)
+        (mounted.other / "contested").write_bytes(b"theirs")
+        directory.mkdir(parents=True)
+        for number in range(50):
+            (directory / str(number)).write_bytes(b"%d" % number)
+        servers = [files.playground.identity(name).pid for name in METASERVERS]
+        try:
+            for server in servers:
+                os.kill(server, signal.SIGSTOP)
+            for number in range(50, 60):
+                (directory / str(number)).write_bytes(b"%d" % number)
+            lose(files, pid, *METASERVERS)
+        finally:
+            files.kill(*METASERVERS)
+    files.playground.start_missing(files.playground.layout(), leave=METASERVERS)
+    first = until(lambda: saver(files))
+    until(lambda: (root_of(files) / "host.sock").exists() and "saving what a lost mount" in host_log(files))
+    files.curve("fs", "umount", mounted.one)
+    files.kill(first)
+    second = until(lambda: (pid := saver(files)) != first and pid)
+    files.kill("volumehost")
+    until(lambda: saver(files) != second)
+    files.heal()
+    until(lambda: not unsaved(files))
+    assert whole_files(mounted.other / "a" / "b") == 60
+    assert (mounted.other / "mine").read_bytes() == DATA
+    assert (mounted.other / "contested").read_bytes() == b"theirs"
+    assert any("are refused" in line and f'"node": {node},' in line for line in host_log(files).splitlines())
+    assert any(root_of(files).glob(f"kept/*/staged/{node}.1"))
+    until(lambda: len(files.data("fs", "mounts", mounted.name)) == 1)
+    files.curve("fs", "fsck", mounted.name, "--data")
+
+
+@pytest.mark.turns(3, *CODE)
+def test_the_saving_of_a_mount_ends_with_its_release(files: Files, mounted: Mounted) -> None:
+    pid, number = files.data_process(mounted.one), folder_of(files, mounted.one).name
+    with without_its_store(mounted):
+        with unclosed(mounted.one / "file") as (file,):
+            os.fsync(file)
+            os.write(file, DATA)
+            lose(files, pid)
+        files.heal()
+        until(lambda: saver(files))
+        files.curve("fs", "release", mounted.name, number)
+        until(lambda: not unsaved(files))
+    assert (mounted.other / "file").read_bytes() == b""
+    assert any(root_of(files).glob(f"kept/{number}/staged/*"))
+
+
+@pytest.mark.turns(2, *CODE)
+def test_a_mount_that_is_back_too_late_is_kept_aside(
+    files: Files, mounted: Mounted, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pid, number = files.data_process(mounted.one), folder_of(files, mounted.one).name
+    with without_its_store(mounted), unclosed(mounted.one / "file") as (file,):
+        os.fsync(file)
+        node = os.fstat(file).st_ino
+        os.write(file, DATA)
+        lose(files, pid)
+    for _ in range(24):  # each change advances the metaservers' clock, to at least 11.5 s in all
+        os.utime(mounted.other)
+        time.sleep(0.5)
+    try:
+        with monkeypatch.context() as patch:
+            limit = {"CURVE_LATE_WRITES__LIMIT": "10"}
+            patch.setattr(cluster, "spawn", lambda argv, log, env, space: spawn(argv, log, env | limit, space))
+            files.heal()
+        until(lambda: "back too late" in host_log(files))
+        until(lambda: not unsaved(files))
+    finally:
+        files.kill("volumehost")
+        files.heal()
+    assert (mounted.other / "file").read_bytes() == b""
+    files.curve("fs", "kept", number, "--export", tmp_path / "kept", "--discard")
+    assert (tmp_path / "kept" / f"inode-{node}").read_bytes() == DATA
+    assert not (root_of(files) / "kept" / number).exists()
+
+
+@pytest.fixture
+def any_free_space(files: Files) -> Iterator[None]:
+    with files.configured(free=0):
+        yield
+
+
+@pytest.mark.turns(2, *CODE)
+@pytest.mark.usefixtures("any_free_space")
+def test_the_next_mount_has_the_cache_and_that_of_a_namesake_has_not(files: Files) -> None:
+    path = files.folder / "again"
+    path.mkdir()
+    for data in (DATA, DATA[::-1]):  # the same node, version and size
+        made = files.on_cluster(lambda cluster: lifecycle.create(cluster, "again", store="", options={}))
+        mount(files, "again", path)
+        try:
+            assert not list((folder_of(files, path) / "cache").glob("*.sums"))
+            (path / "file").write_bytes(data)
+            (path / "file").chmod(0o444)
+            unmount(files, path)
+            mount(files, "again", path)
+            for stored in (Path(made.store) / made.prefix).glob("*/*"):
+                stored.unlink()
+            assert (path / "file").read_bytes() == data
+            if tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 9):
+                cached = Cached(path / "file", path, (path / "file").stat().st_ino, folder_of(files, path), path)
+                with cached.reader() as file:
+                    assert os.pread(file, 2 * MiB, 0) == data
+        finally:
+            unmount(files, path)
+        files.on_cluster(lambda cluster: lifecycle.delete(cluster, "again"))
+
+
+class Disk:
+    """An ext4 of its own below the volume host's root."""
+
+    def __init__(self, files: Files, image: Path) -> None:
+        self._files, self._image, self.root = files, image, root_of(files)
+        with image.open("wb") as file:
+            file.truncate(512 * MiB)
+        subprocess.run(["mkfs.ext4", "-q", image], check=True)
+
+    def mount(self) -> None:
+        # Without this order of data and names it leaves the most disorder.
+        subprocess.run(["mount", "-o", "loop,data=writeback", self._image, self.root], check=True)
+
+    def unmount(self) -> None:
+        until(lambda: not subprocess.run(["umount", self.root], capture_output=True).returncode)
+
+    def sync(self) -> None:
+        subprocess.run(["sync", "-f", self.root], check=True)
+
+    def lose_power(self) -> None:
+        directory = os.open(self.root, os.O_RDONLY)
+        fcntl.ioctl(directory, _SHUTDOWN, struct.pack("I", _WITHOUT_ITS_LOG))
+        os.close(directory)
+
+
+@pytest.fixture
+def disk(files: Files, tmp_path: Path) -> Iterator[Disk]:
+    made = Disk(files, tmp_path / "disk")
+    files.kill("volumehost", "keeper")
+    made.mount()
+    try:
+        files.heal()
+        yield made
+    finally:
+        files.kill("volumehost", "keeper")
+        subprocess.run(["umount", "--lazy", made.root], check=False)
+        files.heal()
+
+
+@pytest.mark.turns(2, *CODE)
+def test_after_a_loss_of_power_what_the_disk_has_is_saved_and_cached(
+    files: Files, disk: Disk, mounted: Mounted, tmp_path: Path
+) -> None:
+    unmount(files, mounted.other)
+    here, pid = mounted.one, files.data_process(mounted.one)
+    for name in ("kept", "changed"):
+        (here / name).write_bytes(DATA)
+    (kept,) = mounted.objects.glob(f"*/{(here / 'kept').stat().st_ino}_*")
+    maker = Maker(files, here / "a" / "b", tmp_path / "log")
+    maker.goes_on()
+    synced = maker.made()
+    with unclosed(here / "staged") as (staged,):
+        os.fsync(staged)
+        os.write(staged, DATA)
+        disk.sync()  # as the kernel does now and then
+        with open(here / "changed", "r+b") as changed:
+            changed.write(b"new" * 50_000)
+            changed.flush()
+            os.fsync(changed.fileno())
+        os.write(staged, DATA)
+        maker.goes_on()
+        os.kill(pid, signal.SIGSTOP)
+        (disk.root / "other").touch()
+        with (disk.root / "other").open() as other:
+            os.fsync(other.fileno())  # names and sizes are on the disk, their data are not
+        disk.lose_power()
+        lose(files, pid)
+    maker.end(status=1)
+    subprocess.run(["umount", "--lazy", here], check=True)
+    disk.unmount()
+    disk.mount()
+    files.heal()
+    mount(files, mounted.name, here)
+    until(lambda: not unsaved(files))
+    found = (here / "staged").read_bytes()
+    assert len(found) >= len(DATA) and found == (DATA * 2)[: len(found)]
+    assert synced <= whole_files(here / "a" / "b") <= maker.made() + 1
+    assert (here / "changed").read_bytes() == b"new" * 50_000 + DATA[150_000:]
+    files.curve("fs", "fsck", mounted.name, "--data")
+    kept.unlink()
+    assert (here / "kept").read_bytes() == DATA

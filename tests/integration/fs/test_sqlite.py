@@ -1,0 +1,148 @@
+"""SQLite with its default rollback journal keeps exactly its committed transactions, whichever mount recovers."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.integration.fs import sqlite_writer
+from tests.integration.fs.cluster import Files, until
+from tests.integration.fs.space import Claim, claim
+from tests.integration.fs.sqlite_writer import ROWS, connect, payload
+
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
+
+SCHEMA = """
+begin;
+create table item (batch, number, payload, primary key (batch, number));
+create table account (id integer primary key, batches, padding);
+insert into account values (1, 0, zeroblob(3000)), (2, 0, zeroblob(3000)), (3, 0, zeroblob(3000));
+commit;
+"""
+INTERRUPTED_WRITER = """
+import os, signal, sqlite3, sys
+connection = sqlite3.connect(sys.argv[1], isolation_level=None, timeout=90)
+connection.execute("pragma cache_size = 1")
+connection.execute("begin immediate")
+connection.execute("update account set batches = 7 where id = 1")
+print(flush=True)
+input()
+connection.execute("update account set batches = 7")
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+_numbers = itertools.count(1)
+
+
+class Database:
+    """A database in a claim, and the record of which transactions it has acknowledged."""
+
+    def __init__(self, space: Claim, local: Path) -> None:
+        name = f"{next(_numbers)}.db"
+        self.paths = [path / name for path in space.paths]
+        self._output = local / f"{name}.out"
+        self._acknowledged: set[int] = set()
+        self._in_doubt: set[int] = set()
+        with closing(connect(self.paths[0])) as connection:
+            connection.executescript(SCHEMA)
+
+    def _results(self) -> list[list[str]]:
+        return [line.split() for line in self._output.read_text().split("\n")[:-1]]
+
+    @contextmanager
+    def writer(self, side: int) -> Iterator[None]:
+        """Runs a writer during the block, and kills it with SIGKILL at the end."""
+        first = next(_numbers) * 1_000_000
+        command = [sys.executable, "-m", sqlite_writer.__name__, self.paths[side], str(first)]
+        with self._output.open("w") as out, subprocess.Popen(command, stdout=out) as self._process:
+            try:
+                yield
+            finally:
+                self._process.kill()
+        results = self._results()
+        for result, batch in results:
+            (self._acknowledged if result == "committed" else self._in_doubt).add(int(batch))
+        self._in_doubt.add(first + len(results))
+
+    def wait_for(self, result: str, count: int) -> None:
+        """Waits until `count` more transactions have "committed" or "failed"."""
+
+        def seen() -> int:
+            assert self._process.poll() is None, "the writer has exited; the database may be corrupt"
+            return sum(line[0] == result for line in self._results())
+
+        goal = seen() + count
+        until(lambda: seen() >= goal)
+
+    def verify(self, side: int) -> None:
+        with closing(connect(self.paths[side])) as connection:
+            assert connection.execute("pragma integrity_check").fetchall() == [("ok",)], "the database is corrupt"
+            rows = connection.execute("select * from item").fetchall()
+            accounts = connection.execute("select batches from account").fetchall()
+        present = Counter(batch for batch, _, _ in rows)
+        assert not self._acknowledged - set(present), "acknowledged transactions are missing"
+        assert not set(present) - self._acknowledged - self._in_doubt, "corrupt: uncommitted rows are visible"
+        assert all(count == ROWS for count in present.values()), f"corrupt: incomplete transactions in {present}"
+        assert all(data == payload(batch, number) for batch, number, data in rows), "the content of a row differs"
+        assert accounts == [(len(present),)] * 3, "the two tables differ"
+        self._acknowledged, self._in_doubt = set(present), set()
+
+
+@pytest.fixture(scope="module")
+def space(files: Files) -> Iterator[Claim]:
+    with claim(files, "sqlite", "32Mi") as created:
+        yield created
+
+
+def test_sqlite_recovers_on_the_other_mount_after_kill_9(space: Claim, tmp_path: Path) -> None:
+    database = Database(space, tmp_path)
+    for number in range(6):
+        side = number % 2
+        with database.writer(side):
+            database.wait_for("committed", 2)
+            if number % 3 == 0:
+                space.kill_data_process(side)
+                database.wait_for("committed", 2)
+            time.sleep(random.uniform(0, 0.05))  # This varies the point in the transaction at which the writer dies.
+            if number % 3 == 1:
+                space.kill_data_process(side)
+        database.verify(1 - side)
+    database.verify(1)
+
+
+def test_sqlite_rolls_back_a_hot_journal_that_the_other_mount_has_seen_empty(space: Claim, tmp_path: Path) -> None:
+    for number in range(4):
+        side, database = number % 2, Database(space, tmp_path)
+        command = [sys.executable, "-c", INTERRUPTED_WRITER, database.paths[side]]
+        with (
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer,
+            closing(connect(database.paths[1 - side])) as reader,
+        ):
+            assert writer.stdout is not None and writer.stdout.readline()
+            # This query makes the reader's mount cache the attributes of the journal.
+            assert reader.execute("select sum(batches) from account").fetchall() == [(0,)]
+            writer.communicate(b"\n")
+            assert writer.returncode == -9
+            reader.execute("update account set padding = 'changed' where id = 3")
+        database.verify(side)
+        database.verify(1 - side)
+
+
+@pytest.mark.parametrize("what", ["claim", "store"])
+def test_sqlite_loses_no_commit_when_space_runs_out(space: Claim, tmp_path: Path, what: str) -> None:
+    database = Database(space, tmp_path)
+    for side in (0, 1):
+        with space.full(what, free=256 * 1024), database.writer(side):
+            database.wait_for("failed", 3)
+        database.verify(1 - side)
+        with database.writer(side):
+            database.wait_for("committed", 2)
+        database.verify(1 - side)

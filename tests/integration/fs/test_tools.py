@@ -1,0 +1,123 @@
+"""`curve fs dump`, `import`, `waldump` and `fsck`."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+from pathlib import Path
+
+import pytest
+
+from curve_storage.fs.protocol import dump_format
+from curve_storage.units import MiB
+from tests.integration.fs.cluster import Files, Mounted
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.root,
+    pytest.mark.timeout(400),
+    pytest.mark.turns(
+        2,
+        "storage_daemon/curve_storage/fs/metaserver",
+        "storage_daemon/curve_storage/fs/metadata",
+        "storage_daemon/curve_storage/cli",
+    ),
+]
+
+DATA = random.Random(1).randbytes(5 * MiB)
+
+
+def settle(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY)
+    os.fsync(descriptor)
+    os.close(descriptor)
+
+
+def test_a_dump_becomes_a_file_system_of_its_own(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+    one, file = mounted.one, tmp_path / "curvefs.dump"
+    files.curve("fs", "quota", mounted.name, "--tree", "tree", "--size", "8Mi")
+    (one / "tree" / "large").write_bytes(DATA)
+    os.link(one / "tree" / "large", one / "tree" / "link")
+    for number in range(12):
+        (one / "tree" / str(number)).touch()
+        os.setxattr(one / "tree" / str(number), "user.large", DATA[:60_000])
+    (one / "lost").write_bytes(bytes(100_000))
+    settle(one)
+    files.curve("fs", "dump", mounted.name, file)
+    (one / "later").touch()
+    next(path for path in mounted.objects.glob("*/*") if path.stat().st_size == 100_000).unlink()
+
+    (tmp_path / "cut").write_bytes(file.read_bytes()[:-1])
+    assert "checksum" in files.curve("fs", "import", "copy", tmp_path / "cut", status=1).stderr
+    assert "--objects-of" in files.curve("fs", "import", "copy", file, status=2).stderr
+    done = files.curve("fs", "import", "copy", file, "--objects-of", mounted.name, status=8)
+    assert done.stdout.splitlines() == ["/lost: some of its objects are gone", "copy imported"]
+    files.curve("fs", "import", "copy", file, "--objects", mounted.objects, status=5)
+    for path in mounted.objects.glob("*/*"):
+        path.unlink()
+    with files.made("copy") as copy:
+        assert sorted(os.listdir(copy.one)) == ["lost", "tree"] and os.statvfs(copy.one / "tree").f_blocks == 2048
+        assert (copy.one / "tree" / "link").read_bytes() == DATA
+        assert os.getxattr(copy.one / "tree" / "11", "user.large") == DATA[:60_000]
+        (copy.one / "new").write_text("new")
+        assert (copy.other / "new").read_text() == "new"
+
+
+def test_fsck_names_damaged_files_and_takes_no_outage_for_damage(files: Files, mounted: Mounted) -> None:
+    def found(*more: str) -> dict[str, str]:
+        report = json.loads(files.curve("fs", "fsck", mounted.name, "-o", "json", *more, status=8).stdout)
+        assert (report["unnamed"], report["unnamed_bytes"]) == (1, 5)
+        return {each["path"]: each["what"].split(":")[0].rpartition(" ")[2] for each in report["findings"]}
+
+    (mounted.one / "in").mkdir()
+    sizes = {"missing": 100_000, "short": 200_000, "damaged": 300_000, "sound": 5 * MiB}
+    for name, size in sizes.items():
+        (mounted.one / "in" / name).write_bytes(DATA[:size])
+    settle(mounted.one / "in")
+    assert files.curve("fs", "fsck", mounted.name, "--data").stdout == "6 files, 5 objects, 0 problems\n"
+    objects = {path.stat().st_size: path for path in mounted.objects.glob("*/*")}
+    objects[100_000].unlink()
+    objects[200_000].write_bytes(DATA[:199_999])
+    objects[300_000].write_bytes(DATA[:299_999] + b"?")
+    objects[MiB].with_name("9_9_0_0").write_bytes(b"stray")
+    before = sorted(mounted.objects.glob("*/*"))
+    assert found() == {"/in/missing": "missing", "/in/short": "short"}
+    assert found("--data") == {"/in/missing": "missing", "/in/short": "short", "/in/damaged": "damaged"}
+    assert sorted(mounted.objects.glob("*/*")) == before
+    objects[100_000].symlink_to("/proc/self/mem")  # EIO, as of a bad sector
+    report = json.loads(files.curve("fs", "fsck", mounted.name, "-o", "json", "--data", status=8).stdout)
+    (what,) = (each["what"] for each in report["findings"] if each["path"] == "/in/missing")
+    assert "is damaged or unreadable" in what, what
+    with pytest.raises(OSError, match="Input/output"):
+        (mounted.other / "in" / "missing").read_bytes()
+    objects[100_000].unlink()
+    objects[100_000].symlink_to(objects[100_000].name)  # it cannot be read
+    assert not files.curve("fs", "fsck", mounted.name, status=4).stdout
+
+
+def test_the_log_records_of_a_metaserver_add_up_to_the_dump(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+    known = files.data("fs", "show", mounted.name)
+    copyset = "{pool_id}/{copyset_id}".format(**known["partitions"][0])
+    waldump = ("fs", "waldump", files.playground.directory / "metaserver1", "--copyset", copyset)
+    for attempt in range(4):  # a checkpoint may come between, once a minute
+        folder, records = mounted.one / str(attempt), tmp_path / f"wal{attempt}"
+        folder.mkdir()
+        for step in ((folder / "stays").touch, (folder / "goes").touch, (folder / "goes").unlink):
+            step()
+            settle(folder)
+        entries = f"{known['id']:08x}{0:08x}{b'e'.hex()}{folder.stat().st_ino:016x}"
+        files.curve(*waldump, "--to", records)
+        printed, decoded = (
+            [line.split() for line in done.stdout.splitlines() if line[4:].startswith(entries)]
+            for done in (files.curve(*waldump), files.curve("fs", "waldump", records))
+        )
+        if len(printed) == len(decoded) == 3:
+            break
+    assert printed == decoded
+    assert [(line[0], bytes.fromhex(line[1])[17:]) for line in printed] == [
+        ("SET", b"stays"), ("SET", b"goes"), ("DEL", b"goes"),
+    ]  # fmt: skip
+    files.curve("fs", "dump", mounted.name, tmp_path / "dump")
+    pairs = dump_format.Reader("dump").feed((tmp_path / "dump").read_bytes())
+    assert [[key.hex(), value.hex()] for key, value in pairs if key.hex().startswith(entries)] == [printed[0][1:]]

@@ -1,0 +1,288 @@
+"""Who may do what, at two real MDSs with TLS and the certificates that the operator makes."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator, Callable
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_operator.pki import authority as tls
+from curve_storage.client import node_certificate
+from curve_storage.config import TlsFiles
+from curve_storage.errors import CurveError, Fenced, PermissionDenied, Unauthenticated, Unavailable
+from curve_storage.feature_level import LEVEL
+from curve_storage.mds.api.authorization import RULES
+from curve_storage.objectstore.api import VOLUME_LABEL
+from curve_storage.proto import filesystems_pb2 as files
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc.caller_identity import Role
+from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.rpc.server import listen, make_server
+from curve_storage.units import GiB
+from curve_storage.wire.tls import SERVER_NAME, build_context
+from curve_storage.wire.token import TokenVerifier
+from tests.support.etcd_cluster import EtcdCluster
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.timeout(180),
+    pytest.mark.turns(3, "storage_daemon/curve_storage/rpc", "operator/curve_operator/pki/authority.py"),
+]
+NAMES = {
+    "mds": [SERVER_NAME, "curve:administrator"],
+    "admin": ["curve:administrator"],
+    "chunkserver": [SERVER_NAME],
+    "a": ["curve:node:a"],
+    "b": ["curve:node:b"],
+    SERVER_NAME: [f"curve:node:{SERVER_NAME}"],
+    "shared": [],
+}
+RELAY = "/curve.mds.v1.Relay/Call"
+
+
+@pytest.fixture
+def certificates(tmp_path: Path) -> dict[str, TlsFiles]:
+    now, made = datetime.now(UTC), {}
+    authority = tls.new_authority("test", now)
+    for name, sans in NAMES.items():
+        pair, folder = tls.issue(authority, name, sans, now), tmp_path / "tls" / name
+        folder.mkdir(parents=True)
+        made[name] = TlsFiles(ca=folder / "ca.crt", cert=folder / "tls.crt", key=folder / "tls.key")
+        made[name].ca.write_bytes(authority.bundle())
+        made[name].cert.write_bytes(pair.cert)
+        made[name].key.write_bytes(pair.key)
+    return made
+
+
+@pytest.fixture
+def trio(make_trio: Callable[..., Any], etcd: EtcdCluster, certificates: dict[str, TlsFiles]) -> Any:
+    made = make_trio(etcd.endpoints, 2, tls=certificates["mds"].model_dump(mode="json"), require_role=True)
+    made.addresses = [member.address for member in made.members]
+    made.client = lambda: MdsClient(made.addresses, tls=certificates["chunkserver"])
+    made.start()
+    return made
+
+
+@pytest.fixture
+async def clients(trio: Any, certificates: dict[str, TlsFiles]) -> AsyncIterator[dict[str, MdsClient]]:
+    made = {name: MdsClient(trio.addresses, tls=each) for name, each in certificates.items()}
+    await trio.leader(made["admin"], 90)
+    yield made
+    for each in made.values():
+        await each.close()
+
+
+@pytest.fixture
+def client(clients: dict[str, MdsClient]) -> MdsClient:
+    return clients["admin"]
+
+
+async def test_each_certificate_reaches_what_is_its_own(
+    trio: Any, clients: dict[str, MdsClient], storage: Any, certificates: dict[str, TlsFiles], tmp_path: Path
+) -> None:
+    """`storage` has registered and reported with a server's certificate."""
+    await calls_by_role(trio, clients)
+    await volumes(trio, clients)
+    await volumes_of_object_servers(clients)
+    await storage.stop()
+    for each in storage.chunkservers:  # file systems need their feature level
+        await clients["chunkserver"].heartbeat.Report(_at_level(each.heartbeat()))
+    await filesystems(clients)
+    await change_of_certificate(trio, certificates, tmp_path / "node")
+
+
+def _at_level(beat: pb.HeartbeatRequest) -> pb.HeartbeatRequest:
+    beat.level = LEVEL
+    return beat
+
+
+async def refusal(call: Any) -> type[CurveError] | None:
+    try:
+        await call
+    except CurveError as error:
+        return Unavailable if isinstance(error, Unavailable) else type(error)
+    return None
+
+
+async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
+    leader = (await trio.leader(clients["admin"])).address
+    (other,) = set(trio.addresses) - {leader}
+    while await refusal(clients["admin"].ask(other, RELAY, _relayed("/curve.mds.v1.Admin/GetStatus"), 5)):
+        await asyncio.sleep(0.2)  # until it knows the leader
+    open_to = {
+        "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment DeallocateSegment GetCopysets Admin/GetLeader "
+        "ClaimVolume Filesystems/Get OpenMount ReleaseMount",
+        "chunkserver": "RegisterChunkServer Report Admin/GetStatus Admin/GetLeader GetCopysets "
+        "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment ClaimVolume",
+    }
+    for method in RULES.keys() - {RELAY}:
+        assert await refusal(clients["shared"].ask(leader, method, b"", 10)) is Unauthenticated, method
+        for name, allowed in open_to.items():
+            if not any(method.endswith(f"/{each}") or method.endswith(f".{each}") for each in allowed.split()):
+                assert await refusal(clients[name].ask(leader, method, b"", 10)) is PermissionDenied, (name, method)
+                assert await refusal(clients[name].ask(other, RELAY, _relayed(method), 10)), (name, method)
+    listing = "/curve.mds.v1.Topology/ListChunkServers"
+    assert await clients["admin"].ask(other, RELAY, _relayed(listing), 10)
+    for name in open_to:
+        assert await refusal(clients[name].ask(other, RELAY, _relayed(listing), 10)) is PermissionDenied
+        for address, method, request in ((leader, listing, b""), (other, RELAY, _relayed(listing))):
+            assert await refusal(clients[name].ask(address, method, request, 10, "curve:administrator")) is Unavailable
+    assert await refusal(clients["shared"].ask(other, RELAY, _relayed(listing), 10)) is Unauthenticated
+
+
+def _relayed(method: str, request: Any = None) -> bytes:
+    return pb.RelayRequest(method=method, request=request.SerializeToString() if request else b"").SerializeToString()
+
+
+async def volumes(trio: Any, clients: dict[str, MdsClient]) -> None:
+    admin, a, b = (clients[name].namespace for name in ("admin", "a", "b"))
+    number = (await admin.CreateVolume(pb.CreateVolumeRequest(path="/v", size=2 * GiB))).volume.id
+    ref = pb.VolumeRef(id=number)
+    writing = pb.OpenVolumeRequest(volume=ref, rights=pb.RIGHTS_READ_WRITE)
+    assert await refusal(a.OpenVolume(writing)) is Fenced, "it is attached to nobody"
+    await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, node="a"))
+    opened = await a.OpenVolume(writing)
+    token = TokenVerifier(trio.keyring).verify(opened.token)
+    assert (token.kind, token.number) == ("volume", number)
+    writer = {"volume_id": number, "session": opened.session, "epoch": opened.epoch}
+
+    def uses(node: Any) -> list[Any]:
+        return [
+            node.GetVolume(pb.GetVolumeRequest(volume=pb.VolumeRef(path="/v"))),
+            node.RefreshSession(pb.RefreshSessionRequest(volume_id=number, session=opened.session)),
+            node.GetSegment(pb.GetSegmentRequest(allocate=True, **writer)),
+            node.GetSegment(pb.GetSegmentRequest(volume_id=number)),
+            node.DeallocateSegment(pb.DeallocateSegmentRequest(**writer)),
+            node.OpenVolume(pb.OpenVolumeRequest(volume=ref)),
+        ]
+
+    assert [await refusal(call) for call in uses(b)] == [Fenced] * 6, "even with the other's session"
+    assert [await refusal(call) for call in uses(a)] == [None] * 6
+    leader = (await trio.leader(clients["admin"])).address
+    (other,) = set(trio.addresses) - {leader}
+    passed_on = _relayed("/curve.mds.v1.Namespace/OpenVolume", pb.OpenVolumeRequest(volume=ref))
+    assert await refusal(clients["b"].ask(other, RELAY, passed_on, 10)) is Fenced
+    assert await refusal(clients["a"].ask(other, RELAY, passed_on, 10)) is None
+    claim = pb.ClaimVolumeRequest(volume=opened.volume, session=opened.session, token=opened.token)
+    assert [await refusal(node.ClaimVolume(claim)) for node in (a, b)] == [None, Fenced]
+    await admin.ReleaseVolume(pb.ReleaseVolumeRequest(volume=ref))
+    assert await refusal(a.ClaimVolume(claim)) is Fenced
+    assert [await refusal(call) for call in uses(a)] == [Fenced] * 6
+    await a.CloseVolume(pb.CloseVolumeRequest(volume_id=number, session=opened.session))
+
+    number = (await admin.CreateVolume(pb.CreateVolumeRequest(path="/r", size=GiB))).volume.id
+    ref = pb.VolumeRef(id=number)
+    await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, node="b", read_only=True))
+    reading = await b.OpenVolume(pb.OpenVolumeRequest(volume=ref))
+    await b.RefreshSession(pb.RefreshSessionRequest(volume_id=number, session=reading.session))
+    made_up = f"w.{reading.epoch}.{reading.generation}.{0:016x}"
+    for call in (
+        b.OpenVolume(pb.OpenVolumeRequest(volume=ref, rights=pb.RIGHTS_READ_WRITE)),
+        b.RefreshSession(pb.RefreshSessionRequest(volume_id=number, session=made_up)),
+        b.GetSegment(pb.GetSegmentRequest(volume_id=number, allocate=True, session=made_up, epoch=reading.epoch)),
+        b.DeallocateSegment(pb.DeallocateSegmentRequest(volume_id=number, session=made_up, epoch=reading.epoch)),
+    ):
+        assert await refusal(call) is PermissionDenied
+
+
+async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
+    admin, server = clients["admin"].namespace, clients["chunkserver"].namespace
+    for path, labels, expected in (("/other", {}, PermissionDenied), ("/store", {VOLUME_LABEL: "f"}, None)):
+        number = (await admin.CreateVolume(pb.CreateVolumeRequest(path=path, size=GiB, labels=labels))).volume.id
+        ref = pb.VolumeRef(path=path)
+        await admin.AttachVolume(pb.AttachVolumeRequest(volume=ref, node="s"))
+        opened = await admin.OpenVolume(pb.OpenVolumeRequest(volume=ref, rights=pb.RIGHTS_READ_WRITE))
+        opened.volume.labels[VOLUME_LABEL] = "it says so itself"
+        requests = {
+            "GetVolume": pb.GetVolumeRequest(volume=ref),
+            "RefreshSession": pb.RefreshSessionRequest(volume_id=number, session=opened.session),
+            "ClaimVolume": pb.ClaimVolumeRequest(volume=opened.volume, session=opened.session, token=opened.token),
+            "GetSegment": pb.GetSegmentRequest(volume_id=number),
+            "CloseVolume": pb.CloseVolumeRequest(volume_id=number, session=opened.session),
+            "OpenVolume": pb.OpenVolumeRequest(volume=ref),
+            "ReleaseVolume": pb.ReleaseVolumeRequest(volume=ref),
+            "AttachVolume": pb.AttachVolumeRequest(volume=ref, node="t"),
+        }
+        of_servers = {method for method, roles in RULES.items() if Role.SERVER in roles and ".Namespace/" in method}
+        assert {method.rpartition("/")[2] for method in of_servers} == requests.keys(), "each narrows by itself"
+        for method, request in requests.items():
+            assert await refusal(getattr(server, method)(request)) is expected, method
+
+
+async def filesystems(clients: dict[str, MdsClient]) -> None:
+    admin, a, b = (clients[name].filesystems for name in ("admin", "a", "b"))
+    await clients["admin"].admin.RaiseFeatureLevel(pb.Empty())
+    metaserver = pb.RegisterChunkServerRequest(
+        uuid="m", address="127.0.0.1:1", server="m", zone="m", physical_pool="m", capacity=GiB, kind=pb.POOL_KIND_META,
+        level=LEVEL,
+    )  # fmt: skip
+    await clients["chunkserver"].topology.RegisterChunkServer(metaserver)
+    pool = pb.CreatePoolRequest(name="m", physical_pool="m", replicas=1, copysets=1, kind=pb.POOL_KIND_META)
+    await clients["admin"].topology.CreatePool(pool, timeout=1.5)
+    made = await admin.Create(files.CreateRequest(name="f", store="s3://b", store_options={"secret_access_key": "s"}))
+    await admin.FinishCreation(files.IdRequest(id=made.filesystem.id))
+
+    def mount(number: int, node: str, *, again: bool = False) -> files.MountRequest:
+        return files.MountRequest(name="f", mount=files.Mount(id=number, node=node), again=again)
+
+    name = files.NameRequest(name="f")
+    await admin.OpenMount(mount(9, "b"))  # from before nodes had certificates
+    assert (await b.OpenMount(mount(9, "b", again=True))).token
+    assert await refusal(a.OpenMount(mount(1, "a"))) is await refusal(a.Get(name)) is PermissionDenied
+    await admin.Publish(files.PublishRequest(name="f", add=["a"]))
+    assert (await a.OpenMount(mount(1, "a"))).store_options["secret_access_key"] == "s"
+    seen = await a.Get(name)
+    assert [each.id for each in seen.mounts] == [1] and not seen.nodes
+    for call in (
+        b.OpenMount(mount(2, "b")),
+        b.OpenMount(mount(2, "a")),
+        a.OpenMount(mount(2, "b")),
+        b.OpenMount(mount(1, "b", again=True)),
+        b.OpenMount(mount(1, "a")),
+        b.ReleaseMount(files.ReleaseRequest(mount_id=1)),
+    ):
+        assert await refusal(call) is PermissionDenied
+    await admin.Publish(files.PublishRequest(name="f", remove=["a"]))
+    assert (await a.OpenMount(mount(1, "a", again=True))).token, "it may have data to store"
+    await a.ReleaseMount(files.ReleaseRequest(mount_id=1))
+    assert await refusal(a.OpenMount(mount(1, "a"))) is PermissionDenied
+
+
+async def change_of_certificate(trio: Any, certificates: dict[str, TlsFiles], folder: Path) -> None:
+    """A client that runs goes from the shared certificate to its node's."""
+    running = MdsClient(trio.addresses, tls=node_certificate.in_place_of(certificates["shared"], folder))
+    request = pb.GetVolumeRequest(volume=pb.VolumeRef(path="/r"))
+    assert await refusal(running.namespace.GetVolume(request)) is Unauthenticated
+    for node, expected in (("a", Fenced), ("b", None)):
+        node_certificate.store(folder, certificates[node].cert.read_bytes(), certificates[node].key.read_bytes())
+        assert await refusal(running.namespace.GetVolume(request)) is expected
+    await running.close()
+
+
+@pytest.mark.parametrize("name", [SERVER_NAME, "admin", "chunkserver"])
+async def test_only_a_server_can_pose_as_one(certificates: dict[str, TlsFiles], name: str) -> None:
+    """Not even a node that is called as all servers are."""
+    server = make_server()
+    port = listen(server, "127.0.0.1:0", certificates[name])
+    await server.start()
+    client = MdsClient([f"127.0.0.1:{port}"], tls=certificates["a"])
+    answer = await refusal(client.ask(client.address, "/curve.mds.v1.Admin/GetLeader", b"", 10))
+    assert (answer is Unavailable) == (name != "chunkserver")
+    await client.close()
+    await server.stop(0)
+
+    context = build_context(certificates[name], "server")
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context) as data_port:
+        address = data_port.sockets[0].getsockname()
+        trust = build_context(certificates["a"], "client")
+        try:
+            (await asyncio.open_connection(*address, ssl=trust, server_hostname=SERVER_NAME))[1].close()
+        except ssl.SSLCertVerificationError:
+            assert name != "chunkserver"
+        else:
+            assert name == "chunkserver"

@@ -1,0 +1,463 @@
+"""The operator on a real control plane without nodes: what becomes of pods and Secrets when a setting is corrected, an
+earlier version's cluster is taken over, or somebody deletes the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from curve_operator import names
+from curve_operator.controllers.cluster.dependents import with_dependents
+from curve_operator.controllers.cluster.observe import KINDS
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.kube.client import Kube, connect
+from curve_operator.model.observed import Observed, StoreView, ready_since
+from tests.support.cluster_edits import BASE
+from tests.support.control_plane import ControlPlane, kubelets, program, resource
+from tests.support.waiting import WaitTimeout
+
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
+API = "operator.curve.io/v1"
+
+
+FS_ONE_HOST = """
+curveVersion: {image: "curve2operator/curvefs:monitor-v2.4.0-beta2", imagePullPolicy: IfNotPresent}
+nodes: [n0]
+hostDataDir: /curvefs
+etcd: {peerPort: 23800, clientPort: 23790}
+mds: {port: 6700, dummyPort: 7700}
+metaserver: {port: 16800, externalPort: 16800, copySets: 100}
+snapShotClone: {enable: true, port: 5555, s3Config: {ak: a, sk: b, nosAddress: "http://s3", bucketName: curvefs}}
+monitor:
+  enable: true
+  nodeExporter: {containerImage: "prom/node-exporter:latest", listenPort: 9100}
+  prometheus: {dataDir: /tmp/monitor/prometheus, listenPort: 9090, retentionTime: 7d, retentionSize: 256GB}
+  grafana: {dataDir: /tmp/monitor/grafana, listenPort: 3000, userName: admin, passWord: curve}
+"""
+FS_LATER = """
+curveVersion: {image: "opencurvedocker/curvefs:v2.3"}
+nodes: [n0, n1, n2]
+dataDir: /curvefs/data
+logDir: /curvefs/logs
+copysets: 100
+metaserver: {port: 16800, externalPort: 16800, copySets: 100, instances: 1}
+"""
+
+
+@pytest.mark.parametrize("sample", [FS_ONE_HOST, FS_LATER], ids=["one-host", "later"])
+async def test_upstream_samples_of_curvefs_apply_unchanged(kubernetes: ControlPlane, kube: Kube, sample: str) -> None:
+    text = resource("my-fscluster", sample, names.CURVEFS_KIND)
+    done = await asyncio.to_thread(kubernetes.kubectl, "apply", "--validate=strict", "-f", "-", text=text)
+    assert done.returncode == 0, done.stderr
+    reconciler = Reconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
+    await reconciler.round("default", "my-fscluster")
+    await reconciler.close()
+    found = await kube.get(API, names.CURVEFS_KIND, "my-fscluster", "default")
+    assert found is not None
+    conditions = {item["type"]: item["status"] for item in found["status"]["conditions"]}
+    assert (conditions["Accepted"], conditions["Reconciled"]) == ("True", "True") and "PoolReady" not in conditions
+    assert any("curve:test is used" in note for note in found["status"]["notes"])
+    configs = await kube.list("v1", "ConfigMap", "default", names.selector("my-fscluster"))
+    assert len([item for item in configs if "0.0.0.0:16800" in item["data"].get("metaserver.yaml", "")]) == 3
+    selector = f"--selector={names.selector('my-fscluster')}"
+    await asyncio.to_thread(kubernetes.kubectl, "delete", "statefulsets,configmaps", selector, "--wait=false")
+
+
+async def test_a_namesake_of_the_other_kind_takes_nothing_with_it(kubernetes: ControlPlane, kube: Kube) -> None:
+    kubernetes.make(resource("namesake", BASE))
+    operator = Operator(kube, "namesake")
+    await operator.round()
+    before = await operator.objects()
+    kubernetes.make(resource("namesake", {"nodes": ["n0"], "cleanupConfirm": "Confirm"}, names.CURVEFS_KIND))
+    other = Reconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
+    await other.round("default", "namesake")
+    found = await kube.get(API, names.CURVEFS_KIND, "namesake", "default")
+    assert found is not None and "a CurveCluster in this namespace has the same name" in found["status"]["message"]
+    await kube.delete(API, names.CURVEFS_KIND, "namesake", "default")
+    assert (await other.round("default", "namesake")).gone
+    assert uids((await operator.objects()).values()) == uids(before.values())
+    await operator.close()
+
+
+async def test_only_the_volume_of_a_store_is_no_reason_to_keep_a_cluster(kubernetes: ControlPlane, kube: Kube) -> None:
+    """A store is a claim of a file system that exists, or one that was deleted and whose volume follows it."""
+
+    def volume(name: str, claim: str, policy: str = "Delete", handle: str = "1.c-9.default.1", **csi: str) -> Any:
+        spec = {"csi": {"driver": "block.csi.curve.io", "volumeHandle": handle, **csi},
+                "persistentVolumeReclaimPolicy": policy,
+                "claimRef": {"namespace": "default", "name": claim}, "capacity": {"storage": "1Gi"},
+                "accessModes": ["ReadWriteOnce"]}  # fmt: skip
+        return {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}
+
+    def claim(filesystem: str) -> Any:
+        labels = names.store_labels("stores", filesystem)
+        metadata = {"name": names.store_claim(filesystem), "namespace": "default", "labels": labels}
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata,
+                "spec": {**spec, "volumeName": f"pv-{filesystem}"}}  # fmt: skip
+
+    filesystem = json.loads(resource("live", {"clusterName": "stores"}, names.FILESYSTEM_KIND))
+    filesystem["metadata"]["finalizers"] = [names.FILESYSTEM_FINALIZER]
+    kubernetes.make(
+        filesystem,
+        *(claim(name) for name in ("live", "kept")),
+        *(volume(f"pv-{name}", names.store_claim(name)) for name in ("live", "kept", "leaving")),
+        volume("pv-stranded", names.store_claim("stranded"), driver="gone.csi.curve.io"),
+        volume("pv-retained", names.store_claim("retained"), "Retain"),
+        volume("pv-files", "data", handle="1.c-9/live/tree", driver="fs.csi.curve.io"),
+        volume("pv-foreign", "other", handle="1.c-8.default.1"),
+        {
+            "apiVersion": "storage.k8s.io/v1",
+            "kind": "CSIDriver",
+            "metadata": {"name": "block.csi.curve.io"},
+            "spec": {},
+        },
+    )
+    cluster = json.loads(resource("stores", {**BASE, "metaserver": {}})) | {"status": {"clusterId": "c-9"}}
+    cluster["metadata"]["uid"] = "u"
+    settings = interpret(cluster, default_image="")
+    assert (await with_dependents(kube, settings, Observed(cluster, {}))).stores == (StoreView("pv-live"),)
+    cluster["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
+    found = await with_dependents(kube, settings, Observed(cluster, {}))
+    assert found.persistent_volumes == ("pv-files", "pv-kept", "pv-retained")
+    assert found.stores == (StoreView("pv-leaving", True), StoreView("pv-live"), StoreView("pv-stranded", True, True))
+
+
+class Operator:
+    """Rounds for one cluster, asked for by the test."""
+
+    def __init__(self, kube: Kube, name: str) -> None:
+        self.kube = kube
+        self.name = name
+        self._reconciler = Reconciler(kube, "curve:test", "test", lambda: True)
+
+    async def close(self) -> None:
+        await self._reconciler.close()
+
+    async def round(self) -> None:
+        await self._reconciler.round("default", self.name)
+
+    async def until(self, what: str, done: Callable[[], Awaitable[bool]]) -> None:
+        """Rounds until it is so."""
+        async with asyncio.timeout(60):
+            while not await done():
+                await self.round()
+                await asyncio.sleep(0.1)
+        print(f"{self.name}: {what}")
+
+    async def resource(self) -> dict[str, Any] | None:
+        return await self.kube.get(API, "CurveCluster", self.name, "default")
+
+    async def pods(self) -> list[dict[str, Any]]:
+        return await self.kube.list("v1", "Pod", "default", names.selector(self.name))
+
+    async def objects(self) -> dict[str, dict[str, Any]]:
+        """Everything but pods, by kind and name."""
+        groups = [await self.kube.list(api, kind, "default", names.selector(self.name)) for api, kind in KINDS]
+        return {f"{item['kind']} {item['metadata']['name']}": item for group in groups for item in group}
+
+    async def runs(self) -> bool:
+        """etcd and chunkservers: nobody could ask an MDS anything here."""
+        return len([pod for pod in await self.pods() if ready_since(pod)]) == 6
+
+
+@pytest.fixture
+async def kube(kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Kube]:
+    monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
+    async with connect() as connection, kubelets(connection):
+        yield connection
+
+
+def uids(items: Iterable[dict[str, Any]]) -> set[str]:
+    return {item["metadata"]["uid"] for item in items}
+
+
+async def test_a_corrected_image_reaches_every_pod(kubernetes: ControlPlane, kube: Kube) -> None:
+    """Also those that never became ready, which Kubernetes by itself leaves as they are."""
+    operator = Operator(kube, "typo")
+
+    async def with_image(word: str, count: int) -> bool:
+        images = [pod["spec"]["containers"][0]["image"] for pod in await operator.pods()]
+        return len(images) == count and all(word in image for image in images)
+
+    kubernetes.make(resource("typo", {**BASE, "image": "curve:bad", "etcd": {"image": "etcd:bad"}}))
+    await operator.until("the wrong image is everywhere", lambda: with_image("bad", 6))
+    kubernetes.make(resource("typo", {**BASE, "image": "curve:good", "etcd": {"image": "etcd:good"}}))
+    await operator.until("the right one is", lambda: with_image("good", 9))
+    await operator.close()
+
+
+async def test_a_cluster_of_an_earlier_version_is_taken_over(
+    kubernetes: ControlPlane, kube: Kube, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nothing belongs to the resource any more, and no pod restarts for that."""
+    kubernetes.make(resource("older", BASE))
+    operator = Operator(kube, "older")
+    found = await operator.resource()
+    assert found is not None
+    owner = {"apiVersion": API, "kind": "CurveCluster", "name": "older", "uid": found["metadata"]["uid"]}
+    apply = Kube.apply
+
+    async def as_before(self: Kube, manifest: dict[str, Any], manager: str) -> dict[str, Any]:
+        older = json.loads(json.dumps(manifest))
+        older["metadata"]["ownerReferences"] = [{**owner, "controller": True, "blockOwnerDeletion": True}]
+        for name in names.KEEP:
+            del older["metadata"]["annotations"][name]
+        return await apply(self, older, manager)
+
+    monkeypatch.setattr(Kube, "apply", as_before)
+    await operator.round()
+    async with asyncio.timeout(60):
+        while not await operator.runs():
+            await asyncio.sleep(0.1)
+    pods, secrets = uids(await operator.pods()), uids(await kube.list("v1", "Secret", "default"))
+    monkeypatch.setattr(Kube, "apply", apply)
+
+    async def taken_over() -> bool:
+        objects = await operator.objects()
+        sets = [item for item in objects.values() if item["kind"] == "StatefulSet"]
+        return (
+            len(sets) == 7
+            and all(item["status"].get("readyReplicas") for item in sets if "mds" not in item["metadata"]["name"])
+            and not any(item["metadata"].get("ownerReferences") for item in objects.values())
+            and all(names.KEEP.items() <= item["metadata"]["annotations"].items() for item in objects.values())
+        )
+
+    await operator.until("this version's cluster runs", taken_over)
+    assert pods <= uids(await operator.pods())
+    assert secrets <= uids(await kube.list("v1", "Secret", "default"))
+    await operator.close()
+
+
+async def test_a_confirmed_cleanup_takes_the_claims_of_etcd(kubernetes: ControlPlane, kube: Kube) -> None:
+    """Else the same resource made again would find metadata of chunks that are gone. Other claims stay."""
+    kubernetes.make(resource("claimed", {**BASE, "etcd": {"volumeClaim": {}}, "cleanupConfirm": "Confirm"}))
+    size = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    kubernetes.make({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+                     "metadata": {"name": "of-a-user", "namespace": "default"}, "spec": size})  # fmt: skip
+    operator = Operator(kube, "claimed")
+    await operator.until("the cluster runs", operator.runs)
+
+    async def claims() -> dict[str, bool]:
+        """name → whether it is being deleted; nobody here takes the finalizer of claims away."""
+        found = await kube.list("v1", "PersistentVolumeClaim", "default", f"!{names.LABEL_CLUSTER}")
+        return {item["metadata"]["name"]: bool(item["metadata"].get("deletionTimestamp")) for item in found}
+
+    members = {f"data-claimed-etcd-{member}-0" for member in "abc"}
+    assert await claims() == dict.fromkeys((*members, "of-a-user"), False)
+    await kube.delete(API, "CurveCluster", "claimed", "default")
+
+    async def gone() -> bool:
+        return await operator.resource() is None
+
+    await operator.until("it is gone", gone)
+    assert await claims() == {**dict.fromkeys(members, True), "of-a-user": False}
+    await operator.close()
+
+
+async def test_no_kind_of_deletion_takes_anything_before_it_is_confirmed(kubernetes: ControlPlane, kube: Kube) -> None:
+    kubernetes.make(resource("kept", BASE))
+    operator = Operator(kube, "kept")
+    await operator.until("the cluster runs", operator.runs)
+    await kube.patch(API, "CurveCluster", "kept", "default", {"status": {"poolCreated": True}}, subresource="status")
+    before = {**await operator.objects(), **{pod["metadata"]["name"]: pod for pod in await operator.pods()}}
+    delete = ("delete", "curvecluster", "kept", "--wait=false")
+    done = await asyncio.to_thread(kubernetes.kubectl, *delete, "--cascade=foreground")
+    assert done.returncode == 0, done.stderr
+
+    async def refused() -> bool:
+        """By the operator; and the garbage collector has taken what it takes."""
+        found = await operator.resource()
+        assert found is not None
+        blocked = {item["type"]: item["status"] for item in found["status"]["conditions"]}.get("DeletionBlocked")
+        return blocked == "True" and "foregroundDeletion" not in found["metadata"]["finalizers"]
+
+    await operator.until("its deletion is refused", refused)
+    after = {**await operator.objects(), **{pod["metadata"]["name"]: pod for pod in await operator.pods()}}
+    assert uids(before.values()) <= uids(after.values())
+
+    mark = {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "kept"}}}
+    await kube.patch(API, "CurveCluster", "kept", "default", mark)
+
+    async def gone() -> bool:
+        return await operator.resource() is None
+
+    await operator.until("it is gone", gone)
+    assert await operator.objects() == {}
+    await operator.close()
+
+
+def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: ControlPlane) -> None:
+    """By the policy of the operator's chart, here for one namespace."""
+    values = ("--namespace=guarded", "--show-only=templates/protection.yaml")
+    chart = Path(__file__).resolve().parents[3] / "charts" / "curve-operator"
+    rendered = subprocess.run(
+        [program("helm"), "template", "operator", chart, *values], capture_output=True, text=True, check=True
+    )
+    kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "guarded"}}, rendered.stdout)
+    cluster = json.loads(resource("full", BASE))
+    cluster["metadata"]["namespace"] = "guarded"
+    kubernetes.make(cluster)
+
+    def change(body: dict[str, Any], *more: str) -> None:
+        arguments = ("curvecluster", "full", "-n", "guarded", "--type=merge", f"--patch={json.dumps(body)}")
+        done = kubernetes.kubectl("patch", *arguments, *more)
+        assert done.returncode == 0, done.stderr
+
+    def refusal(cascade: str = "background") -> str:
+        arguments = ("curvecluster", "full", "-n", "guarded", "--dry-run=server", f"--cascade={cascade}")
+        return kubernetes.kubectl("delete", *arguments).stderr
+
+    assert refusal() == ""
+    change({"status": {"volumes": 2}}, "--subresource=status")
+    deadline = time.monotonic() + 30
+    while not refusal():  # policies take effect after a moment
+        if time.monotonic() >= deadline:
+            raise WaitTimeout("the policy never took effect")
+    for cascade in ("background", "foreground", "orphan"):
+        assert "2 volume(s) exist" in refusal(cascade) and "operator.curve.io/confirm-deletion=full" in refusal(cascade)
+    change({"status": {"storeVolumes": 2}}, "--subresource=status")
+    assert refusal() == ""
+    change({"status": {"filesystemsInUse": 1}}, "--subresource=status")
+    assert "1 file system(s) are in use" in refusal()
+    kubernetes.make({**cluster, "kind": names.FILESYSTEM_KIND, "spec": {}})
+    filesystem = ("curvefilesystem", "full", "-n", "guarded")
+    assert kubernetes.kubectl("delete", *filesystem, "--dry-run=server").returncode == 0
+    mark = '--patch={"status": {"inUse": "it is mounted"}}'
+    kubernetes.kubectl("patch", *filesystem, "--subresource=status", "--type=merge", mark)
+    said = kubernetes.kubectl("delete", *filesystem).stderr
+    assert "it is mounted. Delete them first, or lose them: kubectl annotate curvefilesystem full -n guarded" in said
+    kubernetes.kubectl("annotate", *filesystem, f"{names.ANNOTATION_CONFIRM}=full")
+    assert kubernetes.kubectl("delete", *filesystem).returncode == 0
+    change({"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "other"}}})
+    assert refusal()
+    change({"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "full"}}})
+    assert refusal() == ""
+    change({"metadata": {"annotations": None}, "spec": {"cleanupConfirm": "Confirm"}})
+    assert refusal() == ""
+
+
+@pytest.mark.turns(2, "operator/curve_operator")
+async def test_the_program_looks_after_every_kind_with_the_rights_of_its_chart(
+    kubernetes: ControlPlane, kube: Kube, tmp_path: Path
+) -> None:
+    chart = Path(__file__).resolve().parents[3] / "charts" / "curve-operator"
+    values = ("--namespace=rights", "--show-only=templates/rbac.yaml")
+    command = [program("helm"), "template", "operator", chart, *values]
+    rendered = await asyncio.to_thread(subprocess.check_output, command, text=True)
+    kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "rights"}}, rendered)
+    account = next(item for item in yaml.safe_load_all(rendered) if item["kind"] == "ServiceAccount")
+    config = yaml.safe_load(kubernetes.kubeconfig.read_text())
+    token = kubernetes.kubectl("create", "token", account["metadata"]["name"], "-n", "rights").stdout.strip()
+    config["users"][0]["user"] = {"token": token}
+    (tmp_path / "kubeconfig").write_text(json.dumps(config))
+    specs = {
+        names.KIND: ("curve", {**BASE, "metaserver": {}}),
+        names.CURVEFS_KIND: ("older", {"nodes": ["n0"]}),
+        names.FILESYSTEM_KIND: ("shared", {}),
+    }
+    for kind, (name, spec) in specs.items():
+        kubernetes.make(resource(name, spec, kind).replace('"default"', '"rights"'))
+    options = ("--image=curve:test", "--namespace=rights", "--lease-namespace=rights", "--http=127.0.0.1:0")
+    environment = {**os.environ, "KUBECONFIG": str(tmp_path / "kubeconfig")}
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "curve_operator.main", *options, env=environment
+    )
+    try:
+        async with asyncio.timeout(120):
+            for kind, (name, _) in specs.items():
+                while "conditions" not in (status := (await kube.get(API, kind, name, "rights") or {})["status"]):
+                    await asyncio.sleep(0.2)
+                conditions = {item["type"]: item for item in status["conditions"]}
+                assert conditions["Reconciled"]["status"] == "True", conditions["Reconciled"]
+                assert status["phase"] != "Failed", status["message"]
+            for kind, (name, _) in specs.items():
+                await kube.delete(API, kind, name, "rights")
+                while await kube.get(API, kind, name, "rights"):
+                    await asyncio.sleep(0.2)
+    finally:
+        process.kill()
+        await process.wait()
+
+
+async def test_rounds_settle(kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every object is accepted as it is sent, and the server's own additions are no drift to the next round."""
+    monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
+    spec = {
+        "storage": {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}], "devices": [{"name": "vdc"}]}
+    }
+    done = await asyncio.to_thread(kubernetes.kubectl, "apply", "-f", "-", text=resource("demo", spec))
+    assert done.returncode == 0, done.stderr
+    applied: list[str] = []
+    original = Kube.apply
+
+    async def counting(self: Kube, manifest: dict[str, Any], manager: str) -> dict[str, Any]:
+        applied.append(f"{manifest['kind']} {manifest['metadata']['name']}")
+        return await original(self, manifest, manager)
+
+    monkeypatch.setattr(Kube, "apply", counting)
+    async with connect() as kube:
+        reconciler = Reconciler(kube, "curve:test", "test", lambda: True)
+        try:
+            for _ in range(4):
+                await reconciler.round("default", "demo")
+            assert len([item for item in applied if item.startswith("StatefulSet demo-cs-")]) == 6
+            assert len([item for item in applied if item.startswith("StatefulSet demo-etcd-")]) == 3
+            applied.clear()
+            await reconciler.round("default", "demo")
+            assert applied == [], "what the server stored is taken for drift"
+            found = await kube.get("operator.curve.io/v1", "CurveCluster", "demo", "default")
+            assert found is not None
+            status = found["status"]
+            assert status["phase"] == "Creating" and "etcd" in status["message"]
+            reconciled = [item for item in status["conditions"] if item["type"] == "Reconciled"]
+            assert reconciled[0]["status"] == "True", reconciled
+            await kube.delete("operator.curve.io/v1", "CurveCluster", "demo", "default")
+            for _ in range(3):  # confirmed, emptied, released
+                await reconciler.round("default", "demo")
+            assert await kube.get("operator.curve.io/v1", "CurveCluster", "demo", "default") is None
+        finally:
+            await reconciler.close()
+
+
+async def test_a_second_cluster_on_one_disk_is_not_accepted(
+    kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also across namespaces; without a path the two do not meet. etcd's claims need no class."""
+    monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
+    await asyncio.to_thread(kubernetes.kubectl, "create", "namespace", "other")
+    etcd = {"volumeClaim": {"size": "1Gi"}}
+    wanted = {"default": [{"path": "/d1"}], "other": [{"path": "/d1"}]}
+    async with connect() as kube:
+        reconciler = Reconciler(kube, "curve:test", "test", lambda: True)
+        try:
+            for namespace, directories in wanted.items():
+                document = json.loads(
+                    resource("twin", {"etcd": etcd, "storage": {"useAllNodes": True, "directories": directories}})
+                )
+                document["metadata"]["namespace"] = namespace
+                done = await asyncio.to_thread(kubernetes.kubectl, "apply", "-f", "-", text=json.dumps(document))
+                assert done.returncode == 0, done.stderr
+                await reconciler.round(namespace, "twin")
+            assert len(await kube.list("apps/v1", "StatefulSet", "default", "app.kubernetes.io/instance=twin")) == 6
+            assert await kube.list("apps/v1", "StatefulSet", "other") == []
+            found = await kube.get("operator.curve.io/v1", "CurveCluster", "twin", "other")
+            assert found is not None
+            assert "/d1 on n0, n1, n2 belongs to CurveCluster default/twin" in found["status"]["message"]
+            spec = {"spec": {"storage": {"directories": [{"percentage": 5}]}}}
+            await kube.patch("operator.curve.io/v1", "CurveCluster", "twin", "other", spec)
+            await reconciler.round("other", "twin")
+            assert len(await kube.list("apps/v1", "StatefulSet", "other")) == 6
+        finally:
+            await reconciler.close()

@@ -1,0 +1,141 @@
+"""The commands of a chunkserver's pod on real devices: changed after its init container ran, or named twice."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+import struct
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.disk_setup import main
+from curve_operator.model import daemon_config
+
+pytestmark = [pytest.mark.root, pytest.mark.etcd]
+MAIN = """
+import sys
+from curve_operator.disk_setup import main as disk
+disk.OWNER = disk.Path(sys.argv[1])
+disk.TERMINATION_LOG = disk.OWNER.with_name("message")
+sys.exit(disk.main(sys.argv[2:]))
+"""
+SIZE = 16 << 20
+
+
+class Disk:
+    """A file with loop devices on it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.image, self.owner, self.data = folder / "image", folder / "owner.json", folder / "data"
+        self.image.write_bytes(bytes(SIZE))
+        self.devices: list[str] = []
+        self.belongs_to("demo")
+
+    def belongs_to(self, cluster: str, *, served: bool = False) -> None:
+        resource = {"metadata": {"name": cluster, "namespace": "ns", "uid": f"u-{cluster}"}, "spec": {}}
+        self.owner.write_text(daemon_config.owner_json(interpret(resource, default_image=""), "c-1", served=served))
+
+    def attach(self, *options: str) -> str:
+        name = subprocess.check_output(["losetup", "--show", *options, "-f", self.image], text=True)
+        self.devices.append(name.strip())
+        return self.devices[-1]
+
+    def command(self, *arguments: str) -> list[str]:
+        return ["unshare", "--mount", sys.executable, "-c", MAIN, str(self.owner), *arguments]
+
+    def serving(self, device: str, *run: str) -> list[str]:
+        return self.command("serve", "--device", device, "--mount", str(self.data), "--", *run)
+
+    def serve(self, device: str) -> str:
+        """The marker that the daemon would find, or the refusal."""
+        return said(self.serving(device, "cat", str(self.data / main.MARKER)))
+
+
+def said(command: list[str]) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    return done.stdout if done.returncode == 0 else f"refused: {done.stderr}"
+
+
+@pytest.fixture
+def drive(tmp_path: Path) -> Iterator[Disk]:
+    made = Disk(tmp_path)
+    yield made
+    for device in made.devices:
+        subprocess.run(["losetup", "-d", device], check=True)
+
+
+def test_a_blank_device_is_prepared(drive: Disk) -> None:
+    assert drive.serve(drive.attach()).encode() == main.Owner("u-demo", "ns/demo").marker()
+
+
+@pytest.mark.parametrize("content", ["raw", "file system"])
+def test_a_strangers_device_behind_the_name_is_not_touched(drive: Disk, content: str) -> None:
+    drive.image.write_bytes(b"photos".ljust(SIZE, b"\0"))
+    if content == "file system":
+        subprocess.run(["mkfs.ext4", "-q", "-F", drive.image], check=True)
+    before = drive.image.read_bytes()
+    assert "holds other data" in drive.serve(drive.attach())
+    assert drive.image.read_bytes() == before
+
+
+def test_nor_is_that_of_another_cluster_served(drive: Disk) -> None:
+    device = drive.attach()
+    drive.serve(device)
+    drive.belongs_to("second")
+    assert "belongs to another CurveCluster, ns/demo" in drive.serve(device)
+
+
+def test_a_device_that_gives_no_bytes_is_not_blank(drive: Disk) -> None:
+    """As one of a storage network that is not connected yet, and may be a moment later."""
+    drive.image.write_bytes(b"")
+    with pytest.raises(main.Refused, match="cannot be examined"):
+        main.probe(Path(drive.attach()))
+
+
+def test_one_disk_is_not_mounted_through_two_devices(drive: Disk) -> None:
+    """As with two paths to it: two instances of ext4 would destroy it, and see no lock of each other."""
+    command = drive.serving(drive.attach(), "sh", "-c", "sync -f $0; echo runs; exec cat", str(drive.data))
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as first:
+        assert first.stdout is not None and first.stdout.readline() == b"runs\n"
+        assert "in use under another name" in drive.serve(drive.attach())
+    assert json.loads(drive.serve(drive.devices[1]))["name"] == "ns/demo"
+
+
+def test_a_wiped_device_is_blank_for_the_next_cluster(drive: Disk) -> None:
+    device = drive.attach()
+    drive.serve(device)
+    assert said(drive.command("wipe", "--cluster=u-demo", f"--device={device}", f"--scratch={drive.data}")) == ""
+    drive.belongs_to("second")
+    assert "ns/second" in drive.serve(device) and "refused" not in drive.serve(device)
+
+
+@pytest.mark.parametrize("served", [False, True])
+def test_wipe_devices_is_for_the_first_disk_of_a_name_only(drive: Disk, served: bool) -> None:
+    """After a reboot the name may lead to any other disk of the node."""
+    subprocess.run(["mkfs.ext4", "-q", "-F", drive.image], check=True)
+    drive.belongs_to("demo", served=served)
+    command = drive.command(
+        "prepare", "--cluster=u-demo", f"--mount={drive.data}", f"--device={drive.attach()}", "--wipe"
+    )
+    assert ("holds other data" in said(command)) == served
+
+
+@pytest.mark.parametrize("content", [b"", b"photos"])
+def test_a_partition_is_blank_as_a_disk_is(drive: Disk, content: bytes) -> None:
+    start, sectors = 2048, 16384
+    table = (bytes(446) + struct.pack("<4xB3xII", 0x83, start, sectors)).ljust(510, b"\0") + b"\x55\xaa"
+    drive.image.write_bytes((table.ljust(start * 512, b"\0") + content).ljust(SIZE, b"\0"))
+    device = drive.attach("--partscan")
+    numbers = Path(f"/sys/class/block/{Path(device).name}p1/dev")
+    if not numbers.exists():  # a kernel that reads no tables
+        subprocess.run(["addpart", device, "1", str(start), str(sectors)], check=True)
+    partition = drive.image.with_name("partition")
+    os.mknod(partition, stat.S_IFBLK | 0o600, os.makedev(*map(int, numbers.read_text().split(":"))))
+    assert "holds other data (PTTYPE dos)" in drive.serve(device)
+    assert ("holds other data" if content else "ns/demo") in drive.serve(str(partition))

@@ -1,0 +1,141 @@
+"""Releases of the chart curve-cluster on a real API server: a second one, and changes that cannot work."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+import yaml
+
+from curve_operator.api import kinds
+from curve_operator.codegen import crd
+from tests.support.control_plane import ControlPlane, program
+from tests.support.waiting import WaitTimeout
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.timeout(300),
+    pytest.mark.turns(3, "charts/curve-cluster", "charts/curve-operator/templates/protection.yaml"),
+]
+CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-cluster"
+
+
+@pytest.fixture
+def install(kubernetes: ControlPlane) -> Iterator[Callable[..., str]]:
+    """Installs or upgrades the release of this name; why that has failed, or nothing."""
+    helm, made = [program("helm"), f"--kubeconfig={kubernetes.kubeconfig}"], set()
+
+    def one(name: str, *settings: str, chart: Path = CHART) -> str:
+        made.add(name)
+        command = [*helm, "upgrade", "--install", name, chart, *(f"--set={each}" for each in settings)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+        return done.stderr if done.returncode else ""
+
+    yield one
+    subprocess.run([*helm, "uninstall", "--ignore-not-found", *made], check=True, capture_output=True)
+
+
+def names(kubernetes: ControlPlane, kind: str) -> set[str]:
+    query = ("--selector=app.kubernetes.io/managed-by=Helm", "--output=jsonpath={.items[*].metadata.name}")
+    return set(kubernetes.kubectl("get", kind, *query).stdout.split())
+
+
+def test_a_second_release_needs_no_name_for_its_class_of_files(
+    kubernetes: ControlPlane, install: Callable[..., str]
+) -> None:
+    assert install("first") == ""
+    second = ("second", "name=second", "storageClasses[0].name=fast")
+    assert "Choose another name with the value filesystem.name" in install(*second)
+    assert "with the value storageClasses" in install("second", "name=second", "filesystem.enabled=false")
+    assert install(*second, "filesystem.name=other") == ""
+    assert names(kubernetes, "storageclasses") == {
+        "curve-block", "curve-block-xfs", "curve-fs", "fast", "fast-xfs", "fast-fs",
+    }  # fmt: skip
+
+
+def test_an_upgrade_leaves_a_class_with_xfs_that_somebody_has_made(
+    kubernetes: ControlPlane, install: Callable[..., str], tmp_path: Path
+) -> None:
+    assert install("first", "xfsClass.enabled=false") == ""
+    own = tmp_path / "class.yaml"
+    own.write_text(
+        "{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: curve-block-xfs}, provisioner: a.b/c}"
+    )
+    kubernetes.kubectl("create", f"--filename={own}")
+    assert install("first", "xfsClass.enabled=true") == ""
+    assert "curve-block-xfs" not in names(kubernetes, "storageclasses")
+    kubernetes.kubectl("delete", f"--filename={own}")
+    for _ in range(2):
+        assert install("first", "xfsClass.enabled=true") == ""
+        assert "curve-block-xfs" in names(kubernetes, "storageclasses")
+
+
+def test_what_cannot_change_is_refused_before_anything_has(
+    kubernetes: ControlPlane, install: Callable[..., str]
+) -> None:
+    assert install("first") == install("first", "filesystem.storageClass.mountOptions={noexec}") == ""
+    for more in ((), ("filesystem.storageClass.enabled=false",)):
+        assert "filesystem.name cannot change from shared" in install("first", "filesystem.name=renamed", *more)
+    refusal = install("first", "filesystem.storageClass.reclaimPolicy=Retain")
+    assert "reclaimPolicy of the StorageClass curve-fs cannot change" in refusal
+    assert names(kubernetes, "curvefilesystems") == {"shared"}
+    kubernetes.kubectl("delete", "curvefilesystem/shared", "storageclass/curve-fs")
+    assert install("first", "filesystem.name=renamed") == ""
+
+
+def test_a_file_system_stays_on_the_claim_that_it_was_made_on(
+    kubernetes: ControlPlane, install: Callable[..., str]
+) -> None:
+    """The chart once gave it the first of its classes."""
+    first = ("first", "storageClasses[0].name=fast")
+    assert install(*first, "filesystem.spec.objectServer.storageClassName=fast") == install(*first) == ""
+    query = "--output=jsonpath={.spec.objectServer.storageClassName}"
+    assert kubernetes.kubectl("get", "curvefilesystem/shared", query).stdout == "fast"
+
+
+def test_a_rollback_to_the_release_before_is_refused_once_the_level_has_risen(
+    kubernetes: ControlPlane, install: Callable[..., str], tmp_path: Path
+) -> None:
+    def helm(*arguments: object) -> subprocess.CompletedProcess[str]:
+        command = [program("helm"), f"--kubeconfig={kubernetes.kubeconfig}", *map(str, arguments)]
+        return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+
+    definition = yaml.safe_load(crd.render(kinds.ALL[0]))
+    definition["metadata"]["labels"] = {"app.kubernetes.io/managed-by": "Helm"}
+    definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"] = {
+        "type": "object",
+        "properties": {"spec": {"type": "object", "properties": {"image": {"type": "string"}}}},
+    }
+
+    def rise_to(level: int) -> None:
+        """Until the API server goes by it: it refuses the older definition, or takes it."""
+        patch = json.dumps({"status": {"featureLevel": level}})
+        kubernetes.kubectl("patch", "curvecluster/curve", "--subresource=status", "--type=merge", f"--patch={patch}")
+        trial = ("apply", "--server-side", "--force-conflicts", "--dry-run=server", "-f", "-")
+        deadline, text = time.monotonic() + 60, json.dumps(definition)
+        while ("no way back" in (said := kubernetes.kubectl(*trial, text=text).stderr)) != (level > 1):
+            if time.monotonic() >= deadline:
+                raise WaitTimeout(said)
+            time.sleep(0.2)
+
+    older = shutil.copytree(CHART, tmp_path / "older")
+    (older / "Chart.yaml").write_text("{apiVersion: v2, name: curve-cluster, version: 0.1.0}")
+    assert install("first", "filesystem.enabled=false", chart=older) == ""
+    assert install("first", "filesystem.enabled=true") == ""
+    rendered = helm("template", CHART.with_name("curve-operator"), "--show-only=templates/protection.yaml").stdout
+    policy = [each for each in yaml.safe_load_all(rendered) if "way-back" in each["metadata"]["name"]]
+    kubernetes.make(*policy)
+    try:
+        rise_to(2)
+        assert "no way back" in helm("rollback", "first", 1).stderr
+        assert names(kubernetes, "curvefilesystems") == {"shared"}
+        assert install("first", "filesystem.enabled=true") == ""
+        rise_to(1)
+        assert helm("rollback", "first", 1).returncode == 0 and not names(kubernetes, "curvefilesystems")
+    finally:
+        kubernetes.kubectl("delete", "-f", "-", text=yaml.safe_dump_all(policy))

@@ -1,0 +1,42 @@
+"""Two releases of the chart curve-csi on a real API server never share a directory on the nodes."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.control_plane import ControlPlane, program
+
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.turns(3, "charts/curve-csi")]
+CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-csi"
+
+
+def test_a_release_keeps_its_directory_and_no_other_gets_it(kubernetes: ControlPlane) -> None:
+    helm = [program("helm"), f"--kubeconfig={kubernetes.kubeconfig}"]
+
+    def install(namespace: str, *settings: str) -> str:
+        """Returns the error, or an empty string."""
+        command = [*helm, "upgrade", "--install", "curve-csi", CHART, "-n", namespace, "--create-namespace"]
+        command += [f"--set={each}" for each in (f"driverName=block.{namespace}.example", *settings)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+        return done.stderr if done.returncode else ""
+
+    def directory(namespace: str) -> str:
+        path = '--output=jsonpath={.spec.template.spec.volumes[?(@.name=="data")].hostPath.path}'
+        return kubernetes.kubectl("get", "daemonset", "curve-volumehost", f"--namespace={namespace}", path).stdout
+
+    try:
+        assert install("driver-a", "dataDir=/srv/curve") == ""
+        assert "is used by the release of curve-csi in the namespace driver-a" in install(
+            "driver-b", "dataDir=/srv//curve"
+        )
+        assert install("driver-b") == ""
+        assert directory("driver-b") == "/var/lib/curve-block.driver-b.example"
+        assert install("driver-a") == ""
+        assert directory("driver-a") == "/srv/curve"
+    finally:
+        for namespace in ("driver-a", "driver-b"):
+            command = [*helm, "uninstall", "--ignore-not-found", "curve-csi", "-n", namespace]
+            subprocess.run(command, check=True, capture_output=True)

@@ -1,0 +1,205 @@
+"""The life of etcd's members on a real control plane: real etcd with the operator's flags and certificates, and a real
+MDS that must follow them without a restart."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aetcd import rpc
+
+from curve_operator import names
+from curve_operator.clients import etcd
+from curve_operator.components.base import names_of
+from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.controllers.cluster.secrets import parse_authority
+from curve_operator.etcd import next_change
+from curve_operator.kube.client import Kube, connect
+from curve_operator.kube.secrets import data
+from curve_operator.model.settings import Settings
+from curve_operator.pki import authority as tls
+from curve_storage.config import EtcdConfig, TlsFiles
+from curve_storage.coordination.etcd import EtcdClient
+from curve_storage.errors import Unavailable
+from tests.support.control_plane import ControlPlane
+from tests.support.fake_kubelet import RunningPods
+from tests.support.waiting import WaitTimeout
+
+GUARDED = ("operator/curve_operator/etcd", "operator/curve_operator/components/etcd.py")
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.turns(3, *GUARDED)]
+NAMESPACE, NODES = "members", ["e0", "e1", "e2"]
+
+
+class Site:
+    def __init__(self, kube: Kube, pods: RunningPods) -> None:
+        self.kube, self.pods = kube, pods
+        self.operator = Reconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
+        self.status: Any = {}
+
+    async def edit(self, **spec: Any) -> None:
+        await self.kube.patch(names.API, names.CURVEFS_KIND, "demo", NAMESPACE, {"spec": spec})
+
+    async def node(self, name: str, *, ready: bool) -> None:
+        status = {"status": {"conditions": [{"type": "Ready", "status": str(ready)}]}}
+        await self.kube.patch("v1", "Node", name, "", status, subresource="status")
+
+    def members(self) -> dict[str, str]:
+        return {each["name"]: each["node"] for each in self.status["etcdMembers"]}
+
+    async def until(self, done: Callable[[], Any], between: Callable[[], Awaitable[Any]] | None = None) -> None:
+        try:
+            async with asyncio.timeout(120):
+                while True:
+                    await self.pods.sync()
+                    await self.operator.round(NAMESPACE, "demo")
+                    self.status = (await self.kube.get(names.API, names.CURVEFS_KIND, "demo", NAMESPACE) or {})[
+                        "status"
+                    ]
+                    if done():
+                        return
+                    if between:
+                        await between()
+                    await asyncio.sleep(0.5)
+        except TimeoutError:
+            shown = {key: self.status[key] for key in ("message", "reasons", "waitingFor", "etcdMembers")}
+            raise WaitTimeout(f"it stays so: {json.dumps(shown, indent=1)}") from None
+
+    async def whole(self, count: int, without: str = "") -> None:
+        def done() -> bool:
+            counted, members = self.status["daemons"]["etcd"], self.members()
+            return counted["ready"] == counted["desired"] == len(members) == count and without not in members
+
+        await self.until(lambda: done() and self.status["health"] == "Healthy")
+
+    async def client(self, role: str) -> EtcdClient:
+        """With the certificate of a role; it trusts etcd in any case."""
+        folder = self.pods.folder / f"as-{role}"
+        folder.mkdir(exist_ok=True)
+        secrets = {each["metadata"]["name"]: each for each in await self.kube.list("v1", "Secret", NAMESPACE)}
+        held = secrets.get(f"demo-{role}-tls")
+        pair = tls.KeyPair(data(held, "tls.crt"), data(held, "tls.key"))
+        if not pair.key:  # this cluster has no such daemon, and nodes keep their keys
+            authority = parse_authority(secrets["demo-ca"])
+            assert authority is not None
+            pair = tls.issue(authority, f"demo-{role}", names_of([]), datetime.now(UTC))
+        (folder / "ca.crt").write_bytes(data(secrets["demo-etcd-tls"], "ca.crt"))
+        (folder / "tls.crt").write_bytes(pair.cert)
+        (folder / "tls.key").write_bytes(pair.key)
+        files = TlsFiles(ca=folder / "ca.crt", cert=folder / "tls.crt", key=folder / "tls.key")
+        deadline = 20 if role == names.ETCD_CLIENT else 1
+        return EtcdClient(EtcdConfig(endpoints=self.status["endpoints"]["etcd"], tls=files), deadline=deadline)
+
+    async def read(self, role: str = names.ETCD_CLIENT) -> bytes | None:
+        client = await self.client(role)
+        try:
+            found = await client.get(b"witness")
+            return found.value if found else None
+        finally:
+            await client.close()
+
+
+@pytest.fixture
+async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    spec = {
+        "nodes": NODES,
+        "etcd": {"count": 1, "replaceAfter": 10, "config": {"heartbeat-interval": "100", "election-timeout": "1000"}},
+        "mds": {"count": 1},
+        "metaserver": {"nodes": ["e1"], "pool": {"replicas": 1, "copysets": 1}, "config": {"reserve": "0"}},
+    }
+    kubernetes.make(
+        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}},
+        *({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}} for name in NODES),
+        {
+            "apiVersion": names.API,
+            "kind": names.CURVEFS_KIND,
+            "metadata": {"name": "demo", "namespace": NAMESPACE},
+            "spec": spec,
+        },
+    )
+    monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
+    async with connect() as kube:
+        pods = RunningPods(kube, NAMESPACE, tmp_path)
+        members: dict[str, str] = {}  # in place of the cluster's DNS
+
+        def host(self: Settings, member: str) -> str:
+            members[pods.address(f"{member}-0")] = member
+            return pods.address(f"{member}-0")
+
+        monkeypatch.setattr(Settings, "etcd_host", host)
+        monkeypatch.setattr(etcd, "member_at", members.__getitem__)
+        monkeypatch.setattr(Settings, "mds_host", lambda self, index: pods.address(f"demo-mds-{index}"))
+        made = Site(kube, pods)
+        try:
+            for name in NODES:
+                await kube.patch("v1", "Node", name, "", {"spec": {"taints": None}})
+                await made.node(name, ready=True)
+            yield made
+        finally:
+            pods.close()
+            await made.operator.close()
+            kubernetes.kubectl("delete", "node", *NODES)
+            kubernetes.kubectl("delete", "statefulsets", "--all", "-n", NAMESPACE)
+
+
+async def test_members_come_and_go_and_the_metadata_stay(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    await site.whole(1)
+    client = await site.client(names.ETCD_CLIENT)
+    await client.put(b"witness", b"kept")
+    await client.close()
+    log = site.pods.folder / "demo-etcd-a-0.log"
+    for role in ("client", "admin", "chunkserver", "metaserver", "mds"):
+        before = log.read_text().count("signed by unknown authority")
+        with pytest.raises(Unavailable):
+            await site.read(role)
+        assert log.read_text().count("signed by unknown authority") > before, role
+
+    for count in (3, 5, 3):
+        await site.edit(etcd={"count": count})
+        await site.whole(count)
+        assert set(site.members().values()) == set(NODES)
+
+    site.pods.empty("demo-etcd-a")  # the only one that the MDS was started with
+    await site.edit(etcd={"replaceAfter": 3600})
+    await site.whole(3, without="demo-etcd-a")
+
+    await site.edit(etcd={"replaceAfter": 10})
+    (lost,) = (name for name, node in site.members().items() if node == "e2")
+    site.pods.dead.add(lost)
+    await site.node("e2", ready=False)
+    await site.until(lambda: f"{lost} is replaced at" in site.status["message"])
+    assert site.status["health"] == "Degraded"
+    await site.whole(3, without=lost)
+    assert "e2" not in site.members().values() and await site.read() == b"kept"
+    for name in ("demo-mds", *site.members()):
+        found = await site.kube.get("apps/v1", "StatefulSet", name, NAMESPACE)
+        assert found and found["metadata"]["generation"] == 1, f"{name} was restarted"
+
+    monkeypatch.setattr(next_change, "WASTE", 1 << 20)
+    monkeypatch.setattr(next_change, "DEFRAGMENT_PAUSE", timedelta(0))
+    client = await site.client(names.ETCD_CLIENT)
+    for size in (*[1 << 20] * 6, 1):
+        revision = await client.put(b"ballast", bytes(size))
+    databases = [site.pods.folder / f"{name}-0-data/member/member/snap/db" for name in site.members()]
+    await site.until(lambda: all(each.stat().st_size > 6 << 20 for each in databases))
+    await client.call(lambda stubs: stubs.kv.Compact, rpc.CompactionRequest(revision=revision, physical=True))
+    # Each member compacts in its own time, and counts the pages of its last batch as free only after a later write.
+    await site.until(
+        lambda: all(each.stat().st_size < 2 << 20 for each in databases), between=lambda: client.put(b"ballast", b"")
+    )
+    await client.close()
+
+    old = set(site.members())
+    site.pods.dead.update(sorted(old)[:2])
+    await site.until(lambda: names.ANNOTATION_ETCD_ANEW in str(site.status["reasons"]))
+    word = re.findall(rf"{names.ANNOTATION_ETCD_ANEW}=(\w+)", str(site.status["reasons"]))[0]
+    confirmed = {"metadata": {"annotations": {names.ANNOTATION_ETCD_ANEW: word}}}
+    await site.kube.patch(names.API, names.CURVEFS_KIND, "demo", NAMESPACE, confirmed)
+    await site.until(lambda: site.status["daemons"]["etcd"]["ready"] == 3 and not old & set(site.members()))
+    assert await site.read() is None
+    assert old <= {each["name"] for each in site.status["etcdFormerMembers"] if each["state"] == "Kept"}

@@ -1,0 +1,448 @@
+"""File systems from resource to end on a real control plane, with real daemons that read what the operator wrote."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import subprocess
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from curve_operator.clients.mds import MdsConnection
+from curve_operator.components import replica_server
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.controllers.cluster.secrets import parse_authority
+from curve_operator.controllers.filesystem.observe import connect as connect_cluster
+from curve_operator.controllers.filesystem.reconcile import FilesystemReconciler
+from curve_operator.kube.client import Kube, connect
+from curve_operator.model.daemon_config import merge
+from curve_operator.model.settings import Settings
+from curve_operator.pki import authority as tls
+from curve_operator.planning import scale_in
+from curve_storage.client import node_certificate
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import PermissionDenied, Unavailable
+from curve_storage.fs.admin import lifecycle, quotas
+from curve_storage.fs.client.meta.access_grant import FileGrant
+from curve_storage.fs.mount.mount import Mount
+from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.proto import mds_pb2
+from curve_storage.units import GiB
+from tests.support.cluster_edits import FILESYSTEM_EDITS
+from tests.support.control_plane import ControlPlane, program
+from tests.support.etcd_cluster import EtcdCluster
+from tests.support.fake_kubelet import RunningPods
+from tests.support.ports import free_ports
+from tests.support.waiting import WaitTimeout
+
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
+FILESYSTEM, CURVEFS = names.FILESYSTEM_KIND, names.CURVEFS_KIND
+ON_CLAIM = {"clusterName": "files", "objectServer": {"storageClassName": "curve-block"}}
+
+
+class Site:
+    """A namespace with the cluster `files`; rounds are asked for by the test."""
+
+    def __init__(self, kube: Kube, namespace: str, pods: RunningPods, kind: str) -> None:
+        self.kube, self.namespace, self.pods, self.kind = kube, namespace, pods, kind
+        self._clusters = Reconciler(kube, "curve:test", "test", lambda: True, kind=kind)
+        self._filesystems = FilesystemReconciler(kube, "curve:test", "test", lambda: True)
+        self._mds = MdsConnection()
+
+    async def close(self) -> None:
+        self.pods.close()
+        for each in (self._clusters, self._filesystems, self._mds):
+            await each.close()
+
+    async def apply(self, kind: str, name: str, api: str = names.API, **fields: Any) -> None:
+        metadata = {"name": name, "namespace": self.namespace}
+        await self.kube.apply({"apiVersion": api, "kind": kind, "metadata": metadata, **fields}, "test")
+
+    async def delete(self, kind: str, name: str) -> None:
+        await self.kube.delete(names.API, kind, name, self.namespace)
+
+    async def until(self, kind: str, name: str, done: Callable[[Any], Any]) -> Any:
+        """Rounds until it is so of the resource's status, which is None when the resource is gone."""
+        status = None
+        try:
+            async with asyncio.timeout(180):
+                while True:
+                    await self.pods.sync()
+                    await self._clusters.round(self.namespace, "files")
+                    for item in await self.kube.list_known(FILESYSTEM, self.namespace):
+                        await self._filesystems.round(self.namespace, item["metadata"]["name"])
+                    found = await self.kube.get(names.API, kind, name, self.namespace)
+                    status = found and found["status"]
+                    if done(status):
+                        return status
+                    await asyncio.sleep(0.3)
+        except TimeoutError:
+            raise WaitTimeout(f"{kind} {name} stays so: {json.dumps(status, indent=1)}") from None
+
+    async def cluster(self) -> Cluster:
+        found = await self.kube.get(names.API, self.kind, "files", self.namespace)
+        assert found is not None
+        return await connect_cluster(self.kube, self._mds, interpret(found, default_image=""))
+
+    async def mount_as_node(self, administrator: Cluster, name: str, mount: pb.Mount) -> None:
+        """With a node's certificate, which MDS and object server take; it stays mounted."""
+        authority = parse_authority(await self.kube.get("v1", "Secret", "files-ca", self.namespace) or {})
+        assert authority is not None and administrator.config.tls is not None
+        pair, folder = tls.issue(authority, "node", [f"curve:node:{mount.node}"], datetime.now(UTC)), self.pods.folder
+        node_certificate.store(folder / "node", pair.cert, pair.key)
+        own = node_certificate.in_place_of(administrator.config.tls, folder / "node")
+        node = Cluster(administrator.config.model_copy(update={"tls": own}))
+        with pytest.raises(PermissionDenied, match="not published"):
+            await Mount.open(node, name, mount, 1, again=False)
+        await administrator.mds.filesystems.Publish(pb.PublishRequest(name=name, add=[mount.node]))
+        await (await Mount.open(node, name, mount, 1, again=False)).close()
+        await node.close()
+
+    async def grow(self) -> None:
+        """The store of `shared`, whose claim is bound as by a driver."""
+        claim = ("v1", "PersistentVolumeClaim", "curve-objects-shared", self.namespace)
+        await self.kube.patch(*claim, {"status": {"phase": "Bound"}}, subresource="status")
+        larger = {"spec": {"objectServer": {"size": "20Gi"}}}
+        await self.kube.patch(names.API, FILESYSTEM, "shared", self.namespace, larger)
+        status = await self.until(FILESYSTEM, "shared", lambda status: status["observedGeneration"] == 2)
+        found = await self.kube.get(*claim)
+        assert found and found["spec"]["resources"]["requests"]["storage"] == "20Gi", status["message"]
+
+    async def left(self, api: str, kind: str) -> list[str]:
+        found = await self.kube.list(api, kind, self.namespace, f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}")
+        return [item["metadata"]["name"] for item in found if not item["metadata"].get("deletionTimestamp")]
+
+
+@pytest.fixture
+async def site(
+    kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> AsyncIterator[Site]:
+    """Without volumes, unless the test gives `spec.storage` as its parameter."""
+    storage = {"storage": request.param} if hasattr(request, "param") else {}
+    namespace = f"site-{names.short_hash(str(tmp_path))}"
+    kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
+    block = {"metadata": {"name": "curve-block"}, "provisioner": "block.csi.curve.io", "allowVolumeExpansion": True}
+    kubernetes.make({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", **block})
+    monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
+    (tmp_path / "etcd").mkdir()
+    with EtcdCluster(tmp_path / "etcd") as etcd:
+        async with connect() as kube:
+            pods = RunningPods(kube, namespace, tmp_path)
+            # in place of the cluster's DNS; gRPC has a resolver of its own
+            resolve, suffix = socket.getaddrinfo, f".{namespace}.svc"
+
+            def resolved(host: Any, *more: Any, **named: Any) -> Any:
+                service = isinstance(host, str) and host.endswith(suffix)
+                return resolve(pods.behind(host.removesuffix(suffix)) if service else host, *more, **named)
+
+            monkeypatch.setattr(socket, "getaddrinfo", resolved)
+            monkeypatch.setattr(Settings, "mds_host", lambda self, index: pods.address(f"files-mds-{index}"))
+            made = Site(kube, namespace, pods, names.KIND if storage else CURVEFS)
+            try:
+                spec = {"nodes": ["n0"], "etcd": {"endpoints": list(etcd.endpoints)}, "mds": {"count": 1}}
+                metaserver = {"pool": {"copysets": 1}, "config": {"reserve": "0"}}
+                await made.apply(made.kind, "files", spec={**spec, **storage, "metaserver": metaserver})
+                yield made
+            finally:
+                await made.close()
+
+
+def condition(status: Any, name: str) -> dict[str, str]:
+    return next((item for item in status["conditions"] if item["type"] == name), {})
+
+
+def ready(status: Any) -> bool:
+    return bool(status["phase"] == "Ready")
+
+
+def gone(status: Any) -> bool:
+    return status is None
+
+
+@pytest.mark.turns(3)
+async def test_a_node_taken_out_is_drained_and_released(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scale_in, "GRACE", timedelta(0))
+
+    async def nodes(*wanted: str) -> None:
+        spec = {"nodes": wanted, "metaserver": {"pool": {"replicas": 1, "copysets": 2}}}
+        await site.kube.patch(names.API, CURVEFS, "files", site.namespace, {"spec": spec})
+
+    await nodes("n0", "n1")
+    status = await site.until(CURVEFS, "files", lambda status: status["health"] == "Healthy")
+    stays, goes = status["metaservers"]
+    mds = (await site.cluster()).mds
+
+    async def listed() -> Any:
+        found = await mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest())
+        return next(item for item in found.chunkservers if item.id == goes["id"])
+
+    async def moving(enabled: bool) -> None:
+        await mds.schedule.SetScheduler(mds_pb2.SetSchedulerRequest(name="copyset", enabled=enabled))
+
+    await moving(False)
+    await nodes("n0")
+    await site.until(CURVEFS, "files", lambda status: "is drained" in status["metaservers"][1]["message"])
+    assert ((await listed()).admin, (await listed()).copysets) == (mds_pb2.ADMIN_STATE_PENDING, 1)
+    await nodes("n0", "n1")
+    await site.until(CURVEFS, "files", lambda status: not condition(status, "MetaserversRemoved"))
+    assert (await listed()).admin == mds_pb2.ADMIN_STATE_READWRITE
+
+    await moving(True)
+    await nodes("n0")
+    await site.until(CURVEFS, "files", lambda status: len(status["metaservers"]) == 1 and status["health"] == "Healthy")
+    assert (await listed()).admin == mds_pb2.ADMIN_STATE_RETIRED
+    left = [*await site.left("apps/v1", "StatefulSet"), *await site.left("v1", "ConfigMap")]
+    assert left.count(stays["name"]) == 2 and goes["name"] not in left
+
+
+DISKS = [{"path": f"/d{number}", "size": "128Mi"} for number in range(3)]
+
+
+@pytest.mark.turns(
+    3, "operator/curve_operator/planning/zone_spread.py", "operator/curve_operator/planning/metaserver_placement.py"
+)
+@pytest.mark.parametrize(
+    "site",
+    [
+        {
+            "directories": DISKS[:1],
+            "nodes": ["n0"],
+            "selectedNodes": [{"node": "n0", "directories": DISKS}],
+            "pool": {"copysets": 3},
+        }
+    ],
+    indirect=True,
+    ids=["three-directories"],
+)
+async def test_one_node_grows_to_three(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replica_server, "CATCH_UP", timedelta(seconds=2))
+    await site.apply(FILESYSTEM, "shared", spec=ON_CLAIM)
+    await site.until(FILESYSTEM, "shared", ready)
+    await site.until(site.kind, "files", lambda status: status["health"] == "Healthy")
+    await quotas.create(await site.cluster(), "shared", "before", most_bytes=GiB)
+    before = await lifecycle.usage(await site.cluster(), "shared")
+    await site.kube.patch(
+        names.API, site.kind, "files", site.namespace, {"spec": {"storage": {"nodes": ["n0", "n1", "n2"]}}}
+    )
+    status = await site.until(site.kind, "files", lambda status: condition(status, "Spread")["status"] == "True")
+    assert [item["node"] for item in status["metaservers"]] == ["n0", "n1", "n2"]
+    nodes = {item["id"]: item["node"] for item in (*status["disks"], *status["metaservers"])}
+    cluster = await site.cluster()
+    found = await cluster.mds.topology.ListCopysets(mds_pb2.ListCopysetsRequest())
+    assert [sorted(nodes[peer.chunkserver_id] for peer in each.members) for each in found.copysets] == [
+        ["n0", "n1", "n2"]
+    ] * 4
+    assert before.files and await lifecycle.usage(cluster, "shared") == before
+
+
+@pytest.mark.turns(3, "operator/curve_operator/controllers/filesystem")
+async def test_every_edit_of_a_file_system_that_is_accepted_ends_ready(site: Site, kubernetes: ControlPlane) -> None:
+    """All at once, and back. Those of `s3`: `test_credentials_of_s3…`."""
+    kubernetes.make(
+        {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "high"}, "value": 1}
+    )
+    edited: dict[str, Any] = {}
+    for before, after, refused in FILESYSTEM_EDITS.values():
+        if not refused and not before:
+            edited = merge(edited, after)
+    for generation, spec in enumerate(({}, edited, {}), 1):
+        await site.apply(FILESYSTEM, "shared", spec=merge(ON_CLAIM, spec))
+        status = await site.until(FILESYSTEM, "shared", partial(_has_ended, generation))
+        assert condition(status, "Reconciled")["status"] == "True", status
+        usage = await lifecycle.usage(await site.cluster(), "shared")
+        assert bool(usage.most_bytes) == bool(spec)
+        claim = ("v1", "PersistentVolumeClaim", "curve-objects-shared", site.namespace)
+        await site.kube.patch(*claim, {"status": {"phase": "Bound"}}, subresource="status")
+
+
+def _has_ended(generation: int, status: Any) -> bool:
+    return bool(
+        status["observedGeneration"] == generation
+        and ready(status)
+        and condition(status, "Progressing").get("status") != "True"
+    )
+
+
+async def test_a_file_system_on_a_claim_from_nothing_to_nothing(site: Site) -> None:
+    await site.apply(FILESYSTEM, "shared", spec={**ON_CLAIM, "quota": {"size": "2Gi"}})
+    await site.apply(FILESYSTEM, "empty", spec=ON_CLAIM)
+    status = await site.until(CURVEFS, "files", lambda status: status["health"] == "Healthy")
+    assert status["ready"] == "4/4" and condition(status, "Ready")["status"] == "True"
+    assert sorted(item["zone"] for item in status["metaservers"]) == ["zone1", "zone2", "zone3"]
+    await site.until(FILESYSTEM, "empty", ready)
+    await site.until(FILESYSTEM, "shared", lambda status: ready(status) and not status["inUse"])
+    cluster = await site.cluster()
+    await site.until(FILESYSTEM, "shared", ready)
+    assert (await lifecycle.usage(cluster, "shared")).most_bytes == 2 * GiB
+    assert list((site.pods.folder / "curve-objects-shared").rglob("filesystem")), "its mark is not on the claim"
+
+    await site.grow()
+
+    await quotas.create(cluster, "shared", "claim", most_bytes=GiB)
+    await site.mount_as_node(cluster, "shared", pb.Mount(id=7, node="n1", path="/mnt"))
+    await lifecycle.create(cluster, "dedicated", store=f"curve://shared-objects.{site.namespace}.svc:6900", options={})
+    await site.delete(FILESYSTEM, "shared")
+    status = await site.until(FILESYSTEM, "shared", lambda status: condition(status, "DeletionBlocked"))
+    said = condition(status, "DeletionBlocked")["message"]
+    assert "mounted at n1:/mnt" in said and "holds 1 files" in said and "in its store: dedicated" in said, said
+    assert condition(status, "Ready")["status"] == "True"
+    await site.delete(CURVEFS, "files")
+    status = await site.until(CURVEFS, "files", lambda status: condition(status, "DeletionBlocked"))
+    assert "file system shared is in use" in status["message"] and status["filesystemsInUse"] == 2
+    assert await site.left("v1", "PersistentVolumeClaim") == ["curve-objects-empty", "curve-objects-shared"]
+
+    confirmed = {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "shared"}}}
+    await site.kube.patch(names.API, FILESYSTEM, "shared", site.namespace, confirmed)
+    await site.until(CURVEFS, "files", gone)
+    assert await site.kube.list_known(FILESYSTEM, site.namespace) == []
+    for api, kind in (
+        ("v1", "PersistentVolumeClaim"),
+        ("v1", "Service"),
+        ("v1", "ConfigMap"),
+        ("apps/v1", "StatefulSet"),
+    ):
+        assert await site.left(api, kind) == []
+
+
+@pytest.mark.turns(3, "operator/curve_operator/controllers/filesystem")
+@pytest.mark.parametrize(
+    "site",
+    [{"directories": [{"path": "/d", "size": "512Mi"}], "nodes": ["n0"], "pool": {"replicas": 1, "copysets": 1}}],
+    indirect=True,
+    ids=["one-directory"],
+)
+async def test_a_file_system_on_a_volume_from_nothing_to_nothing(site: Site) -> None:
+    reference = mds_pb2.VolumeRef(path="/object-stores/shared")
+
+    async def sized(size: str) -> None:
+        await site.apply(FILESYSTEM, "shared", spec={"clusterName": "files", "objectServer": {"size": size}})
+
+    roomy = {"spec": {"mds": {"config": {"over_provisioning": "20"}}}}
+    await site.kube.patch(names.API, site.kind, "files", site.namespace, roomy)
+    await sized("500Mi")
+    status = await site.until(FILESYSTEM, "shared", lambda status: ready(status) and not status["notes"])
+    assert await site.left("v1", "PersistentVolumeClaim") == []
+    cluster = await site.cluster()
+    volumes = cluster.mds.namespace
+
+    # as a restore leaves one that it has found, and its adoption
+    labels = {"object-store": "", "filesystem-id": ""}
+    await volumes.UpdateVolume(mds_pb2.UpdateVolumeRequest(volume=reference, labels=labels))
+    await volumes.RenameVolume(mds_pb2.RenameVolumeRequest(volume=reference, target_path="/away"))
+    await site.until(FILESYSTEM, "shared", lambda status: "curve volume rename /away" in status["message"])
+    await sized("2Gi")
+    away = mds_pb2.VolumeRef(path="/away")
+    await volumes.RenameVolume(mds_pb2.RenameVolumeRequest(volume=away, target_path=reference.path))
+    await site.until(FILESYSTEM, "shared", ready)
+    volume = (await volumes.GetVolume(mds_pb2.GetVolumeRequest(volume=reference))).volume
+    assert (volume.id, volume.size, volume.labels["object-store"]) == (status["volumeId"], 2 * GiB, "shared")
+    assert volume.attached_node.startswith("objects@")
+
+    await site.until(site.kind, "files", lambda status: (status["volumes"], status["storeVolumes"]) == (1, 1))
+    await site.delete(site.kind, "files")
+    await site.until(FILESYSTEM, "shared", gone)  # its servers are killed: the volume is still held
+    (recycled,) = (await volumes.ListRecycleBin(mds_pb2.ListRecycleBinRequest())).entries
+    assert recycled.id == volume.id
+    await site.until(site.kind, "files", gone)
+    for api, kind in (("v1", "Service"), ("apps/v1", "Deployment"), ("policy/v1", "PodDisruptionBudget")):
+        assert await site.left(api, kind) == []
+
+
+@pytest.mark.turns(2, "operator/curve_operator/controllers/filesystem")
+async def test_deletions_without_a_record_and_without_metaservers(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    confirmed = {name: {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: name}}} for name in ("lost", "stuck")}
+    for name in confirmed:
+        await site.apply(FILESYSTEM, name, spec=ON_CLAIM)
+    for name in confirmed:
+        await site.until(FILESYSTEM, name, ready)
+    cluster = await site.cluster()
+    await lifecycle.delete(cluster, "lost", leave_objects=True, leave_metadata=True)  # all that an old etcd does
+    await site.kube.patch(names.API, FILESYSTEM, "lost", site.namespace, {"status": None}, subresource="status")
+    await site.delete(FILESYSTEM, "lost")
+    status = await site.until(FILESYSTEM, "lost", lambda status: not status or condition(status, "DeletionBlocked"))
+    assert await site.left("v1", "PersistentVolumeClaim") == ["curve-objects-lost", "curve-objects-stuck"]
+    assert "the MDS has no record" in status["message"]
+    await site.kube.patch(names.API, FILESYSTEM, "lost", site.namespace, confirmed["lost"])
+    await site.until(FILESYSTEM, "lost", gone)
+
+    monkeypatch.setattr(lifecycle, "_PATIENCE", 2.0)
+    paused = {"metadata": {"annotations": {names.ANNOTATION_PAUSE: "true"}}}
+    await site.kube.patch(names.API, CURVEFS, "files", site.namespace, paused)
+    for name in [name for name in await site.left("apps/v1", "StatefulSet") if "-ms-" in name][:2]:
+        await site.kube.delete("apps/v1", "StatefulSet", name, site.namespace)
+    await site.until(FILESYSTEM, "stuck", lambda status: condition(status, "MetadataReady")["status"] == "False")
+    await site.kube.patch(names.API, FILESYSTEM, "stuck", site.namespace, confirmed["stuck"])
+    await site.delete(FILESYSTEM, "stuck")
+    status = await site.until(FILESYSTEM, "stuck", lambda status: condition(status, "Reconciled")["status"] == "False")
+    assert status["message"].endswith("curve fs delete stuck --yes --leave-metadata --leave-objects"), status["message"]
+    await lifecycle.delete(cluster, "stuck", leave_objects=True, leave_metadata=True)
+    await site.until(FILESYSTEM, "stuck", gone)
+    assert await site.left("v1", "PersistentVolumeClaim") == []
+
+
+@contextmanager
+def s3_server(folder: Path, port: int, secret: str) -> Iterator[None]:
+    command = [program("versitygw"), "--port", f"127.0.0.1:{port}", "--quiet", "--access", "me", "--secret", secret]
+    with subprocess.Popen([*command, "posix", folder], stdout=subprocess.DEVNULL) as server:
+        try:
+            yield
+        finally:
+            server.kill()
+
+
+@pytest.mark.turns(2, "operator/curve_operator/controllers/filesystem")
+async def test_credentials_of_s3_come_from_a_secret_and_follow_it(site: Site, tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    bucket = tmp_path / "s3" / "bucket"
+    bucket.mkdir(parents=True)
+
+    async def keys(secret: str) -> None:
+        await site.apply(
+            "Secret", "keys", "v1", stringData={"AWS_ACCESS_KEY_ID": "me", "AWS_SECRET_ACCESS_KEY": secret}
+        )
+
+    def says(words: str) -> Callable[[Any], bool]:
+        return lambda status: words in status["message"]
+
+    s3 = {"bucket": "bucket", "endpoint": f"http://127.0.0.1:{port}", "secretRef": {"name": "keys"}}
+    await site.apply(FILESYSTEM, "far", spec={"clusterName": "files", "s3": s3})
+    with s3_server(bucket.parent, port, "first-secret"):
+        await site.until(FILESYSTEM, "far", says(f"Secret {site.namespace}/keys: it does not exist"))
+        await keys("wrong-secret")
+        status = await site.until(FILESYSTEM, "far", says("Check endpoint, bucket and credentials"))
+        assert "wrong-secret" not in json.dumps(status)
+        await keys("first-secret")
+        await site.until(FILESYSTEM, "far", ready)
+        cluster = await site.cluster()
+        request = pb.NameRequest(name="far")
+        access = await cluster.mds.filesystems.Administer(request)
+        await lifecycle.create(cluster, "dedicated", store="s3://bucket", options=access.store_options)
+        grant = FileGrant(access, lambda: cluster.mds.filesystems.Administer(request))
+        opened = grant.store(cluster)  # as a mount has it
+        await opened.put("object", b"data")
+        await keys("wrong-secret")
+        await site.until(FILESYSTEM, "far", says("change the store of file system"))
+        await lifecycle.check(cluster, "far")  # those that work are kept
+    with s3_server(bucket.parent, port, "second-secret"):
+        await site.until(FILESYSTEM, "far", lambda status: status["phase"] == "Unavailable")
+        await keys("second-secret")
+        await site.until(FILESYSTEM, "far", ready)
+        await lifecycle.check(cluster, "dedicated")
+        with pytest.raises(Unavailable):
+            await opened.get("object", 0, 4)
+        await grant.renew_or_reopen(0)
+        assert await opened.get("object", 0, 4) == b"data"
+        await lifecycle.delete(cluster, "dedicated")
+        await site.delete(FILESYSTEM, "far")
+        await site.until(FILESYSTEM, "far", gone)
+    assert not [path for path in bucket.rglob("*") if path.is_file()]
+    assert await site.left("v1", "PersistentVolumeClaim") == []

@@ -1,0 +1,261 @@
+"""Releases of the charts on a real API server that limits priority classes as GKE does: what operators, pods and people
+may do there, and what they may not."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from curve_operator import names
+from tests.support import chart_values
+from tests.support.chart_objects import CHARTS, rendered
+from tests.support.cluster_edits import BASE
+from tests.support.control_plane import ControlPlane, program
+from tests.support.operator_pods import pod_of, role_of, workloads
+from tests.support.waiting import WaitTimeout
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.timeout(600),
+    pytest.mark.turns(
+        3, "charts", "operator/curve_operator/runtime/ownership.py", "operator/curve_operator/runtime/namespaces.py"
+    ),
+]
+CRITICAL = {
+    "scopeName": "PriorityClass",
+    "operator": "In",
+    "values": ["system-cluster-critical", "system-node-critical"],
+}
+LIMITED = {
+    "apiVersion": "apiserver.config.k8s.io/v1",
+    "kind": "ResourceQuotaConfiguration",
+    "limitedResources": [{"resource": "pods", "matchScopes": [CRITICAL]}],
+}
+
+
+@pytest.fixture(scope="module")
+def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    """One of its own, with a release of the operator in namespace `first`, as the chart is by default."""
+    folder = tmp_path_factory.mktemp("limited-plane")
+    plugins = [{"name": "ResourceQuota", "configuration": LIMITED}]
+    admission = {"apiVersion": LIMITED["apiVersion"], "kind": "AdmissionConfiguration", "plugins": plugins}
+    (folder / "admission.json").write_text(json.dumps(admission))
+    with ControlPlane(folder, flags=[f"--admission-control-config-file={folder}/admission.json"]) as plane:
+        plane.make(*map(namespace, ("first", "second", "team", "unserved")))
+        plane.make(*({"apiVersion": "v1", "kind": "Node", "metadata": {"name": f"n{index}"}} for index in range(3)))
+        assert release(plane, "first") == ""
+        assert plane.kubectl("wait", "--for=condition=Established", "crd", "--all").returncode == 0
+        yield plane
+
+
+def namespace(name: str, **labels: str) -> dict[str, Any]:
+    return {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
+
+
+def cluster(place: str, name: str, kind: str = names.KIND, spec: Any = BASE, **metadata: Any) -> dict[str, Any]:
+    metadata = {"name": name, "namespace": place, **metadata}
+    return {"apiVersion": names.API, "kind": kind, "metadata": metadata, "spec": spec}
+
+
+def helm(plane: ControlPlane, *arguments: Any) -> str:
+    """Why it has failed, or nothing."""
+    command = [program("helm"), f"--kubeconfig={plane.kubeconfig}", *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
+    return done.stderr if done.returncode else ""
+
+
+def release(plane: ControlPlane, place: str, *settings: str) -> str:
+    settings = (*settings, f"crds.enabled={str(place == 'first').lower()}")
+    where = ("operator", CHARTS / "curve-operator", f"--namespace={place}")
+    return helm(plane, "upgrade", "--install", *where, "--reset-values", *(f"--set={each}" for each in settings))
+
+
+def run(plane: ControlPlane, *arguments: str, text: str | None = None) -> str:
+    done = plane.kubectl(*arguments, text=text)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def until(what: str, done: Callable[[], Any]) -> None:
+    deadline = time.monotonic() + 120
+    while not done():
+        if time.monotonic() >= deadline:
+            raise WaitTimeout(f"never: {what}")
+        time.sleep(0.5)
+
+
+def test_by_default_the_operator_has_nothing_of_other_namespaces(kubernetes: ControlPlane) -> None:
+    def rights(account: str, place: str) -> set[tuple[str, str]]:
+        review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview"}
+        ask = ("create", "--validate=false", "-f", "-", "-o", "json", f"--as=system:serviceaccount:first:{account}")
+        answer = json.loads(run(kubernetes, *ask, text=json.dumps({**review, "spec": {"namespace": place}})))
+        rules = answer["status"]["resourceRules"]
+        return {(verb, resource) for rule in rules for verb in rule["verbs"] for resource in rule["resources"]}
+
+    beyond = rights("curve-operator", "team") - rights("default", "team")
+    assert beyond == {
+        *((verb, each) for verb in ("get", "list", "watch") for each in ("nodes", "persistentvolumes")),
+        ("get", "csidrivers"),
+        *(("list", each) for each in ("curveclusters", "curvefs")),
+        *((verb, "certificatesigningrequests") for verb in ("get", "watch")),
+        *(("patch", f"certificatesigningrequests/{part}") for part in ("approval", "status")),
+        *((verb, "signers") for verb in ("approve", "sign")),
+    }
+    read = ("get", "secrets", "--as=system:serviceaccount:first:curve-operator", "-n")
+    assert "forbidden" in kubernetes.kubectl(*read, "kube-system").stderr
+    run(kubernetes, *read, "first")
+
+
+def test_a_cluster_that_nobody_serves_says_so_and_is_waited_for(kubernetes: ControlPlane) -> None:
+    install = ("install", "c", CHARTS / "curve-cluster", "--namespace=unserved", "--set=filesystem.enabled=false")
+    assert "InProgress" in helm(kubernetes, *install, "--wait", "--timeout=4s")
+    assert "add it to value watchNamespaces" in run(kubernetes, "get", "curvecluster", "-n", "unserved", "-o", "wide")
+    assert helm(kubernetes, "uninstall", "c", "--namespace=unserved") == ""
+
+
+def test_no_upgrade_leaves_a_cluster_without_its_operator(kubernetes: ControlPlane) -> None:
+    assert release(kubernetes, "second", "currentNamespaceOnly=false") == ""  # as 0.1.0 was
+    kubernetes.make(cluster("team", "older"))
+    refusal = release(kubernetes, "second")
+    assert "look after CurveCluster team/older any more. Add --set 'watchNamespaces={team}'" in refusal
+    assert release(kubernetes, "second", "watchNamespaces={team}") == ""
+    mark = ("annotate", "curvecluster", "older", "-n", "team", "--overwrite")
+    run(kubernetes, *mark, f"{names.ANNOTATION_OPERATOR}=second/curve-operator")
+    assert "team/older" in release(kubernetes, "second")
+    run(kubernetes, *mark, f"{names.ANNOTATION_OPERATOR}=third/curve-operator")
+    assert release(kubernetes, "second") == ""
+
+
+@contextmanager
+def operator(plane: ControlPlane, place: str, folder: Path) -> Iterator[None]:
+    """The program, with the account and the options of its Deployment, and daemons of the image `curve:<place>`."""
+    pod = json.loads(run(plane, "get", "deployment", "curve-operator", "-n", place, "-o", "json"))["spec"]["template"]
+    config = yaml.safe_load(plane.kubeconfig.read_text())
+    config["users"][0]["user"] = {"token": run(plane, "create", "token", "curve-operator", "-n", place).strip()}
+    (folder / place).write_text(json.dumps(config))
+    options = [each.replace("$(POD_NAMESPACE)", place) for each in pod["spec"]["containers"][0]["args"]]
+    command = [sys.executable, "-m", "curve_operator.main", *options, "--http=127.0.0.1:0", f"--image=curve:{place}"]
+    with subprocess.Popen(command, env={**os.environ, "KUBECONFIG": str(folder / place)}) as process:
+        try:
+            yield
+            assert process.poll() is None
+        finally:
+            process.kill()
+
+
+def test_two_operators_do_not_fight(kubernetes: ControlPlane, tmp_path: Path) -> None:
+    """The second has also lost a namespace with its rights there, and a cluster in another one."""
+    kubernetes.make(namespace("gone"))
+    assert release(kubernetes, "first", "watchNamespaces={team}") == ""
+    assert release(kubernetes, "second", "watchNamespaces={team,gone}") == ""
+    run(kubernetes, "delete", "rolebinding", "second-curve-operator", "-n", "gone")
+    marks = {"annotations": {names.ANNOTATION_OPERATOR: "second/curve-operator"}, "finalizers": [names.FINALIZER]}
+    elsewhere = {"storage": {"nodes": ["n0"], "directories": [{"path": "/elsewhere"}]}}
+    kubernetes.make(cluster("team", "wanted"), cluster("unserved", "forgotten", spec=elsewhere, **marks))
+
+    def chunkservers() -> set[str]:
+        """Image and generation. None runs here, so that each takes new settings at once."""
+        query = "jsonpath={range .items[*]}{.spec.template.spec.containers[0].image},{.metadata.generation} {end}"
+        selector = f"{names.LABEL_COMPONENT}=chunkserver"
+        return set(run(kubernetes, "get", "statefulsets", "-n", "team", "-l", selector, "-o", query).split())
+
+    def event(place: str, reason: str) -> str:
+        return run(kubernetes, "get", "events", "-n", place, f"--field-selector=reason={reason}")
+
+    with operator(kubernetes, "first", tmp_path):
+        until("the first has made daemons", chunkservers)
+        with operator(kubernetes, "second", tmp_path):
+            first = {"curve:first,1"}
+            until("the second has looked", lambda: event("team", "OfAnotherOperator") or chunkservers() != first)
+            assert chunkservers() == first
+            advice = event("team", "OfAnotherOperator").strip().rpartition("kubectl ")[2]
+            run(kubernetes, *advice.split())
+            until("it is handed over", lambda: chunkservers() == {"curve:second,2"})
+            until("the first has let go", lambda: "leaves it to operator second/" in event("team", "OfAnotherOperator"))
+            assert chunkservers() == {"curve:second,2"}
+            assert "unserved/forgotten" in event("second", "ClustersLeftBehind")
+    query = 'jsonpath={.status.conditions[?(@.type=="Reconciling")].status}'
+    assert run(kubernetes, "get", "curvecluster", "wanted", "-n", "team", "-o", query) == "True"
+
+
+@pytest.mark.parametrize(("kind", "count"), [(names.KIND, "volumes"), (names.CURVEFS_KIND, "filesystemsInUse")])
+def test_a_namespace_with_data_is_not_deleted_unconfirmed(kubernetes: ControlPlane, kind: str, count: str) -> None:
+    """Here with a release for all namespaces, and with the one for its own."""
+    everywhere = ("--set=watchNamespaces={*}", "--show-only=templates/protection.yaml")
+    policies = [each for each in rendered("curve-operator", "all", None, *everywhere) if kind == names.CURVEFS_KIND]
+    place = "unserved" if policies else "first"
+
+    def refusal(name: str = place) -> str:
+        return kubernetes.kubectl("delete", "namespace", name, "--dry-run=server").stderr
+
+    def change(body: dict[str, Any]) -> None:
+        part = ["--subresource=status"] if "status" in body else []
+        run(kubernetes, "patch", kind, "full", "-n", place, "--type=merge", f"--patch={json.dumps(body)}", *part)
+
+    kubernetes.make(*policies, *(cluster(place, name, kind, {"nodes": ["n0"]}) for name in ("empty", "full")))
+    assert refusal() == ""
+    change({"status": {count: 2}})
+    until("it is refused", refusal)
+    assert f"{kind} full in this namespace has" in refusal() and refusal("second") == ""
+    assert "denied request" in kubernetes.kubectl("delete", "namespace", place, "--wait=false").stderr
+    run(kubernetes, *refusal().rpartition("kubectl ")[2].split())
+    until("it is confirmed", lambda: not refusal())
+    change({"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "empty"}}})
+    until("another name is no confirmation", refusal)
+    change({"spec": {"cleanupConfirm": "Confirm"}})
+    until("a cleanup is one", lambda: not refusal())
+
+
+def refused(plane: ControlPlane, pods: list[dict[str, Any]], why: str) -> set[str]:
+    """Roles of the pods that the API server does not admit, all for this reason."""
+    text = json.dumps({"apiVersion": "v1", "kind": "List", "items": pods})
+    done = plane.kubectl("create", "--dry-run=server", "-o", "name", "-f", "-", text=text)
+    found = [pod for pod in pods if f"pod/{pod['metadata']['name']}" not in done.stdout.split()]
+    assert done.stderr.count(why) == len(found), done.stderr
+    return set(map(role_of, found))
+
+
+def test_all_that_needs_no_node_is_restricted_and_may_have_its_priority(kubernetes: ControlPlane) -> None:
+    def pods(spec: Any) -> list[dict[str, Any]]:
+        return [pod_of(each) for each in (*charts, *workloads(spec, "strict")) if "template" in each.get("spec", {})]
+
+    gke = "--kube-version=1.33.5-gke.1"
+    charts = rendered("curve-operator", "strict", {"crds": {"enabled": False}}, gke) + rendered("curve-csi", "strict")
+    kubernetes.make(namespace("strict"), *(each for each in charts if each["kind"] == "ServiceAccount"))
+    until("it has its account", lambda: "default" in run(kubernetes, "get", "serviceaccounts", "-n", "strict"))
+    on_claims = pods({**BASE, "metaserver": {}, "etcd": {"volumeClaim": {}}})
+    assert refused(kubernetes, on_claims, "insufficient quota") == set(map(role_of, on_claims)) - {"wipe", "backup"}
+    for chart in (charts, rendered("curve-cluster", "strict", None, gke)):
+        run(kubernetes, "delete", "resourcequotas", "--all", "-n", "strict")
+        kubernetes.make(*(each for each in chart if each["kind"] == "ResourceQuota"))
+        until("the quota lets them in", lambda: not refused(kubernetes, on_claims, "insufficient quota"))
+    kubernetes.make(namespace("strict", **{"pod-security.kubernetes.io/enforce": "restricted"}))
+    until("the label counts", lambda: refused(kubernetes, on_claims, "violates PodSecurity"))
+    on_nodes = {"chunkserver", "metaserver", "wipe", "node", "volumehost", "keeper"}
+    assert refused(kubernetes, on_claims, "violates PodSecurity") == on_nodes
+    assert refused(kubernetes, pods({**BASE, "metaserver": {}}), "violates PodSecurity") == {*on_nodes, "etcd"}
+
+
+def test_every_value_of_the_charts_makes_objects_that_are_accepted(kubernetes: ControlPlane) -> None:
+    """But for PodMonitors, whose definition comes with Prometheus."""
+    found = {
+        json.dumps(item): item
+        for chart in chart_values.NAMES
+        for text in chart_values.render_each(chart, chart_values.cases(chart))
+        for item in chart_values.objects(text)
+        if item["kind"] not in ("PodMonitor", "CustomResourceDefinition")
+    }
+    kubernetes.make(*map(namespace, {item["metadata"].get("namespace", "default") for item in found.values()}))
+    done = kubernetes.kubectl("create", "--dry-run=server", "--validate=strict", "-f", "-", text="\n".join(found))
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.count("created") == len(found)

@@ -1,0 +1,274 @@
+"""Nodes' certificates and file systems at a real API server, each party with the rights that its chart gives it."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import subprocess
+from collections.abc import AsyncIterator, Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import aiohttp
+import pytest
+import yaml
+from cryptography import x509
+
+from curve_csi.fs import mount_access
+from curve_csi.kube import credentials
+from curve_csi.kube.client import Api
+from curve_csi.kube.credentials import of_account
+from curve_csi.kube.node_certificate import NodeCertificate
+from curve_csi.main import Driver
+from curve_csi.options import parse
+from curve_operator import names
+from curve_operator.controllers import node_certificates
+from curve_operator.controllers.cluster.secrets import authority_data
+from curve_operator.kube.client import Kube, connect
+from curve_operator.kube.secrets import encode
+from curve_operator.pki import authority
+from curve_storage.client import node_certificate
+from curve_storage.errors import PermissionDenied, Unavailable
+from curve_storage.proto import filesystems_pb2 as pb
+from tests.support.control_plane import ControlPlane, program
+from tests.support.ports import free_ports
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.timeout(300),
+    pytest.mark.turns(3, "csi/curve_csi", "charts/curve-csi", "charts/curve-operator"),
+]
+NAMESPACE = "certified"
+SIGNER = f"operator.curve.io/{NAMESPACE}.curve"
+CHARTS = Path(__file__).resolve().parents[3] / "charts"
+
+
+def pod(name: str, node: str, account: str = "default", **spec: Any) -> dict[str, Any]:
+    spec |= {"nodeName": node, "serviceAccountName": account, "containers": [{"name": "c", "image": "i"}]}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec}
+
+
+class Site:
+    def __init__(self, plane: ControlPlane, folder: Path) -> None:
+        self.plane, self.folder = plane, folder
+        self.config = yaml.safe_load(plane.kubeconfig.read_text())
+        self.authority = authority.new_authority("curve", datetime.now(UTC))
+        plane.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
+        self.objects = [each for chart in ("curve-operator", "curve-csi") for each in self._rendered(chart)]
+        plane.make(*(each for each in self.objects if "Role" in each["kind"] or each["kind"] == "ServiceAccount"))
+        metadata = {"namespace": NAMESPACE, "labels": names.labels("curve", "ca")}
+        secret = {"apiVersion": "v1", "kind": "Secret", "data": encode(authority_data(self.authority))}
+        plane.make(
+            *({**secret, "metadata": {**metadata, "name": name}} for name in ("curve-ca", "curve-etcd-ca")),
+            pod("plugin-0", "n0", "curve-csi-node"),
+            pod("plugin-1", "n1", "curve-csi-node"),
+            pod("controller", "n0", "curve-csi-controller"),
+        )
+        (folder / "ca.crt").write_bytes(self.authority.bundle())
+        files = {"ca": str(folder / "ca.crt"), "cert": str(folder / "tls.crt"), "key": str(folder / "tls.key")}
+        (folder / "client.yaml").write_text(json.dumps({"mds": ["mds:1"], "tls": files}))
+
+    def _rendered(self, chart: str) -> list[dict[str, Any]]:
+        command = [program("helm"), "template", chart, CHARTS / chart, f"--namespace={NAMESPACE}"]
+        return [each for each in yaml.load_all(subprocess.check_output(command), yaml.CSafeLoader) if each]
+
+    def token(self, account: str, bound_to: str = "") -> str:
+        bound = ["--bound-object-kind=Pod", f"--bound-object-name={bound_to}"] if bound_to else []
+        done = self.plane.kubectl("create", "token", account, "-n", NAMESPACE, *bound)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.strip()
+
+    def api(self, account: str, bound_to: str = "") -> Api:
+        cluster, folder = self.config["clusters"][0]["cluster"], self.folder / f"{account}-{bound_to}"
+        folder.mkdir(exist_ok=True)
+        (folder / "ca.crt").write_bytes(base64.b64decode(cluster["certificate-authority-data"]))
+        (folder / "token").write_text(self.token(account, bound_to))
+        return Api(of_account(cluster["server"], folder), seldom=True)
+
+    def plugin(self, api: Api, node: str, signer: str = SIGNER, days: int = 0) -> NodeCertificate:
+        now = datetime.now(UTC) + timedelta(days=days)
+        return NodeCertificate(api, node, signer, self.folder / "client.yaml", self.folder / node, lambda: now)
+
+
+@pytest.fixture(scope="module")
+def site(kubernetes: ControlPlane, tmp_path_factory: pytest.TempPathFactory) -> Site:
+    return Site(kubernetes, tmp_path_factory.mktemp("certified"))
+
+
+@pytest.fixture
+async def operator(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Kube]:
+    user = {**site.config["users"][0], "user": {"token": site.token("curve-operator")}}
+    (site.folder / "operator").write_text(yaml.safe_dump({**site.config, "users": [user]}))
+    monkeypatch.setenv("KUBECONFIG", str(site.folder / "operator"))
+    async with connect() as kube:
+        yield kube
+
+
+async def until(done: Callable[[], Any]) -> None:
+    async with asyncio.timeout(60):
+        while not done():
+            await asyncio.sleep(0.05)
+
+
+async def asked(site: Site, *signers: str) -> list[Any]:
+    """The requests to these, once each has one."""
+    async with asyncio.timeout(60):
+        while True:
+            listed = await asyncio.to_thread(site.plane.kubectl, "get", "csr", "-o", "json")
+            found = [each for each in json.loads(listed.stdout)["items"] if each["spec"]["signerName"] in signers]
+            if {each["spec"]["signerName"] for each in found} == set(signers):
+                return found
+            await asyncio.sleep(0.1)
+
+
+async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator: Kube) -> None:
+    (node,) = (
+        each for each in site.objects if (each["kind"], each["metadata"]["name"]) == ("DaemonSet", "curve-csi-node")
+    )
+    assert f"--certificate-signer={SIGNER}" in node["spec"]["template"]["spec"]["containers"][0]["args"]
+    first = site.api("curve-csi-node", "plugin-0")
+    plugin = site.plugin(first, "n0")
+    asking = asyncio.create_task(plugin.look())
+    await asked(site, SIGNER)
+    assert not asking.done() and plugin.problem and "there is none" in plugin.problem, "no operator runs yet"
+    serving = asyncio.create_task(node_certificates.serve(operator, [NAMESPACE]))
+    try:
+        await asyncio.wait_for(asking, 60)
+        assert plugin.problem is None
+        held = node_certificate.read(site.folder / "n0")
+        names_in = x509.load_pem_x509_certificate(held[0]).extensions.get_extension_for_class(
+            x509.SubjectAlternativeName
+        )
+        assert list(names_in.value) == [x509.UniformResourceIdentifier("curve:node:n0")]
+
+        for api, why in (
+            (first, "it is another node's"),
+            (site.api("curve-csi-node"), "bound to no pod"),
+        ):
+            with pytest.raises(PermissionDenied, match=why):
+                await asyncio.wait_for(site.plugin(api, "n1").look(), 60)
+        site.plane.kubectl(
+            "create", "clusterrolebinding", "anybody-asks", f"--clusterrole={NAMESPACE}-curve-csi-node",
+            f"--serviceaccount={NAMESPACE}:curve-csi-controller",
+        )  # fmt: skip
+        with pytest.raises(PermissionDenied, match="curve-csi-controller has asked"):
+            await asyncio.wait_for(site.plugin(site.api("curve-csi-controller", "controller"), "n1").look(), 60)
+        second = site.api("curve-csi-node", "plugin-1")
+        of_etcd = asyncio.create_task(site.plugin(second, "n1", f"{SIGNER}-etcd").look())
+        foreign = asyncio.create_task(site.plugin(second, "n1", "example.com/other").look())
+        await asked(site, f"{SIGNER}-etcd", "example.com/other")
+        # the operator takes requests in their order
+        await asyncio.wait_for(site.plugin(first, "n0", days=31).look(), 60)
+        assert not any(each.get("status") for each in await asked(site, f"{SIGNER}-etcd", "example.com/other"))
+        assert node_certificate.read(site.folder / "n0") not in (held, (b"", b"")), "it was due"
+        assert not of_etcd.done() and not foreign.done()
+        assert node_certificate.read(site.folder / "n1") == (b"", b"")
+        of_etcd.cancel()
+        foreign.cancel()
+    finally:
+        serving.cancel()
+
+    nowhere = Api(of_account("https://127.0.0.1:1", site.folder), seldom=True)
+    await site.plugin(nowhere, "n0").look()  # a restart needs nobody
+    late = site.plugin(nowhere, "n0", days=85)
+    with pytest.raises(Unavailable):
+        await late.look()
+    assert late.problem is None
+
+    requests = json.loads(site.plane.kubectl("get", "csr", "-o", "json").stdout)["items"]
+    waiting = {each["spec"]["signerName"]: each["metadata"]["name"] for each in requests}
+    approval = {"status": {"conditions": [{"type": "Approved", "status": "True"}]}}
+    kind = ("certificates.k8s.io/v1", "CertificateSigningRequest")
+    with pytest.raises(PermissionDenied):
+        await operator.patch(*kind, waiting["example.com/other"], "", approval, subresource="approval")
+    with pytest.raises(PermissionDenied, match="403"):
+        await first.read(f"/api/v1/namespaces/{NAMESPACE}/secrets/curve-ca")
+
+
+async def test_the_node_plugin_as_its_chart_starts_it_is_ready_with_a_certificate(
+    site: Site, operator: Kube, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (node,) = (each for each in site.objects if each["kind"] == "DaemonSet" and "csi-node" in each["metadata"]["name"])
+    site.api("curve-csi-node", "plugin-1")
+    monkeypatch.setattr(credentials, "_ACCOUNT", site.folder / "curve-csi-node-plugin-1")
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", site.config["clusters"][0]["cluster"]["server"].rpartition(":")[2])
+    (port,) = free_ports(1)
+    line = " ".join(node["spec"]["template"]["spec"]["containers"][0]["args"])
+    for there, here in (
+        ("/etc/curve", site.folder),
+        ("/var/lib", tmp_path),
+        ("/csi/", f"{tmp_path}/"),
+        ("--registration-dir=/registration", "--node=n1"),
+        ("$(NODE_NAME)", "n1"),
+        ("0.0.0.0:9808", f"127.0.0.1:{port}"),
+    ):
+        line = line.replace(there, str(here))
+
+    async def ready() -> bool:
+        async with aiohttp.request("GET", f"http://127.0.0.1:{port}/readyz") as answer:
+            return answer.status == 200
+
+    driver = Driver(parse(["node", *line.split()]))
+    await driver.start()
+    assert not await ready()
+    serving = asyncio.create_task(node_certificates.serve(operator, [NAMESPACE]))
+    try:
+        async with asyncio.timeout(60):
+            while not await ready():
+                await asyncio.sleep(0.1)
+        assert all(node_certificate.read(tmp_path / "curve" / "certificate"))
+        assert await driver._nodes.exists("n1") and not await driver._nodes.exists("no/such")
+    finally:
+        serving.cancel()
+        await driver.stop()
+
+
+async def test_file_systems_are_published_to_the_nodes_of_their_pods(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mount_access, "LOOK_EVERY", 0.3)
+    nodes: dict[str, set[str]] = {"shared": {"n2"}, "other": set()}
+    looks: list[Any] = []
+
+    async def listing(request: Any) -> pb.ListReply:
+        looks.append(request)
+        return pb.ListReply(filesystems=[pb.Filesystem(name=name, nodes=some) for name, some in nodes.items()])
+
+    async def publish(request: pb.PublishRequest) -> None:
+        nodes[request.name] = (nodes[request.name] | {*request.add}) - {*request.remove}
+
+    mds = cast(Any, SimpleNamespace(filesystems=SimpleNamespace(List=listing, Publish=publish)))
+    blind = asyncio.create_task(
+        mount_access.Publisher(Api(of_account("https://127.0.0.1:1", site.folder), seldom=True), mds, "fs").run()
+    )
+    await until(lambda: len(looks) >= 3)  # the second would take it back
+    blind.cancel()
+    assert nodes["shared"] == {"n2"}, "who cannot see the pods takes nothing back"
+
+    for name, claim in (("shared", "data"), ("other", "unused")):
+        spec = {
+            "capacity": {"storage": "1Gi"},
+            "accessModes": ["ReadWriteMany"],
+            "csi": {"driver": "fs", "volumeHandle": f"1.c/{name}/tree"},
+            "claimRef": {"namespace": NAMESPACE, "name": claim},
+        }
+        site.plane.make({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec})
+        site.plane.kubectl("patch", "pv", name, "--subresource=status", '--patch={"status":{"phase":"Bound"}}')
+    volumes = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]
+    site.plane.make(pod("early", "n0", "curve-csi-node", volumes=volumes))
+    running = asyncio.create_task(mount_access.Publisher(site.api("curve-csi-controller"), mds, "fs").run())
+    try:
+        await until(lambda: nodes["shared"] == {"n0"})
+        site.plane.make(pod("late", "n1", "curve-csi-node", volumes=volumes))
+        await until(lambda: nodes["shared"] == {"n0", "n1"})
+        site.plane.kubectl("delete", "pod", "early", "-n", NAMESPACE, "--force")
+        await until(lambda: nodes == {"shared": {"n1"}, "other": set()})
+    finally:
+        running.cancel()
+        site.plane.kubectl("delete", "pv", "shared", "other", "--wait=false")
+        for name in nodes:
+            site.plane.kubectl("patch", "pv", name, '--patch={"metadata":{"finalizers":null}}')

@@ -1,0 +1,42 @@
+"""Who may make and change clusters, as a real API server decides it from the roles of the operator's chart."""
+
+from __future__ import annotations
+
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from curve_operator import names
+from curve_operator.api import kinds
+from tests.support.control_plane import ControlPlane, program
+from tests.support.waiting import WaitTimeout
+
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.turns(3, "charts/curve-operator")]
+CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-operator"
+WRITING = ("create", "update", "patch", "delete")
+
+
+def test_only_storage_administrators_change_clusters(kubernetes: ControlPlane) -> None:
+    command = [program("helm"), "template", "operator", CHART, "--namespace=team", "--show-only=templates/rbac.yaml"]
+    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "team"}}
+    kubernetes.make(namespace, subprocess.check_output(command, text=True))
+    for role in ("admin", "edit", "team-curve-admin"):  # each user is called as its role
+        done = kubernetes.kubectl(
+            "create", "rolebinding", role, "-n", "team", f"--clusterrole={role}", f"--user={role}"
+        )
+        assert done.returncode == 0, done.stderr
+
+    def may(user: str, verb: str, plural: str) -> bool:
+        done = kubernetes.kubectl("auth", "can-i", verb, f"{plural}.{names.GROUP}", "-n", "team", f"--as={user}")
+        assert done.stdout.startswith(("yes", "no")), done.stderr
+        return done.stdout.startswith("yes")
+
+    deadline = time.monotonic() + 60
+    while not (may("admin", "list", names.PLURAL) and may("edit", "list", names.PLURAL)):
+        if time.monotonic() >= deadline:
+            raise WaitTimeout("the roles were never aggregated")
+    for each in kinds.ALL:
+        assert [(user, verb) for user in ("admin", "edit") for verb in WRITING if may(user, verb, each.plural)] == []
+        assert all(may("team-curve-admin", verb, each.plural) for verb in ("list", *WRITING))

@@ -1,0 +1,157 @@
+"""Changes of a cluster that serves, by the real operator on the control plane without nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography import x509
+
+from curve_operator import names
+from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.kube.client import connect
+from curve_operator.kube.secrets import data
+from curve_operator.model.settings import Settings
+from curve_operator.planning import scale_in
+from tests.releases.kept import releases, source
+from tests.support.cluster_edits import BASE, EDITS, PROBLEM, Edit
+from tests.support.control_plane import ControlPlane
+from tests.support.fake_cluster import PretendedCluster, pretended, settled
+
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
+TWO_DISKS = {"storage": {"nodes": ["n0", "n1", "n2"], "directories": [{"path": "/d0"}, {"path": "/d1"}]}}
+NODES = ["n0", "n1", "n2"]
+PARTS = 6
+
+
+@pytest.fixture
+def plane(kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> ControlPlane:
+    monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
+    kubernetes.make(
+        {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "high"}, "value": 1}
+    )
+    return kubernetes
+
+
+def one_at_a_time(cluster: PretendedCluster) -> list[tuple[str, str]]:
+    """What has restarted, in order."""
+    assert all(len(away) == 1 for away in cluster.restarts), f"away together: {cluster.restarts}"
+    return [each for each, _ in groupby(min(away) for away in cluster.restarts)]
+
+
+async def images(cluster: PretendedCluster) -> set[str]:
+    pods = await cluster.kube.list("v1", "Pod", cluster.namespace, f"{names.LABEL_COMPONENT}!=etcd")
+    return {pod["spec"]["containers"][0]["image"] for pod in pods}
+
+
+@pytest.mark.turns(3, "operator/curve_operator/planning/rollout.py", "operator/curve_operator/kube/leader_election.py")
+async def test_a_rollout_waits_for_health_and_outlives_its_operator(plane: ControlPlane, tmp_path: Path) -> None:
+    """Two replicas; the leader is killed while a node's chunkservers are away."""
+    async with (
+        connect() as kube,
+        pretended(plane, kube, tmp_path) as cluster,
+        cluster.operator("first", "curve:1") as first,
+    ):
+        spec = {**TWO_DISKS, "metaserver": {}}
+        await cluster.apply(spec)
+        await cluster.until(lambda status: settled(status) and status["metaPoolCreated"])
+        async with cluster.operator("second", "curve:1"):
+            cluster.mds.whole = False
+            await cluster.apply({**spec, "image": "curve:2", "etcd": {"image": "etcd:2"}})
+            await cluster.until(lambda status: any("copysets are not healthy" in each for each in status["waitingFor"]))
+            assert [role for role, _ in one_at_a_time(cluster)] == ["etcd"] * 3 + ["mds"] * 3
+            cluster.mds.whole, cluster.may_start = True, lambda role: False
+            await cluster.until(lambda status: cluster.away)
+            first.process.kill()
+            cluster.may_start = lambda role: True
+            await cluster.until(settled)
+        assert one_at_a_time(cluster)[6:] == [(role, node) for role in ("chunkserver", "metaserver") for node in NODES]
+        assert await images(cluster) == {"curve:2"}
+
+
+@pytest.mark.turns(3, "operator/curve_operator/templates")
+async def test_the_cluster_of_the_release_before_is_upgraded_and_goes_back(plane: ControlPlane, tmp_path: Path) -> None:
+    async with connect() as kube, pretended(plane, kube, tmp_path) as cluster:
+        cluster.mds.level = 1
+        await cluster.apply(TWO_DISKS)
+        async with cluster.operator("old", "curve:1", source(releases()[-1])):
+            before = await cluster.until(settled)
+        async with cluster.operator("new", "curve:2"):
+            after = await cluster.until(lambda status: settled(status) and status["disks"][0].get("id"))
+        assert [each for each in one_at_a_time(cluster) if each[0] == "chunkserver"] == [
+            ("chunkserver", n) for n in NODES
+        ]
+        assert await images(cluster) == {"curve:2"}
+        assert [(d["name"], d["zone"]) for d in after["disks"]] == [(d["name"], d["zone"]) for d in before["disks"]]
+        budgets = await kube.list("policy/v1", "PodDisruptionBudget", cluster.namespace)
+        assert [item["metadata"]["name"] for item in budgets] == ["curve-chunkserver", "curve-mds"]
+        assert any("etcd lets in" in each for each in after["notes"])
+        started_with = await of_etcd(cluster)
+        cluster.restarts.clear()
+        async with cluster.operator("old", "curve:1", source(releases()[-1])):
+            await cluster.until(lambda status: status["phase"] == "Updating")
+            await cluster.until(settled)
+        assert len(one_at_a_time(cluster)) == 9 and await images(cluster) == {"curve:1"}
+        now = await of_etcd(cluster)
+        assert now[0] in started_with[1] and started_with[0] in now[1], "old and new members do not trust each other"
+        budgets = await kube.list("policy/v1", "PodDisruptionBudget", cluster.namespace)
+        selected = [item["spec"]["selector"] for item in budgets]
+        assert selected == [{"matchLabels": names.labels("curve", role)} for role in ("chunkserver", "etcd", "mds")]
+
+
+async def of_etcd(cluster: PretendedCluster) -> tuple[x509.Name, list[x509.Name]]:
+    """Who has signed the members' certificate, and whom they trust."""
+    secret = await cluster.kube.get("v1", "Secret", "curve-etcd-tls", cluster.namespace)
+    trusted = x509.load_pem_x509_certificates(data(secret, "ca.crt"))
+    return x509.load_pem_x509_certificate(data(secret, "tls.crt")).issuer, [each.subject for each in trusted]
+
+
+@pytest.mark.turns(PARTS, "tests/support/cluster_edits.py")
+@pytest.mark.parametrize("part", range(PARTS))
+async def test_every_edit_that_is_accepted_ends_healthy(
+    plane: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: int
+) -> None:
+    """Each takes the one before back. Those that the API server refuses: `test_operator_validation`.
+
+    `etcd.count` needs members that really run: `test_operator_etcd`."""
+    monkeypatch.setattr(scale_in, "GRACE", timedelta(0))
+    async with connect() as kube, pretended(plane, kube, tmp_path) as cluster:
+        monkeypatch.setattr(Settings, "mds_host", lambda self, index: cluster.host)
+        operator = Reconciler(kube, "curve:test", "test", lambda: True, namespaces=[cluster.namespace])
+
+        async def round_() -> None:
+            await asyncio.sleep(0.1)
+            await operator.round(cluster.namespace, "curve")
+
+        async def ends_well(edit: Edit) -> None:
+            print(edit.field)
+            await cluster.apply({"metaserver": {}, **edit.applied()})
+            if edit.why == PROBLEM:
+                status = await cluster.until(lambda status: status["phase"] == "Failed", round_)
+                assert edit.field in status["message"]
+            else:
+                await cluster.until(lambda status: settled(status) and not leaving(status), round_, seconds=60)
+            assert not [away for away in cluster.restarts if len(away) > 1], edit.field
+            await cluster.forget_gone()
+
+        room = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        for_backups = {"name": "safe", "namespace": cluster.namespace}
+        plane.make({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": for_backups, "spec": room})
+        try:
+            await cluster.apply({**BASE, "metaserver": {}})
+            await cluster.until(lambda status: settled(status) and status["metaPoolCreated"], round_)
+            accepted = [edit for edit in EDITS if not edit.refused and edit.field != "etcd.count"]
+            size = -(-len(accepted) // PARTS)
+            for edit in accepted[part * size : (part + 1) * size]:
+                await ends_well(edit)
+        finally:
+            await operator.close()
+
+
+def leaving(status: Any) -> bool:
+    """A drain is under way; one that is held says why, and what is held serves on."""
+    return any(item["reason"] == "Draining" for item in status["conditions"])

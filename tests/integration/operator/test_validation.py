@@ -1,0 +1,120 @@
+"""Which resources, and which edits of them, a real API server accepts."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from tests.support.cluster_edits import BASE, EDITS, FILESYSTEM_EDITS
+from tests.support.control_plane import ControlPlane, resource
+from tests.support.upstream_samples import ONE_HOST
+
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
+
+
+def test_an_upstream_sample_applies_unchanged(kubernetes: ControlPlane) -> None:
+    done = kubernetes.kubectl(
+        "apply", "--dry-run=server", "--validate=strict", "-f", "-", text=resource("one", ONE_HOST)
+    )
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "spec", "words"),
+    [
+        ("bad", {"unknownField": 1}, 'unknown field "spec.unknownField"'),
+        ("bad", {"etcd": {"count": 2}}, "supported values"),
+        ("bad", {"dataDir": "/a", "hostDataDir": "/b"}, "give one"),
+        ("bad", {"storage": {"useSelectedNodes": True}}, "list each node"),
+        (
+            "bad",
+            {"storage": {"useAllNodes": True, "useSelectedNodes": True, "selectedNodes": [{"node": "a"}]}},
+            "one of",
+        ),
+        ("bad", {"storage": {"directories": [{"path": "/d", "size": "1Gi", "percentage": 5}]}}, "not both"),
+        ("bad", {"etcd": {"endpoints": ["a:1"], "volumeClaim": {}}}, "remove etcd.volumeClaim"),
+        ("a" * 31, {}, "at most 30 characters"),
+    ],
+)
+def test_bad_resources_are_refused_with_what_to_do(kubernetes: ControlPlane, name: str, spec: Any, words: str) -> None:
+    done = kubernetes.kubectl("apply", "--dry-run=server", "-f", "-", text=resource(name, spec))
+    assert done.returncode != 0 and words in done.stderr, done.stderr
+
+
+def healthy(plane: ControlPlane, specs: dict[str, Any], *, pool: bool = True) -> None:
+    """Clusters by name, as they are once a pool was made, or before."""
+    plane.make(*(resource(name, spec) for name, spec in specs.items()))
+    made = {"poolCreated": pool, "metaPoolCreated": pool}
+    status = [json.loads(resource(name, spec)) | {"status": made} for name, spec in specs.items()]
+    done = plane.kubectl("replace", "--subresource=status", "-f", "-", text="\n---\n".join(map(json.dumps, status)))
+    assert done.returncode == 0, done.stderr
+
+
+def refusals(plane: ControlPlane, specs: dict[str, Any], kind: str = "CurveCluster") -> dict[str, str]:
+    """What the API server says when these clusters get these specs; nothing is changed."""
+    text = "\n---\n".join(resource(name, spec, kind) for name, spec in specs.items())
+    done = plane.kubectl("replace", "--dry-run=server", "-f", "-", text=text)
+    found = dict(re.findall(r'Curve\S* "(.+?)" is invalid: (.*)', done.stderr))
+    accepted = re.findall(r"/(\S+) replaced", done.stdout)
+    assert {*found, *accepted} == set(specs), done.stderr
+    return found
+
+
+@pytest.mark.parametrize("back", [False, True], ids=["there", "and-back"])
+def test_edits_of_a_healthy_cluster_are_refused_or_safe(kubernetes: ControlPlane, back: bool) -> None:
+    edits = {f"edit{'-back' if back else ''}-{number}": edit for number, edit in enumerate(EDITS)}
+    before = {name: edit.applied() if back else edit.base for name, edit in edits.items()}
+    after = {name: edit.base if back else edit.applied() for name, edit in edits.items()}
+    healthy(kubernetes, before)
+    found = refusals(kubernetes, after)
+    wrong = [
+        f"{edit.field} = {edit.value}: {found.get(name, 'accepted')}"
+        for name, edit in edits.items()
+        if (edit.refused not in found.get(name, "")) or bool(edit.refused) != (name in found)
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
+def with_endpoints(*endpoints: str) -> dict[str, Any]:
+    return {**BASE, "etcd": {"endpoints": list(endpoints)}}
+
+
+def test_what_may_still_be_corrected_before_there_is_a_pool(kubernetes: ControlPlane) -> None:
+    smaller = {**BASE, "storage": {**BASE["storage"], "pool": {"replicas": 2, "zones": 2, "copysets": 8}}}
+    before = {"early-pool": BASE, "early-etcd": with_endpoints("wrong:1")}
+    healthy(kubernetes, before, pool=False)
+    assert refusals(kubernetes, {"early-pool": smaller, "early-etcd": with_endpoints("right:1")}) == {}
+
+
+def test_an_existing_etcd_changes_its_addresses_but_is_not_exchanged(kubernetes: ControlPlane) -> None:
+    healthy(kubernetes, {name: with_endpoints("a:1", "b:1") for name in ("moved", "other", "own")})
+    found = refusals(
+        kubernetes, {"moved": with_endpoints("b:1", "c:1"), "other": with_endpoints("c:1"), "own": with_endpoints()}
+    )
+    assert set(found) == {"other", "own"}
+    assert "must keep one of the present addresses" in found["other"] and "cannot move" in found["own"]
+
+
+def test_another_spelling_is_no_change(kubernetes: ControlPlane) -> None:
+    healthy(kubernetes, {"spelling": {**BASE, "hostDataDir": "/a", "etcd": {"port": 2390}}})
+    assert refusals(kubernetes, {"spelling": {**BASE, "dataDir": "/a", "etcd": {"peerPort": 2390}}}) == {}
+
+
+def test_metaservers_may_come_and_not_go(kubernetes: ControlPlane) -> None:
+    some = {**BASE, "metaserver": {}}
+    healthy(kubernetes, {"come": BASE, "go": some})
+    healthy(kubernetes, {"early": some}, pool=False)
+    found = refusals(kubernetes, {"come": some, "go": BASE, "early": BASE})
+    assert set(found) == {"go"} and "Keep at least `metaserver: {}`" in found["go"]
+
+
+def test_edits_of_a_file_system_that_would_leave_its_data_behind(kubernetes: ControlPlane) -> None:
+    edits = {names.slug(field): edit for field, edit in FILESYSTEM_EDITS.items()}
+    kubernetes.make(*(resource(name, edit[0], names.FILESYSTEM_KIND) for name, edit in edits.items()))
+    found = refusals(kubernetes, {name: edit[1] for name, edit in edits.items()}, names.FILESYSTEM_KIND)
+    assert set(found) == {name for name, edit in edits.items() if edit[2]}
+    assert all(edits[name][2] in said for name, said in found.items()), found

@@ -1,0 +1,129 @@
+"""One process after the other is killed or stopped under a verified load; the longest stall is printed."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import load_client_config
+from curve_storage.errors import CurveError
+from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.playground.processes import send
+from curve_storage.proto import mds_pb2
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from tests.integration.playground.checker import Checker
+
+pytestmark = [pytest.mark.etcd, pytest.mark.turns(3), pytest.mark.timeout(400)]
+
+UP_TIMEOUT = 180.0
+LONGEST = 60.0  # far above what is aimed at: this is no measurement, the machine may be busy with anything
+PER_CHUNK = CHUNK_SIZE // BLOCK_SIZE
+AREAS = [(n * PER_CHUNK + 50, 128) for n in range(0, 60, 4)]
+
+
+@asynccontextmanager
+async def loaded(playground: Playground, path: str) -> AsyncIterator[tuple[Cluster, BlockVolume, Checker]]:
+    """A volume under load; on leaving, everything is verified."""
+    cluster = Cluster(load_client_config(playground.directory / "client.yaml"))
+    try:
+        await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=path, size=GiB), timeout=30)
+        volume = await BlockVolume.open(cluster, path=path)
+        checker = Checker(AREAS, seed=7)
+        checker.start(volume)
+        try:
+            await checker.progress(300, LONGEST)
+            checker.stalls.gap = checker.stalls.slowest = 0.0
+            yield cluster, volume, checker
+            await checker.progress(300, LONGEST)
+            await checker.stop(LONGEST)
+            await checker.verify(volume)
+        finally:
+            await checker.abandon()
+            await volume.close()
+        await cluster.mds.namespace.DeleteVolume(
+            mds_pb2.DeleteVolumeRequest(volume=mds_pb2.VolumeRef(path=path), force=True), timeout=30
+        )
+    finally:
+        await cluster.close()
+
+
+async def healthy(cluster: Cluster) -> None:
+    async with asyncio.timeout(120):
+        while True:
+            try:
+                if (await cluster.mds.admin.GetStatus(mds_pb2.Empty(), timeout=3)).health == "healthy":
+                    return
+            except CurveError:
+                pass
+            await asyncio.sleep(0.2)
+
+
+async def busiest_chunkserver(cluster: Cluster, playground: Playground) -> str:
+    """The playground's name of the chunkserver that leads the most copysets."""
+    reply = await cluster.mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=10)
+    most = max(reply.chunkservers, key=lambda c: c.leaders)
+    assert most.leaders > 0
+    return f"chunkserver{most.server.removeprefix('server')}"
+
+
+async def test_kill_of_a_leading_chunkserver(playground: Playground) -> None:
+    async with loaded(playground, "/kill-leader") as (cluster, _volume, checker):
+        victim = await busiest_chunkserver(cluster, playground)
+        known = playground.identity(victim)
+        assert known is not None and send(known, signal.SIGKILL)
+        await checker.progress(300, LONGEST)
+        print(f"kill -9 of {victim}: longest stall {checker.stalls.gap:.2f} s, slowest {checker.stalls.slowest:.2f} s")
+        await playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT)
+        await healthy(cluster)
+
+
+async def test_stop_of_a_leading_chunkserver(playground: Playground) -> None:
+    async with loaded(playground, "/stop-leader") as (cluster, volume, checker):
+        victim = await busiest_chunkserver(cluster, playground)
+        known = playground.identity(victim)
+        assert known is not None and send(known, signal.SIGSTOP)
+        try:
+            await asyncio.sleep(10)
+            print(f"10 s SIGSTOP of {victim}: longest stall {checker.stalls.gap:.2f} s, now {volume.stalled()}")
+            await checker.progress(100, LONGEST)
+        finally:
+            os.kill(known.pid, signal.SIGCONT)
+        await checker.progress(300, LONGEST)
+        print(f"all of it: longest stall {checker.stalls.gap:.2f} s, slowest {checker.stalls.slowest:.2f} s")
+        await healthy(cluster)
+
+
+async def test_kill_of_the_leading_mds(playground: Playground) -> None:
+    async with loaded(playground, "/kill-mds") as (cluster, _volume, checker):
+        leader = (await cluster.mds.admin.GetLeader(mds_pb2.Empty(), timeout=10)).name
+        known = playground.identity(leader)
+        assert known is not None and send(known, signal.SIGKILL)
+        # Known segments are read and written as if nothing had happened.
+        await checker.progress(500, LONGEST)
+        print(f"kill -9 of the leading MDS {leader}: longest stall of known segments {checker.stalls.gap:.2f} s")
+        # What needs the MDS goes on after the election.
+        async with asyncio.timeout(LONGEST):
+            await cluster.mds.namespace.GetVolume(
+                mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path="/kill-mds")), timeout=LONGEST
+            )
+        await playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT)
+        await healthy(cluster)
+
+
+async def test_no_mds_and_no_etcd_at_all(playground: Playground) -> None:
+    async with loaded(playground, "/no-mds") as (cluster, volume, checker):
+        for name in ("etcd", "mds1", "mds2", "mds3"):
+            known = playground.identity(name)
+            assert known is not None and send(known, signal.SIGKILL)
+        await checker.progress(1000, LONGEST)
+        print(f"without MDS and etcd: longest stall of known segments {checker.stalls.gap:.2f} s")
+        assert volume.stalled() is None
+        await playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT)
+        await healthy(cluster)

@@ -1,0 +1,263 @@
+"""A cluster that is upgraded from the release before, taken back and upgraded again, under load. Each process runs the
+code of its version."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
+from curve_storage.errors import CurveError, FailedPrecondition
+from curve_storage.feature_level import LEVEL
+from curve_storage.playground.layout import DAEMON_MODULES
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from curve_storage.wire.token import Keyring
+from tests.releases.kept import releases, source
+from tests.support.etcd_cluster import EtcdCluster
+from tests.support.ports import free_ports
+from tests.support.waiting import WaitTimeout
+
+OLD = releases()[-1]
+NEW = ""
+CHUNKS = 2
+LONGEST = 20.0
+"""Seconds that one request may take while daemons are exchanged, on a busy machine."""
+
+
+class Daemon:
+    def __init__(self, root: Path, kind: str, config: dict[str, Any]) -> None:
+        self.kind = kind
+        self.name = config["name"]
+        self._http = config["http"]
+        self._config = root / f"{self.name}.yaml"
+        self._config.write_text(yaml.safe_dump(config))
+        self.log = root / f"{self.name}.log"
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self, release: str) -> None:
+        path = {"PYTHONPATH": str(source(release))} if release else {}
+        module = f"curve_storage.{self.kind}.main" if release else DAEMON_MODULES[self.kind]
+        with self.log.open("ab") as output:
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", module, "--config", str(self._config)],
+                env=os.environ | path, stdout=output, stderr=output,
+            )  # fmt: skip
+
+    def ready(self, patience: float = 60.0) -> None:
+        """Waits until it says that it serves."""
+        deadline = time.monotonic() + patience
+        while True:
+            try:
+                with urllib.request.urlopen(f"http://{self._http}/readyz", timeout=5):
+                    return
+            except OSError as error:
+                if time.monotonic() >= deadline:
+                    raise WaitTimeout(f"{self.name}: {error}\n{self.log.read_text()[-2000:]}") from error
+            time.sleep(0.1)
+
+    async def ended(self, number: int = 0) -> int:
+        """Its exit status, once it has ended by itself or by the signal."""
+        process, self._process = self._process, None
+        if process is None:
+            return 0
+        if number:
+            process.send_signal(number)
+        try:
+            return await asyncio.to_thread(process.wait, 30)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            raise
+
+
+class Load:
+    """Writes blocks of a volume and reads them back, without a pause, against what it has written."""
+
+    def __init__(self, volume: BlockVolume) -> None:
+        self._volume = volume
+        self._rng = random.Random(7)
+        self.content: dict[int, bytes] = {}
+        self.longest = 0.0
+        self.requests = 0
+        self.stopping = False
+
+    async def run(self) -> None:
+        while not self.stopping:
+            offset = self._rng.randrange(CHUNKS * CHUNK_SIZE // BLOCK_SIZE) * BLOCK_SIZE
+            data = self._rng.randbytes(BLOCK_SIZE)
+            await self._timed(self._volume.write(offset, data))
+            self.content[offset] = data
+            await self.check(self._rng.choice(list(self.content)))
+
+    async def check(self, offset: int) -> None:
+        found = await self._timed(self._volume.read(offset, BLOCK_SIZE))
+        assert bytes(found) == self.content[offset], f"block at {offset} is not as it was written"
+
+    async def _timed(self, work: Any) -> Any:
+        began = time.monotonic()
+        result = await work
+        self.longest = max(self.longest, time.monotonic() - began)
+        self.requests += 1
+        return result
+
+
+class Versions:
+    def __init__(self, root: Path, etcd: EtcdCluster) -> None:
+        keyring = root / "keyring.json"
+        Keyring.generate().save(keyring)
+        ports = iter(free_ports(10))
+
+        def local() -> str:
+            return f"127.0.0.1:{next(ports)}"
+
+        addresses = [local(), local()]
+        prefix = f"versions-{random.getrandbits(32):x}/"
+        common = {"keyring": str(keyring)}
+        self.mds = [
+            Daemon(root, "mds", {
+                "name": f"mds{number}", "listen": address, "advertise": address, "http": local(),
+                "etcd": {"endpoints": etcd.endpoints, "prefix": prefix},
+                "election_ttl": 2, "over_provisioning": 100, "heartbeat": {"unhealthy_after": 3, "grace": 3}, **common,
+            }) for number, address in enumerate(addresses, 1)
+        ]  # fmt: skip
+        self.disks = [
+            Daemon(root, "chunkserver", {
+                "name": f"cs{number}", "data": str(root / f"cs{number}"), "listen": (address := local()),
+                "advertise": address, "http": local(), "mds": addresses, "server": f"s{number}", "zone": f"z{number}",
+                "pool": {"size": "160Mi", "first_batch": 2, "ready": 2},
+                "log": {"segment_size": "9Mi", "max_size": "36Mi"}, **common,
+            }) for number in (1, 2, 3)
+        ]  # fmt: skip
+        self.cluster = Cluster(ClientConfig(mds=addresses))
+
+    async def status(self) -> pb.StatusReply:
+        return await self.cluster.mds.admin.GetStatus(pb.Empty(), timeout=5)
+
+    async def whole(self, patience: float = 60.0) -> pb.StatusReply:
+        """Waits until all copysets have all their members and a leader."""
+        deadline = time.monotonic() + patience
+        found: Any = None
+        while time.monotonic() < deadline:
+            try:
+                found = await self.status()
+                if found.health == "healthy":
+                    return found
+            except CurveError as error:
+                found = error
+            await asyncio.sleep(0.2)
+        raise WaitTimeout(f"not healthy after {patience:.0f} s: {found}")
+
+    async def exchange(self, release: str, *daemons: Daemon) -> pb.StatusReply:
+        """These now run another release. One after the other, as a rollout does."""
+        for daemon in daemons:
+            await daemon.ended(signal.SIGTERM)
+            daemon.start(release)
+            await asyncio.to_thread(daemon.ready)
+            status = await self.whole()
+        return status
+
+
+@pytest.fixture
+async def versions(tmp_path: Path, etcd: EtcdCluster) -> AsyncIterator[Versions]:
+    made = Versions(tmp_path, etcd)
+    yield made
+    await made.cluster.close()
+    for daemon in (*made.mds, *made.disks):
+        await daemon.ended(signal.SIGKILL)
+
+
+@pytest.mark.etcd
+@pytest.mark.turns(
+    2,
+    "storage_daemon/curve_storage/feature_level.py", "storage_daemon/curve_storage/mds/feature_level.py",
+    "storage_daemon/curve_storage/mds/state/records.py", "storage_daemon/curve_storage/proto/mds.proto",
+    "storage_daemon/curve_storage/block/chunkserver/copyset/commands.py", "storage_daemon/curve_storage/block/chunkserver/copyset/checkpoint.py",
+    "storage_daemon/curve_storage/consensus/wal/record.py", "storage_daemon/curve_storage/consensus/host/codec.py",
+)  # fmt: skip
+@pytest.mark.timeout(400)
+async def test_upgrade_way_back_and_upgrade_under_load(versions: Versions) -> None:
+    mds, disks = versions.mds, versions.disks
+    for daemon in (*mds, *disks):
+        daemon.start(OLD)
+    topology = versions.cluster.mds.topology
+    await _until(lambda: topology.CreatePool(pb.CreatePoolRequest(name="default", copysets=4), timeout=20))
+    await versions.whole()
+    await versions.cluster.mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/v", size=GiB), timeout=10)
+    volume = await BlockVolume.open(versions.cluster, path="/v")
+    load = Load(volume)
+    running = asyncio.create_task(load.run())
+    try:
+        # Forward: the MDSs first, then chunkservers, with a stop half-way.
+        status = await versions.exchange(NEW, *mds, disks[0])
+        assert status.feature_level.level == 1
+        assert "(s2)" in status.feature_level.note and "(s3)" in status.feature_level.note
+        await versions.exchange(NEW, disks[1], disks[2])
+        status = await versions.status()
+        assert (status.feature_level.level, status.feature_level.next) == (1, LEVEL), "the way back is open for a day"
+        # Back, and forward once more, chunkservers first.
+        await versions.exchange(OLD, disks[0], *mds, disks[1], disks[2])
+        await versions.exchange(NEW, *disks, *mds)
+        assert not running.done(), running.exception()
+        assert (await versions.status()).feature_level.level == 1
+        raised = await _until(lambda: versions.cluster.mds.admin.RaiseFeatureLevel(pb.Empty(), timeout=10))
+        assert raised.level == LEVEL
+        load.stopping = True
+        await running
+    finally:
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+    print(f"longest wait of I/O during {load.requests} requests: {load.longest:.1f} s")
+    for offset in load.content:
+        await load.check(offset)
+    if load.longest >= LONGEST:
+        raise WaitTimeout(f"a request waited {load.longest:.1f} s")
+    await volume.close()
+
+    # Now the release before is kept out, and says why.
+    await disks[0].ended(signal.SIGTERM)
+    disks[0].start(OLD)
+    assert await disks[0].ended() != 0
+    assert f"knows feature level 1, the cluster is at {LEVEL}" in disks[0].log.read_text()
+    disks[0].start(NEW)
+    for daemon in mds:
+        await daemon.ended(signal.SIGTERM)
+    mds[0].start(OLD)
+    await _until_text(mds[0].log, "written by a newer version")
+    mds[1].start(NEW)
+    assert (await versions.whole()).feature_level.level == LEVEL
+
+
+async def _until(work: Any, patience: float = 60.0) -> Any:
+    deadline = time.monotonic() + patience
+    while True:
+        try:
+            return await work()
+        except FailedPrecondition:
+            if time.monotonic() > deadline:
+                raise
+        except CurveError as error:
+            if not error.retryable or time.monotonic() > deadline:
+                raise
+        await asyncio.sleep(0.3)
+
+
+async def _until_text(path: Path, text: str, patience: float = 30.0) -> None:
+    deadline = time.monotonic() + patience
+    while text not in path.read_text():
+        if time.monotonic() >= deadline:
+            raise WaitTimeout(path.read_text()[-2000:])
+        await asyncio.sleep(0.2)

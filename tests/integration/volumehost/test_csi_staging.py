@@ -1,0 +1,230 @@
+"""The CSI node service over a volume host whose volumes are local files: stage, unstage, and what a failure leaves."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import struct
+import subprocess
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_csi.block import filesystem
+from curve_csi.block.node import NodeService
+from curve_csi.host import mounts
+from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.kube.nodes import FixedNodes
+from curve_csi.proto import csi_pb2 as csi
+from curve_storage.errors import FailedPrecondition, Internal, Unavailable
+from curve_storage.proto import volumehost_pb2 as pb
+from curve_storage.units import MiB
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(240)]
+
+
+class Staging:
+    """Volumes 1, 2, … of `node`, staged below `folder`."""
+
+    def __init__(self, node: Any, service: NodeService, folder: Path) -> None:
+        self.node = node
+        self.service = service
+        self.folder = folder
+
+    def path(self, volume: int) -> Path:
+        return self.folder / str(volume) / "globalmount"
+
+    async def stage(
+        self, volume: int, kind: str = "ext4", *, read_only: bool = False, at: Path | None = None, flags: str = ""
+    ) -> None:
+        request = csi.NodeStageVolumeRequest(
+            volume_id=f"1.test.default.{volume:x}",
+            staging_target_path=str(at or self.path(volume)),
+            publish_context={"epoch": "1", "readOnly": "true" if read_only else "false"},
+            volume_context={"fstype": kind},
+        )
+        modes = csi.VolumeCapability.AccessMode
+        request.volume_capability.access_mode.mode = modes.SINGLE_NODE_WRITER
+        request.volume_capability.mount.mount_flags.extend(flags.split())
+        await self.service.NodeStageVolume(request, None)
+
+    async def publish(self, volume: int, target: Path, epoch: int) -> None:
+        request = csi.NodePublishVolumeRequest(
+            volume_id=f"1.test.default.{volume:x}",
+            staging_target_path=str(self.path(volume)),
+            target_path=str(target),
+            publish_context={"epoch": str(epoch)},
+        )
+        request.volume_capability.access_mode.mode = csi.VolumeCapability.AccessMode.SINGLE_NODE_MULTI_WRITER
+        request.volume_capability.mount.SetInParent()
+        await self.service.NodePublishVolume(request, None)
+
+    async def unstage(self, volume: int) -> None:
+        request = csi.NodeUnstageVolumeRequest(
+            volume_id=f"1.test.default.{volume:x}", staging_target_path=str(self.path(volume))
+        )
+        await self.service.NodeUnstageVolume(request, None)
+
+    def attached(self) -> list[int]:
+        return [found.volume_id for found in self.node.call("List", pb.ListRequest()).attachments]
+
+
+@pytest.fixture
+async def staging(make_node: Callable[..., Any], tmp_path: Path) -> AsyncIterator[Staging]:
+    node = make_node(delay=0)
+    for volume in (1, 2):
+        node.create(volume, 320 * MiB)
+    host = VolumeHost(str(node.root / "host.sock"))
+    made = Staging(node, NodeService(host, FixedNodes({"n1": ""}), "n1", "test"), tmp_path / "staging")
+    made.folder.mkdir()
+    yield made
+    for volume in (1, 2):
+        await mounts.unmount(str(made.path(volume)))
+    await host.close()
+
+
+@pytest.fixture
+def copied() -> Iterator[Callable[[], None]]:
+    """Starts a process whose private mount namespace has a copy of every mount, like a pod with the host's root."""
+    holders: list[subprocess.Popen[bytes]] = []
+
+    def hold() -> None:
+        command = ["unshare", "--mount", "--propagation", "private", "sh", "-c", "echo; exec sleep 1000"]
+        holder = subprocess.Popen(command, stdout=subprocess.PIPE)
+        assert holder.stdout is not None and holder.stdout.readline()
+        holders.append(holder)
+
+    yield hold
+    for holder in holders:
+        holder.kill()
+        holder.wait()
+
+
+async def test_a_copy_of_the_mount_elsewhere_does_not_keep_the_volume(
+    staging: Staging, copied: Callable[[], None]
+) -> None:
+    await staging.stage(1)
+    (staging.path(1) / "data").write_text("kept")
+    copied()
+    await staging.unstage(1)
+    assert staging.attached() == []
+    await staging.stage(1)
+    assert (staging.path(1) / "data").read_text() == "kept"
+    await staging.unstage(1)
+
+
+async def test_a_new_pod_never_gets_the_mount_of_an_epoch_that_is_over(staging: Staging) -> None:
+    """The kubelet does not stage again for a pod that comes before the last one has gone."""
+    old, new = staging.folder / "old", staging.folder / "new"
+    await staging.stage(1)
+    try:
+        await staging.publish(1, old, epoch=1)
+        (old / "data").write_text("kept")
+        with pytest.raises(Unavailable, match="still has the dead mount"):
+            await staging.publish(1, new, epoch=2)
+        await mounts.unmount(str(old))
+        await staging.publish(1, new, epoch=2)
+        assert staging.node.one(1).epoch == 2 and (new / "data").read_text() == "kept"
+    finally:
+        for target in (old, new):
+            await mounts.unmount(str(target))
+    await staging.unstage(1)
+
+
+async def test_a_staging_that_fails_gives_the_volume_back(staging: Staging) -> None:
+    in_the_way = staging.folder / "file"
+    in_the_way.touch()
+    with pytest.raises(NotADirectoryError):
+        await staging.stage(1, at=in_the_way / "globalmount")
+    assert staging.attached() == []
+    with pytest.raises(Internal):
+        await staging.stage(1, flags="no_such_option")
+    assert staging.attached() == []
+
+
+async def test_a_staging_that_leaves_a_mount_is_not_given_up(staging: Staging, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(*_: object) -> None:
+        raise FailedPrecondition("not now")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(filesystem, "grow", refuse)
+        patch.setattr(mounts, "unmount", refuse)
+        with pytest.raises(Unavailable, match=r"not now.*still mounted"):
+            await staging.stage(1)
+    await staging.unstage(1)
+    assert staging.attached() == []
+
+
+async def test_the_first_reason_is_told_when_giving_back_fails_too(staging: Staging) -> None:
+    await staging.stage(1)
+    device = staging.node.one(1).device
+    await mounts.unmount(str(staging.path(1)))
+    held = os.open(device, os.O_RDWR | os.O_EXCL)
+    try:
+        # UNAVAILABLE: for the kubelet any other code is final, and it would never unstage the volume
+        with pytest.raises(Unavailable, match=r"e2fsck cannot check .* in use.* still attached"):
+            await staging.stage(1)
+    finally:
+        os.close(held)
+    await staging.stage(1)
+    await staging.unstage(1)
+
+
+@pytest.mark.parametrize(("kind", "option"), [("ext4", "noload"), ("xfs", "norecovery")])
+async def test_a_volume_whose_node_died_is_not_shown_without_its_latest_files(
+    staging: Staging, kind: str, option: str
+) -> None:
+    await staging.stage(1, kind)
+    with (staging.path(1) / "data").open("w") as file:
+        file.write("synced")
+        file.flush()
+        os.fsync(file.fileno())
+    shutil.copyfile(staging.node.devices / "1", staging.node.devices / "2")  # as a power cut leaves it
+    await staging.unstage(1)
+    with pytest.raises(FailedPrecondition, match=f"not unmounted in order.*{option}"):
+        await staging.stage(2, kind, read_only=True)
+    assert staging.attached() == []
+    await staging.stage(2, kind, read_only=True, flags=option)
+    await staging.unstage(2)
+    for read_only in (False, True):
+        await staging.stage(2, kind, read_only=read_only)
+        assert (staging.path(2) / "data").read_text() == "synced"
+        await staging.unstage(2)
+
+
+@pytest.mark.parametrize(("kind", "flags"), [("ext4", ""), ("ext4", "ro"), ("xfs", ""), ("xfs", "ro")])
+async def test_a_volume_that_grew_while_nobody_had_it(staging: Staging, kind: str, flags: str) -> None:
+    await staging.stage(1, kind)
+    before = os.statvfs(staging.path(1)).f_blocks
+    await staging.unstage(1)
+    os.truncate(staging.node.devices / "1", 640 * MiB)
+    await staging.stage(1, kind, flags=flags)
+    grown = os.statvfs(staging.path(1)).f_blocks > before * 1.5
+    assert grown is not bool(flags)
+    await staging.unstage(1)
+
+
+@pytest.mark.turns(3, "csi/curve_csi/block/filesystem.py")
+async def test_fast_commits_are_replayed_by_the_kernel_and_the_check_follows(staging: Staging) -> None:
+    run, image = staging.node.run, staging.node.devices / "1"
+    run("mkfs.ext4", "-q", "-b4096", "-e", "continue", "-O", "fast_commit", image)
+    await staging.stage(1)
+    Path(f"/sys/fs/ext4/{Path(staging.node.one(1).device).name}/trigger_fs_error").write_text("by a test")
+    run("fsfreeze", "-f", staging.path(1))  # the superblock is written
+    run("fsfreeze", "-u", staging.path(1))
+    with (staging.path(1) / "log").open("wb", buffering=0) as file:
+        for _ in range(20):
+            file.write(b"synced")
+            os.fsync(file.fileno())
+        shut_down, without_flush = 0x8004587D, struct.pack("I", 2)
+        fcntl.ioctl(file, shut_down, without_flush)
+    await staging.unstage(1)
+    before = run("dumpe2fs", "-h", image)
+    assert "needs_recovery" in before and "with errors" in before
+    await staging.stage(1)
+    assert (staging.path(1) / "log").read_bytes() == b"synced" * 20
+    await staging.unstage(1)
+    assert "with errors" not in run("dumpe2fs", "-h", image)

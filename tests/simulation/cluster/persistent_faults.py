@@ -1,0 +1,203 @@
+"""One thing that is wrong for as long as clients write, and nothing else is: their I/O goes on, after a short wait."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
+from tests.simulation.cluster.checker import History, Operation
+from tests.simulation.cluster.parameters import LASTING, drawn
+from tests.simulation.cluster.workload import PER_CHUNK, Director
+from tests.simulation.cluster.world import SMALL_FILES, StorageMachine, World
+
+LONGEST = 10.0
+"""Seconds that a read or write may wait."""
+LONGEST_ATTACHMENT = 20.0
+"""Seconds until a volume has moved to another node."""
+AT_LEAST, AT_MOST = 30.0, 45.0
+"""Seconds for which the fault lasts."""
+MINUTES = (130.0, 200.0)
+"""Seconds, in one life of twenty: beyond everything that daemons and clients remember of one another."""
+
+
+class LastingFault:
+    """`begin` when the cluster is ready, `judge` before anything is put right."""
+
+    def __init__(self, world: World, director: Director, history: History, events: int) -> None:
+        self.world = world
+        self.director = director
+        self.history = history
+        self.events = events
+        self.rng = random.Random(world.rng.getrandbits(64))
+        actions: tuple[Callable[[], None], ...] = (
+            self.clock, self.link, self.one_way_link, self.hanging_disk, self.slow_disk, self.failing_disk, self.away,
+            self.lost_majority,
+        )  # fmt: skip
+        self.kinds = dict(zip(LASTING, actions, strict=True))
+        if len(world.chunkservers) < 5:
+            del self.kinds["lost majority"]
+        self.least = self.rng.uniform(*MINUTES) if self.rng.random() < 0.05 else AT_LEAST
+        self.name = ""
+        self.began = float("inf")
+        self.over = False
+        self._disks_full = False
+        self._lost: set[int] = set()
+        """The IDs of the chunkservers that `lost_majority` has stopped."""
+        self._excused: set[int] = set()
+        """The IDs of the copysets whose I/O may wait during `lost_majority`."""
+
+    def begin(self, focus: str) -> None:
+        self.name = focus or self.rng.choice([kind for kind in self.kinds if drawn(kind)])
+        self.world.counts[self.name] += 1
+        self.began = self.world.scheduler.time
+        self.kinds[self.name]()
+
+    def lasted(self, events: int) -> bool:
+        """Long enough; events: how many there were."""
+        age = self.world.scheduler.time - self.began
+        return age >= self.least and (age >= AT_MOST or events >= self.events)
+
+    def judge(self) -> None:
+        """And ends it, but for a wrong clock."""
+        self.over = True
+        lost_majority = self.name == "lost majority"
+        waited, operation = self.history.longest_wait(self.began, self._is_healthy if lost_majority else lambda _: True)
+        if waited > LONGEST:
+            self.world.fail(f"{self.name}: {operation} waited {waited:.1f} s")
+        if lost_majority:  # an attachment fences every copyset of its volume, so it may wait
+            return
+        director, now = self.director, self.world.scheduler.time
+        attached = max(director.longest_attachment, now - (now if director.attaching is None else director.attaching))
+        if attached > LONGEST_ATTACHMENT:
+            self.world.fail(f"{self.name}: a volume was attached after {attached:.1f} s")
+
+    def _is_healthy(self, operation: Operation) -> bool:
+        """Return whether the operation is from the volume's current writer and needs only copysets that can commit."""
+        tables = self.world.term().core.tables
+        name = operation.units[0][0]
+        entry = next((entry for entry in tables.entries.values() if tables.path(entry) == name), None)
+        if entry is None or entry.epoch != operation.writer[0]:
+            return False
+        for _, block, _ in operation.units:
+            index, chunk = divmod(block // PER_CHUNK, SEGMENT_SIZE // CHUNK_SIZE)
+            segment = tables.segments.get(entry.id, {}).get(index)
+            if segment is None or segment.copyset_ids()[chunk] in self._excused:
+                return False
+        return True
+
+    def _excuse_copysets(self) -> None:
+        """Record the copysets in which no majority can store entries.
+
+        On a full file system, a full log counts as unable to store: at feature level 1 that is a documented limit of
+        the product. `_watch_logs` limits how long a log may be full in all other cases.
+        """
+        hosts = [each.host for each in self.world.chunkservers if each.serving]
+        unable = self._lost | {host.node_id for host in hosts if host.engine.log.stalled and self._disks_full}
+        for host in hosts:
+            for status in host.statuses():
+                for voters in (status.membership.voters, status.membership.outgoing):
+                    if voters and 2 * len(set(voters) - unable) <= len(voters):
+                        self._excused.add(status.group & 0xFFFFFFFF)
+
+    # --- kinds -------------------------------------------------------------------------------------------------------
+
+    def _note(self, what: str) -> None:
+        self.world.note("fault", f"for good: {what}")
+
+    def clock(self) -> None:
+        """Stays wrong to the end of this life."""
+        process = self.rng.choice(self.world.daemons())
+        offset = self.rng.choice((-1, 1)) * self.rng.choice((5000.0, 7200.0, 86400.0, 3e7))
+        self._note(f"the time of day of {process.name} is {offset:g} s off")
+        process.wall_offset += offset
+        if self.rng.random() < 0.5:
+            self.world.kill(process, power=False)
+            self.world.scheduler.later(1.0, process.start)
+
+    def _pair(self) -> tuple[str, str]:
+        """Clients and servers, servers among each other, and either with an MDS."""
+        clients = [node.process.name for node in self.director.nodes]
+        servers = [machine.process.name for machine in self.world.chunkservers]
+        mds = [machine.process.name for machine in self.world.mds]
+        near, far = self.rng.choice(((clients, servers), (clients, servers), (servers, servers), (servers, mds)))
+        first = self.rng.choice(near)
+        return first, self.rng.choice([name for name in far if name != first])
+
+    def link(self) -> None:
+        one, other = self._pair()
+        self._note(f"{one} and {other} do not reach each other")
+        self.world.network.set_cut({(one, other), (other, one)})
+
+    def one_way_link(self) -> None:
+        one, other = self.rng.sample(self._pair(), 2)
+        self._note(f"nothing of {one} reaches {other}")
+        self.world.network.set_cut({(one, other)})
+
+    def hanging_disk(self) -> None:
+        process = self.rng.choice(self.world.chunkservers).process
+        self._note(f"the disk of {process.name} does not answer")
+        process.hang(True)
+
+    def slow_disk(self) -> None:
+        process = self.rng.choice(self.world.chunkservers).process
+        self._note(f"the disk of {process.name} is slow")
+        process.slow = 10.0
+
+    def failing_disk(self) -> None:
+        """Now and then something cannot be written: each time the process ends, and is started again."""
+        machine = self.rng.choice(self.world.chunkservers)
+        self._note(f"the disk of {machine.process.name} fails now and then")
+
+        def fail() -> None:
+            if not self.over:
+                machine.disk.refuses, machine.disk.refuses_large = 1, self.rng.random() < 0.3
+                self.world.scheduler.later(self.rng.uniform(1.0, 8.0), fail)
+
+        fail()
+
+    def lost_majority(self) -> None:
+        """Two machines are away: some copysets wait for them, and must not be in the way of the others."""
+        awaited = self._awaited()
+        if not awaited and self.world.scheduler.time < self.began + 5.0:
+            self.world.scheduler.later(0.002, self.lost_majority)
+            return
+        for machine in awaited or self.rng.sample(self.world.chunkservers, 2):
+            self._note(f"{machine.process.name} is away")
+            self._lost.add(machine.host.node_id)
+            self.world.kill(machine.process, power=True)
+        if self.rng.random() < 0.5:
+            self._disks_full = True
+            self._note("no file system has room for another file of the log")
+            for machine in self.world.chunkservers:
+                machine.disk.room = SMALL_FILES
+        self._watch_logs({})
+
+    def _awaited(self) -> list[StorageMachine]:
+        """Two followers that both lack the last entry of their leader: it will never be committed."""
+        machines = {each.host.node_id: each for each in self.world.chunkservers if each.serving}
+        for machine in machines.values():
+            for status in machine.host.statuses():
+                if status.match and status.commit < status.last_index:
+                    voters = [machines[node] for node in status.membership.voters]
+                    lacking = [each for each in voters if each.host.status(status.group).last_index < status.last_index]
+                    if len(lacking) == 2:
+                        return lacking
+        return []
+
+    def _watch_logs(self, full_since: dict[str, float]) -> None:
+        if self.over:
+            return
+        self._excuse_copysets()
+        now = self.world.scheduler.time
+        full = [each.process.name for each in self.world.chunkservers if each.log_is_stuck()]
+        full_since = {name: full_since.get(name, now) for name in full}
+        for name, since in full_since.items():
+            if now - since > LONGEST:
+                self.world.fail(f"the log of {name} has been full for {now - since:.1f} s")
+        self.world.scheduler.later(0.1, lambda: self._watch_logs(full_since))
+
+    def away(self) -> None:
+        process = self.rng.choice(self.world.daemons())
+        self._note(f"{process.name} is away")
+        self.world.kill(process, power=True, silent=self.rng.choice((0.0, 100.0)))

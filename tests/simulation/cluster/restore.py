@@ -1,0 +1,140 @@
+"""etcd's data are lost, and an administrator restores a backup, while clients write and other faults go on.
+
+Before the loss things are made that the backup lacks. The history of all blocks judges the data; what is judged here
+is that nothing is given out twice, and that what the backup lacks is reported.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from typing import Any
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client import metadata_backup
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import Fenced
+from curve_storage.mds.state.records import PREFIX, ChunkServerRecord, Counter, Entry, Record, Segment, decode
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.proto import metadata_pb2
+from curve_storage.units import GiB
+from tests.simulation.cluster.workload import PER_CHUNK, Director, Volume, WriterSession
+from tests.simulation.runtime.loop import RUNNING
+
+
+def records(state: tuple[Any, ...]) -> dict[str, bytes]:
+    """Of `Etcd.backup`."""
+    return {key.decode(): pair.value for key, pair in state[1].items() if key.startswith(PREFIX.encode())}
+
+
+class Restore:
+    """One of the director's changes. backup: `Etcd.backup`; stamp: the one it has."""
+
+    def __init__(self, director: Director, backup: tuple[Any, ...], stamp: int) -> None:
+        self._director = director
+        self._world = director.world
+        self._backup = backup
+        self._stamp = stamp
+
+    async def __call__(self, cluster: Cluster, rng: random.Random) -> None:
+        director, world = self._director, self._world
+        volume = Volume("/late", (0, 64, 65))
+        volume.name = f"/late.{world.counts['restores']}"
+        identity, session = await director.make(cluster, volume, 3 * GiB)
+        for chunk in volume.chunks[:2]:
+            await session.write(chunk * PER_CHUNK, 1)
+        director.restoring, later = True, None
+        if rng.random() < 0.5:
+            await session.handle.close()
+        else:
+            later = asyncio.ensure_future(self._write_on(session, volume.chunks[2]))
+        lost = [decode(key, value) for key, value in records(world.etcd.backup()).items()]
+        state = await self._restore(cluster, rng)
+        world.counts["restores"] += 1
+        self._judge(lost, state, identity)
+        if later is not None:
+            await later
+        await session.handle.close()
+        handle = await BlockVolume.open(cluster, volume_id=identity, patience=None)
+        assert RUNNING.process is not None
+        reader = WriterSession(world, director.history, RUNNING.process, volume, handle)
+        for chunk in volume.chunks:
+            await reader.read(chunk * PER_CHUNK, 1)
+        await handle.close()
+        await self._clear_up(cluster, rng)
+
+    async def _write_on(self, session: WriterSession, chunk: int) -> None:
+        """To a chunk of which no copyset knows when it is asked, of a segment that the backup lacks."""
+        while not ((term := self._world.term()) and term.recovery._surveyed.is_set()) and self._director.restoring:
+            await asyncio.sleep(0.1)
+        try:
+            await session.write(chunk * PER_CHUNK, 1)
+            self._world.counts["writers that went on"] += 1
+        except Fenced:
+            self._director.history.refused(session.writer, session.volume.name)
+
+    async def _restore(self, cluster: Cluster, rng: random.Random) -> metadata_pb2.State:
+        world, etcd, director = self._world, self._world.etcd, self._director
+        pairs = records(self._backup)
+        ways = ["in service"]
+        if all(machine.serving for machine in world.chunkservers):
+            ways += ["empty", *["set back"] * all(machine.mark > self._stamp for machine in world.chunkservers)]
+        way = rng.choice(ways)
+        world.note("fault", f"the backup is restored, etcd is {way}")
+        if way != "in service":
+            world.scheduler.later(0.0, lambda: self._exchange(self._backup if way == "set back" else (1, {}, {})))
+            await asyncio.sleep(rng.uniform(0.1, 8.0))
+        wanted = {} if way == "set back" else pairs
+        while True:
+            await director.persist(lambda: metadata_backup.load(cluster.mds, wanted, force=True))  # noqa: B023
+            while (state := await self._state(cluster)).restoring and "interrupted" not in state.restoring:
+                await asyncio.sleep(0.3)
+            if not state.restoring:
+                break
+            wanted = pairs
+        director.restoring = False
+        world.note("-", f"restored; etcd is at stamp {etcd.stamp()}")
+        return state
+
+    def _exchange(self, state: tuple[Any, ...]) -> None:
+        etcd = self._world.etcd
+        self._world.kill(etcd.process, power=False)
+        etcd.restore(state)
+        etcd.process.start()
+
+    async def _state(self, cluster: Cluster) -> metadata_pb2.State:
+        return await self._director.persist(lambda: cluster.mds.metadata.GetState(metadata_pb2.Empty(), timeout=5))
+
+    def _judge(self, lost: list[Record], state: metadata_pb2.State, late: int) -> None:
+        world = self._world
+        now = [decode(key, value) for key, value in records(world.etcd.backup()).items()]
+        counters = {each.name: each.reserved for each in now if isinstance(each, Counter)}
+        epochs = {each.id: each.epoch for each in now if isinstance(each, Entry)}
+        places = {(each.volume, each.index): each.first_chunk for each in now if isinstance(each, Segment)}
+        for each in lost:
+            if isinstance(each, Counter) and each.name in ("entry", "segment") and counters[each.name] < each.reserved:
+                world.fail(f"after the restore ids of {each.name} would be given again")
+            if isinstance(each, ChunkServerRecord) and counters["chunkserver"] <= each.id:
+                world.fail(f"after the restore the id of chunkserver {each.id} would be given again")
+            if isinstance(each, Segment) and each.volume == late and places.get((late, each.index)) != each.first_chunk:
+                world.fail(f"segment {each.index} of a volume that the backup lacks was not found")
+        if late not in epochs or ("volume_found", late) not in {(each.kind, each.id) for each in state.findings}:
+            world.fail("a volume that the backup lacks is not reported")
+        if loud := [each.message for each in state.findings if "LACK" in each.message]:
+            world.fail(f"the restore has lost data: {loud[0]}")
+
+    async def _clear_up(self, cluster: Cluster, rng: random.Random) -> None:
+        """As an administrator would: what was deleted goes again, sizes are told, fenced holders are replaced."""
+        director, namespace = self._director, cluster.mds.namespace
+        every = pb.ListDirectoryRequest(path="/", recursive=True)
+        for entry in (await director.persist(lambda: namespace.ListDirectory(every, timeout=5))).entries:
+            if not entry.directory and entry.path not in {volume.path for volume in director.volumes}:
+                await director.remove(cluster, entry.id)
+        for volume in director.volumes:
+            size = pb.ExtendVolumeRequest(volume=pb.VolumeRef(path=volume.path), size=(1 + volume.extended) * GiB)
+            found = await director.persist(lambda: namespace.ExtendVolume(size, timeout=5))  # noqa: B023
+            if found.volume.epoch != volume.epoch:
+                await director.attach(
+                    cluster, volume, rng.choice([n for n in director.nodes if n is not volume.holder])
+                )
+        await director.persist(lambda: cluster.mds.metadata.Accept(metadata_pb2.AcceptRequest(), timeout=5))

@@ -1,0 +1,93 @@
+"""A small simulated cluster under verified writes, to which a test does one thing after the other."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.units import CHUNK_SIZE, GiB, KiB
+from tests.simulation.cluster.steady_load import patiently
+from tests.simulation.cluster.world import ClientMachine, StorageMachine, World
+from tests.simulation.runtime.patches import simulated
+
+CHUNKS = 16
+WRITE = 64 * KiB
+PAUSE = 0.5
+"""Seconds between writes: the log is used up in less than half a minute."""
+
+
+class Script(ClientMachine):
+    """Reads what it has written before it writes there again. orders: carried out between two writes."""
+
+    def __init__(self, world: World, copysets: int, replicas: int = 3) -> None:
+        super().__init__(world, "program")
+        self._copysets = copysets
+        self._replicas = replicas
+        self.writes = 0
+        self.orders: list[Callable[[Cluster], Awaitable[object]]] = []
+
+    async def work(self, cluster: Cluster) -> None:
+        mds = cluster.mds
+        pool = pb.CreatePoolRequest(name="pool", replicas=self._replicas, copysets=self._copysets)
+        await patiently(lambda: mds.topology.CreatePool(pool, timeout=10))
+        await patiently(lambda: mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/v", size=GiB), timeout=5))
+        device = await BlockVolume.open(cluster, path="/v", patience=None)
+        written = [bytes(WRITE)] * CHUNKS
+        for chunk in itertools.cycle(range(CHUNKS)):
+            if bytes(await device.read(chunk * CHUNK_SIZE, WRITE)) != written[chunk]:
+                self.world.fail(f"chunk {chunk} lacks what was acknowledged")
+            if self.writes % 7 == 6:
+                written[chunk] = bytes(WRITE)
+                await device.discard(chunk * CHUNK_SIZE, CHUNK_SIZE)
+            else:
+                written[chunk] = (self.writes + 1).to_bytes(8) * (WRITE // 8)
+                await device.write(chunk * CHUNK_SIZE, written[chunk])
+            self.writes += 1
+            while self.orders:
+                await self.orders.pop(0)(cluster)
+            await asyncio.sleep(PAUSE)
+
+    def within(self, seconds: float, condition: Callable[[], object]) -> bool:
+        """Time goes by until the condition holds; False when it does not in time."""
+        end = self.world.scheduler.time + seconds
+        while not condition() and self.world.scheduler.time < end:
+            self.world.step()
+        return bool(condition())
+
+    def goes_on(self, writes: int = 2 * CHUNKS) -> bool:
+        goal = self.writes + writes
+        return self.within(20 + writes * PAUSE, lambda: self.writes >= goal)
+
+    def members(self) -> set[int]:
+        """Of any copyset, as the MDS knows them."""
+        return {member for record in self.world.term().core.tables.copysets.values() for member in record.members}
+
+    def machine(self, node: int) -> StorageMachine:
+        return next(each for each in self.world.chunkservers if each.host is not None and each.host.node_id == node)
+
+
+def drain(script: Script, node: int) -> None:
+    request = pb.SetChunkServerStateRequest(chunkserver_id=node, admin=pb.ADMIN_STATE_PENDING)
+    script.orders.append(lambda cluster: cluster.mds.topology.SetChunkServerState(request, timeout=5))
+
+
+@contextmanager
+def scripted(servers: int, copysets: int = 1, replicas: int = 3) -> Iterator[Script]:
+    """The first writes have left the log: a new member needs a copy."""
+    world = World(5)
+    world.log_segments = (6,)
+    world.chunkservers += [StorageMachine(world, number + 1) for number in range(servers)]
+    script = Script(world, copysets, replicas)
+    with simulated(world):
+        try:
+            for process in [*world.processes(), script.process]:
+                process.start()
+            assert script.goes_on(40)
+            yield script
+        finally:
+            world.dispose([script.process])

@@ -1,0 +1,304 @@
+"""One life of a whole cluster from one seed: load, volume operations and faults, then calm, and the reckoning."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import zlib
+from array import array
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, TypeVar
+
+from crc32c import crc32c
+
+from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
+from curve_storage.block.chunkserver.disk.chunk_file import BLOCKS, DATA_START
+from tests.simulation.cluster.checker import Broken, History
+from tests.simulation.cluster.faults import Faults
+from tests.simulation.cluster.parameters import Draw
+from tests.simulation.cluster.persistent_faults import LastingFault
+from tests.simulation.cluster.workload import Director
+from tests.simulation.cluster.world import StorageMachine, Violation, World
+from tests.simulation.runtime.disk import SimPath
+from tests.simulation.runtime.loop import RUNNING, Killed, Process
+from tests.simulation.runtime.patches import simulated
+
+EVENTS = 400
+"""Operations of clients, of volumes, and faults, in a life."""
+_READY_WITHIN = 60.0
+_CALM_WITHIN = 120.0
+_LOAD_WITHIN = 400.0
+_lives = itertools.count()
+LifeT = TypeVar("LifeT", bound="Life")
+
+__all__ = ["EVENTS", "Life", "Violation", "lived", "run"]
+
+
+class Life:
+    def __init__(self, seed: int, events: int, focus: str = "") -> None:
+        self.seed = seed
+        self.events = events
+        self.draw = draw = Draw(seed, focus)
+        self.world = world = World(seed)
+        draw.apply(world)
+        world.note("-", str(draw))
+        world.chunkservers += [StorageMachine(world, number) for number in range(1, draw.servers + 1)]
+        for machine in world.chunkservers:
+            machine.process.consensus = draw.consensus
+        for machine in (*world.mds, *world.chunkservers):
+            machine.release = world.rng.choice(("", *draw.releases))
+        self.history = History(world)
+        self.director = Director(world, self.history, floods=0.4 if draw.crowded else 0.0)
+        self.faults = Faults(world, self.director, focus)
+        self.lasting = LastingFault(world, self.director, self.history, events) if draw.lasting else None
+
+    @property
+    def digest(self) -> int:
+        """Of everything that happened: equal for equal seeds."""
+        return zlib.crc32("\n".join(self.world.trace).encode())
+
+    def clients(self) -> list[Process]:
+        return [self.director.process, *(node.process for node in self.director.nodes)]
+
+    def live(self) -> None:
+        world, scheduler = self.world, self.world.scheduler
+        for process in world.processes():
+            process.start()
+        self.director.process.start()
+        for node in self.director.nodes:
+            node.process.start()
+        self._until(lambda: self.director.ready, _READY_WITHIN, "the cluster is not ready")
+        if self.lasting is not None:
+            scheduler.later(3.0, partial(self.lasting.begin, self.draw.focus))
+        else:
+            self.faults.start()
+        self._watch_logs()
+        self._watch_copies()
+        deadline = scheduler.time + _LOAD_WITHIN
+        start = world.events
+        while scheduler.time < deadline:
+            events = world.events - start
+            if events >= self.events if self.lasting is None else self.lasting.lasted(events):
+                break
+            world.step()
+        if self.lasting is not None:
+            self.lasting.judge()
+        self._settle()
+        try:
+            world.counts["units"] = self.history.check()
+        except Broken as broken:
+            world.fail(str(broken), broken.upto)
+            assert world.violation is not None
+            raise world.violation from None
+
+    def _watch_logs(self) -> None:
+        for machine in self.world.chunkservers:
+            if excess := machine.log_excess():
+                self.world.fail(f"the log of {machine.process.name} is {excess} bytes larger than it may be")
+        self.world.scheduler.later(1.0, self._watch_logs)
+
+    def _watch_copies(self) -> None:
+        if thin := self.world.thin_chunks():
+            self.world.fail(f"one lost disk may lose what was acknowledged: {sorted(thin)[:3]}")
+        self.world.scheduler.later(0.5, self._watch_copies)
+
+    # --- the end -----------------------------------------------------------------------------------------------------
+
+    def _end_faults(self) -> None:
+        world, faults = self.world, self.faults
+        world.note("-", "no more faults")
+        world.storm, self.director.mending = False, True
+        world.network.set_cut(set())
+        world.network.jitter = world.network.duplicates = 0.0
+        for machine in world.chunkservers:
+            machine.disk.refuses, machine.disk.room = 0, None
+        self._complete_upgrade()
+        for process in faults.processes():
+            process.crash_after = 0
+            process.slow = 1.0
+            process.hang(False)
+            if process.alive:
+                process.resume()
+            else:
+                # A machine that died in the middle of its work loses power like any other.
+                faults.restart(process)
+
+    def _settle(self) -> None:
+        """Without faults everything must come to rest, whole and equal."""
+        world = self.world
+        self._end_faults()
+        world.scheduler.later(_CALM_WITHIN / 2, self._make_room_for_a_majority)
+        if self.draw.load_while_mending:
+            self._until(self._healthy, _CALM_WITHIN, "the copysets do not become healthy under load")
+        world.note("-", "calm")
+        world.calm = True
+        self._until(lambda: self.director.idle, _CALM_WITHIN, "an operation on a volume does not end")
+        world.counts["verify"] = 1
+        self._until(lambda: self.director.verified, _CALM_WITHIN, "not everything can be read")
+        self._until(self._healthy, _CALM_WITHIN, "the copysets do not become healthy")
+        self._until(self._equal, _CALM_WITHIN, "the replicas do not become equal")
+
+    def _make_room_for_a_majority(self) -> None:
+        """One replica is damaged, and the copy for another one does not fit on its disk: to go on would be to write
+        to a single disk. Only an administrator can help, as docs/troubleshooting.md says."""
+        serving = [machine for machine in self.world.chunkservers if machine.serving]
+        damaged = {group for machine in serving for group in machine.server.copysets.damaged}
+        for machine in serving:
+            copysets = machine.server.copysets.by_group
+            if any(_waits_for_room(copysets[group], serving) for group in damaged & set(copysets)):
+                machine.enlarge(self.world.pool_files)
+                return
+
+    def _complete_upgrade(self) -> None:
+        """Mistakes of an earlier release may keep a cluster from coming to rest as long as it runs somewhere."""
+        for machine in (*self.world.mds, *self.world.chunkservers):
+            if machine.release:
+                machine.release = ""
+                self.world.note("fault", f"{machine.process.name} is upgraded")
+                self.world.kill(machine.process, power=False)
+
+    def _until(self, condition: Any, seconds: float, what: str) -> None:
+        world = self.world
+        deadline = world.scheduler.time + seconds
+        look = 0.0
+        while True:
+            world.step()
+            now = world.scheduler.time
+            if now >= look:
+                look = now + 0.2
+                reason = condition()
+                if reason is True:
+                    return
+            if now > deadline:
+                world.fail(f"liveness: {seconds:g} s without faults, and {what}{f': {reason}' if reason else ''}")
+                assert world.violation is not None
+                raise world.violation
+
+    def _healthy(self) -> Any:
+        counts = self.world.copysets()
+        if counts is None:
+            return "no MDS leads"
+        if counts.total == 0 or counts.healthy < counts.total:
+            return f"{counts.healthy} of {counts.total} copysets are healthy"
+        return True
+
+    def _equal(self) -> Any:
+        """True, or what differs."""
+        term = self.world.term()
+        if term is None:
+            return "no MDS leads"
+        running = [machine for machine in self.world.chunkservers if machine.host is not None]
+        machines = {machine.host.node_id: machine for machine in running}
+        for key, record in sorted(term.core.tables.copysets.items()):
+            if len(record.members) != term.core.tables.pools[record.pool].replicas:
+                return f"copyset {key} has members {record.members}"
+            states = {}
+            for member in record.members:
+                if member not in machines:
+                    return f"chunkserver {member} does not run"
+                state = self._replica(machines[member], key[0] << 32 | key[1])
+                if isinstance(state, str):
+                    return f"copyset {key} on {machines[member].process.name}: {state}"
+                states[member] = state
+            if len(set(states.values())) != 1:
+                return f"copyset {key} differs: {states}"
+        return True
+
+    def _replica(self, machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
+        return _replica(machine, group)
+
+
+def _waits_for_room(copyset: Any, machines: list[StorageMachine]) -> bool:
+    """It needs a copy, which has more new chunks than its pool has files."""
+    return any(
+        (other := machine.server.copysets.by_group.get(copyset.group)) is not None
+        and machine.host.engine.group(copyset.group).log.base_index > copyset.applied
+        and len({*other.chunks.ids()} - {*copyset.chunks.ids()}) > copyset.around.pool.free
+        for machine in machines
+    )
+
+
+@contextmanager
+def _inside(process: Process) -> Iterator[None]:
+    RUNNING.process = process
+    try:
+        yield
+    except Killed:
+        raise AssertionError("a machine died while it was looked at") from None
+    finally:
+        RUNNING.process = None
+
+
+def _replica(machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
+    """What a replica holds, or what is wrong with it."""
+    server = machine.server
+    assert server is not None
+    copyset = server.copysets.by_group.get(group)
+    if copyset is None:
+        return f"there is none ({server.copysets.damaged.get(group, '')})"
+    if copyset.chunks.removed:
+        return "a copy is taking its place"
+    if copyset.chunks.hollow:
+        return f"chunks without a file: {sorted(copyset.chunks.hollow)}"
+    chunks: list[tuple[int, int]] = []
+    with _inside(machine.process):
+        for number in copyset.chunks.ids():
+            chunk = copyset.chunks.get(number)
+            if chunk is None or chunk.blank:
+                continue
+            if chunk.bad:
+                return f"chunk {number} has bad blocks {sorted(chunk.bad)[:5]}"
+            entries = chunk.entries(0, BLOCKS)
+            file: Any = machine.disk.get(SimPath(copyset.path / chunk_file_name(number)))
+            table = array("I", entries)
+            for block in itertools.compress(range(BLOCKS), table):
+                if (crc32c(file.read(DATA_START + block * 4096, 4096)) or 1) != table[block]:
+                    return f"chunk {number} block {block} does not match its checksum"
+            chunks.append((number, zlib.crc32(entries)))
+    writers = copyset.writers.dump()
+    return copyset.applied, tuple(chunks), zlib.crc32(repr(sorted(writers["fences"].items())).encode())
+
+
+@contextmanager
+def _rare_collections() -> Iterator[None]:
+    """What was there before is not searched for garbage again and again, nor what lives as long as this."""
+    if next(_lives) % 16 == 0:
+        gc.collect()  # of the lives before, which would stay for ever
+    gc.freeze()
+    before = gc.get_threshold()
+    gc.set_threshold(200_000, 20, 100)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
+        gc.unfreeze()
+
+
+def run(seed: int, events: int = EVENTS, focus: str = "") -> Life:
+    """focus: a kind of fault that comes most. Raises Violation naming the seed, with the last 100 events before it."""
+    return lived(lambda: Life(seed, events, focus), simulated)
+
+
+def lived(make: Callable[[], LifeT], patches: Callable[[Any], Any]) -> LifeT:
+    """patches: the context in which the product runs on its world. Raises as `run`."""
+    with _rare_collections():
+        return _live(make(), patches)
+
+
+def _live(life: LifeT, patches: Callable[[Any], Any]) -> LifeT:
+    seed = life.seed
+    with patches(life.world):
+        try:
+            life.live()
+        except Violation as violation:
+            what = f"seed {seed}, at {life.world.scheduler.time:.3f} s: {violation.what}"
+            raise Violation(what, violation.trace) from None
+        except Exception as error:
+            world = life.world
+            what = f"seed {seed}, at {world.scheduler.time:.3f} s: {type(error).__name__}: {error}"
+            raise Violation(what, world.trace[-100:]) from error
+        finally:
+            life.world.dispose(life.clients())
+    return life

@@ -1,0 +1,107 @@
+"""A small simulated cluster under steady writes, and how long the longest of them waits while one thing is wrong."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TypeVar
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import CurveError
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.units import CHUNK_SIZE, GiB
+from tests.simulation.cluster.world import ClientMachine, StorageMachine, World
+from tests.simulation.runtime.patches import simulated
+
+CHUNKS = 12
+COPYSETS = 6
+PAUSE = 0.25
+GROWS_EVERY = 2.0
+"""Seconds between writes to segments that the volume did not have yet: they need the MDS."""
+T = TypeVar("T")
+
+
+async def patiently(request: Callable[[], Awaitable[T]]) -> T:
+    """The cluster may still be starting."""
+    while True:
+        try:
+            return await request()
+        except CurveError:
+            await asyncio.sleep(0.3)
+
+
+class Writer(ClientMachine):
+    """Writes to each chunk again and again; every write that is not answered counts up to the end."""
+
+    def __init__(self, world: World, name: str, path: str, fault: Callable[[], None], seconds: float) -> None:
+        super().__init__(world, name)
+        self._path = path
+        self._fault = fault
+        self._seconds = seconds
+        self.longest: list[float] | None = None
+        """Seconds, per chunk, and last of writes to new segments; None until the load has ended."""
+
+    async def work(self, cluster: Cluster) -> None:
+        mds, loop = cluster.mds, asyncio.get_running_loop()
+        await asyncio.sleep(1)
+        pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=COPYSETS, zones=3)
+        await patiently(lambda: mds.topology.CreatePool(pool, timeout=10))
+        volume = pb.CreateVolumeRequest(path=self._path, size=64 * GiB)
+        await patiently(lambda: mds.namespace.CreateVolume(volume, timeout=5))
+        device = await BlockVolume.open(cluster, path=self._path, patience=None)
+        for chunk in range(CHUNKS):
+            await device.write(chunk * CHUNK_SIZE, b"first..." * 512)
+        await asyncio.sleep(5)
+        self._fault()
+        longest, begun = [0.0] * (CHUNKS + 1), [0.0] * (CHUNKS + 1)
+        end = loop.time() + self._seconds
+
+        async def write(writer: int, offsets: Iterable[int], pause: float) -> None:
+            for offset in offsets:
+                begun[writer] = loop.time()
+                await device.write(offset, b"y" * 4096)
+                longest[writer] = max(longest[writer], loop.time() - begun[writer])
+                begun[writer] = end
+                await asyncio.sleep(pause)
+
+        tasks = [loop.create_task(write(n, itertools.repeat(n * CHUNK_SIZE), PAUSE)) for n in range(CHUNKS)]
+        tasks.append(loop.create_task(write(CHUNKS, range(GiB, 64 * GiB, GiB), GROWS_EVERY)))
+        await asyncio.wait(tasks, timeout=self._seconds)
+        for task in tasks:
+            task.cancel()
+        self.longest = [max(past, end - since) for past, since in zip(longest, begun, strict=True)]
+
+
+def longest_wait(
+    what: str, fault: Callable[[World], None], *, seconds: float = 20.0, writers: int = 1, seed: int = 5
+) -> float:
+    """Seconds that the longest write took in the `seconds` after `fault`, which stays for good. Prints it."""
+    waits = write_waits(fault, seconds=seconds, writers=writers, seed=seed)
+    print(f"{what}: the longest write took {max(waits)} s; per chunk: {waits}")
+    return max(waits)
+
+
+def write_waits(
+    fault: Callable[[World], None], *, seconds: float, writers: int = 1, seed: int = 5, servers: int = 3
+) -> list[float]:
+    """Return the longest wait in seconds after `fault` for each writer's chunks and for its writes to new segments."""
+    world = World(seed)
+    world.chunkservers += [StorageMachine(world, number) for number in range(1, servers + 1)]
+    left = [fault]
+
+    def strike() -> None:
+        while left:  # the first writer that is ready
+            left.pop()(world)
+
+    programs = [Writer(world, f"program{n or ''}", f"/volume{n}", strike, seconds) for n in range(writers)]
+    with simulated(world):
+        try:
+            for process in [*world.processes(), *(program.process for program in programs)]:
+                process.start()
+            while any(program.longest is None for program in programs):
+                world.step()
+        finally:
+            world.dispose([program.process for program in programs])
+    return [round(wait, 1) for program in programs for wait in program.longest or []]

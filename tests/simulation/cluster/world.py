@@ -1,0 +1,394 @@
+"""A whole cluster in one thread: etcd, MDSs, chunkservers and clients, each the real daemon on a machine of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import random
+import sys
+from collections import Counter
+from collections.abc import Coroutine
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
+from curve_storage.errors import Corruption, CurveError, DiskFailed
+from curve_storage.feature_level import Feature
+from curve_storage.replica_server.disk.errors import disk_failed
+from curve_storage.units import CHUNKS_PER_SEGMENT, KiB, MiB
+from tests.releases.kept import counterpart
+from tests.simulation.runtime.disk import MOUNTS, Directory, Disk, SimPath
+from tests.simulation.runtime.etcd import ADDRESS as ETCD
+from tests.simulation.runtime.etcd import Etcd
+from tests.simulation.runtime.loop import Killed, Process, Scheduler
+from tests.simulation.runtime.network import Network
+from tests.simulation.runtime.rpc import Rpc
+
+MDS = ("mds1:6700", "mds2:6700")
+KEYRING = Path("/keyring")
+_MOMENT = 0.01
+SEGMENT = 256 * KiB
+SMALL_FILES = SEGMENT // 2
+"""Bytes: room for checkpoints, but not for another file of the log."""
+LOG_MARGIN = 4 * SEGMENT
+"""The log may be so much larger than its limit: what is not committed must get in to be settled."""
+
+
+class Violation(AssertionError):
+    """what: without the trace; trace: what happened last, one line each."""
+
+    def __init__(self, what: str, trace: list[str] | None = None) -> None:
+        self.what = what
+        self.trace = trace or []
+        super().__init__("\n".join([what, *self.trace]))
+
+
+class World:
+    """The machines, what connects them, and the record of what happened."""
+
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        self.rng = random.Random(seed)
+        self.scheduler = Scheduler()
+        self.events = 0
+        self.calm = False
+        """Clients and faults have ended."""
+        self.storm = True
+        """There are faults of all kinds; until the clients end, unless they are to see the members become whole."""
+        self.bulk = 0.0
+        """Share of clients' operations that are long writes."""
+        self.paces: tuple[float, ...] = (0.01, 0.05, 0.2)
+        """Seconds between the operations of a client: one of these numbers."""
+        self.pool_files = 40
+        """Chunk files of each disk."""
+        self.spare_files: tuple[int, ...] = (1000,)
+        """So many more fit on a disk: one of these numbers."""
+        self.log_segments: tuple[int, ...] = (6, 12)
+        """The most of a chunkserver's log: one of these numbers."""
+        self.releases: tuple[str, ...] = ()
+        """Earlier ones that some machine runs."""
+        self.level_after = 86400.0
+        """Seconds until the feature level rises."""
+        self.counts: Counter[str] = Counter()
+        self.trace: list[str] = []
+        self.violation: Violation | None = None
+        self.network = Network(self)
+        self.rpc = Rpc(self)
+        self.etcd = Etcd(self)
+        self.mds = [MdsMachine(self, address) for address in MDS]
+        self.chunkservers: list[StorageMachine] = []
+
+    # --- the record --------------------------------------------------------------------------------------------------
+
+    def note(self, who: str, what: str, level: str = "info") -> None:
+        self.trace.append(f"{self.scheduler.time:9.4f} {who}: {what}")
+
+    def fail(self, what: str, upto: int | None = None) -> None:
+        """The first violation counts; its trace ends at line `upto`."""
+        if self.violation is None:
+            end = len(self.trace) if upto is None else upto
+            self.violation = Violation(what, self.trace[max(0, end - 100) : end])
+
+    def unforeseen(self, process: Process, message: str, error: BaseException | None) -> None:
+        """A callback or a task of a living process raised what nobody caught."""
+        if error is None or isinstance(error, (asyncio.CancelledError, CurveError)):
+            return
+        self.fail(f"{process.name}: {message}: {type(error).__name__}: {error}")
+
+    def ended(self, process: Process, error: BaseException) -> None:
+        """A daemon gave up with an error that it names, and is started again; nothing else may end by itself."""
+        self.note(process.name, f"ends: {type(error).__name__}: {error}")
+        if isinstance(error, (DiskFailed, OSError)) and process.name in MOUNTS and MOUNTS[process.name].errors:
+            next(each for each in self.chunkservers if each.process is process).say_last_word(error)
+            self.ended_by_its_disk(process)
+            return
+        if (
+            not isinstance(error, CurveError)
+            or isinstance(error, (DiskFailed, Corruption))
+            or process not in self.daemons()
+        ):
+            self.fail(f"{process.name} ends: {type(error).__name__}: {error}")
+            return
+        self.kill(process, power=False)
+        self.scheduler.later(1.0, lambda: None if process.alive else process.start())
+
+    def ended_by_its_disk(self, process: Process) -> None:
+        """Started again as kubelet and systemd do: the machine runs on, so nobody repairs anything, and the page cache
+        keeps what it has."""
+        self.counts["ended by disk errors"] += 1
+        self.kill(process, power=False)
+        self.scheduler.later(self.rng.uniform(0.1, 3.0), lambda: None if process.alive else process.start())
+
+    def daemons(self) -> list[Process]:
+        return [*(each.process for each in self.mds), *(each.process for each in self.chunkservers)]
+
+    # --- time --------------------------------------------------------------------------------------------------------
+
+    def step(self) -> None:
+        """A moment goes by. Raises the first Violation."""
+        self.scheduler.run(_MOMENT)
+        if self.violation is not None:
+            raise self.violation
+
+    def kill(self, process: Process, *, power: bool, silent: float = 0.0) -> None:
+        """power: unsynced writes are lost; silent: seconds until its peers notice."""
+        if not process.alive:
+            return
+        process.kill()
+        self.fell(process, power=power, silent=silent)
+
+    def fell(self, process: Process, *, power: bool, silent: float = 0.0) -> None:
+        process.told = process.lives
+        self.network.process_died(process.name, silent=silent)
+        if process is self.etcd.process:
+            self.etcd.killed()
+        disk = MOUNTS.get(process.name)
+        if power and disk is not None:
+            disk.lose_power(self.rng)
+
+    def processes(self) -> list[Process]:
+        return [self.etcd.process, *self.daemons()]
+
+    def dispose(self, clients: list[Process]) -> None:
+        """Frees everything; what coroutines of killed processes do in their `finally` blocks touches nothing."""
+        hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
+        try:
+            for process in [*self.processes(), *clients]:
+                process.dispose()
+            MOUNTS.clear()
+            self.mds.clear()
+            self.chunkservers.clear()
+            gc.collect()
+        finally:
+            sys.unraisablehook = hook
+
+    def thin_chunks(self) -> set[tuple[int, int]]:
+        """(group, chunk) of what two running members or more have left to others. Who is about to be a voter counts; a
+        former one does not, though its replica may still be there: the present ones do not rely on it. Nor does what
+        has no file for another reason: after a restart, chunks whose deletion is still to be read from the log. Release
+        0.1.0 gives up more than that."""
+        if self.releases:
+            return set()
+        replicas: dict[int, dict[int, Any]] = {}
+        for machine in self.chunkservers:
+            if machine.process.alive and machine.server is not None and hasattr(machine.server, "copysets"):
+                for group, copyset in machine.server.copysets.by_group.items():
+                    replicas.setdefault(group, {})[machine.host.node_id] = copyset
+        found = set()
+        for group, copysets in replicas.items():
+            known = [copyset.membership for copyset in copysets.values()]
+            present = max(known, key=lambda each: (each.epoch, bool(each.outgoing)))
+            for members in ({*present.voters, *present.learners}, set(present.outgoing)):
+                left: Counter[int] = Counter()
+                for node in members & set(copysets):
+                    chunks = copysets[node].chunks
+                    left.update(chunk for chunk in chunks.hollow if chunks.since_of([chunk]) != [0])
+                found |= {(group, chunk) for chunk, count in left.items() if count > 1}
+        return found
+
+    def copysets(self) -> Any:
+        """CopysetCounts as the leading MDS sees it; None while none leads."""
+        term = self.term()
+        if term is None:
+            return None
+        return import_module(f"{type(term).__module__.partition('.')[0]}.mds.health").counts(term.core)
+
+    def term(self) -> Any:
+        """The MDS's present term of leadership, of its release; None while none leads."""
+        for machine in self.mds:
+            daemon = machine.daemon
+            leading = machine.process.alive and daemon is not None and daemon._term is not None
+            if leading and daemon is not None and daemon._election.is_leader():
+                return daemon._term
+        return None
+
+
+class MdsMachine:
+    def __init__(self, world: World, address: str) -> None:
+        self.process = Process(world, address.partition(":")[0], self._boot)
+        self.daemon: Any = None
+        """Of its release."""
+        self.release = ""
+        """That it runs from its next start on; empty: the present code."""
+        self._address = address
+
+    def _boot(self, process: Process) -> Coroutine[Any, Any, None]:
+        model = counterpart(self.release, "mds.config")
+        config = model.MdsConfig(
+            name=process.name,
+            listen=self._address,
+            advertise=self._address,
+            http=f"{process.name}:6701",
+            etcd=counterpart(self.release, "config").EtcdConfig(endpoints=[ETCD]),
+            keyring=KEYRING,
+            heartbeat=model.HeartbeatConfig(unhealthy_after=2.5, offline_after=8.0, grace=3.0),
+            session_ttl=6.0,
+            recycle_retention=5.0,
+            over_provisioning=1000.0,
+            fence_timeout=8.0,
+            copysets_per_segment=CHUNKS_PER_SEGMENT,
+            schedulers=model.SchedulersConfig(interval=1.0, transfer_timeout=5.0, change_timeout=40.0, cooling=2.0),
+        )
+        if not self.release:
+            config = config.model_copy(update={"level_after": self.process.world.level_after})
+        self.daemon = counterpart(self.release, "mds.daemon").Daemon(config, process)
+        return self.daemon.run()  # type: ignore[no-any-return]
+
+
+class StorageMachine:
+    """A chunkserver and its disk."""
+
+    def __init__(self, world: World, number: int, prefix: str = "cs") -> None:
+        self.world = world
+        self.process = process = Process(world, f"{prefix}{number}", self._boot)
+        self.disk = Disk(process)
+        self.server: Any = None
+        """ChunkServer of its release."""
+        self.release = ""
+        """That it runs from its next start on; empty: the present code."""
+        self._runs = ""
+        self._inherited = 0
+        self._more_files = 0
+        name = process.name
+        self._log_size = SEGMENT * world.rng.choice(world.log_segments)
+        self._scrub = world.rng.choice((4.0, 20.0))
+        self._settings = {
+            "name": name,
+            "listen": f"{name}:8200",
+            "advertise": f"{name}:8200",
+            "http": f"{name}:8201",
+            "mds": list(MDS),
+            "server": name,
+            "zone": f"zone{number}",
+            "keyring": KEYRING,
+            "heartbeat_interval": 0.5,
+            "full_report_every": 5,
+            "open_chunks": 16,
+            "trash_retention": 3.0,
+        }
+        files = world.pool_files + 1 + random.Random(world.seed + number).choice(world.spare_files)
+        self.disk.capacity = files * FILE_SIZE + self._log_size + 4 * MiB
+
+    def _boot(self, process: Process) -> Coroutine[Any, Any, None]:
+        if self._runs:
+            self._inherited = self._log_bytes()
+        self._runs = self.release
+        model = counterpart(self.release, "block.chunkserver.config")
+        files = self.world.pool_files + self._more_files
+        config = model.ChunkServerConfig(
+            data=Path("/unused"),
+            pool=model.PoolConfig(size=files * FILE_SIZE, first_batch=2, ready=4, reserve=2),
+            scrub=model.ScrubConfig(interval=self._scrub, bandwidth=1 << 30),
+            **self._settings,
+        )
+        log = type(config.log).model_construct(segment_size=SEGMENT, max_size=self._log_size)
+        config = config.model_copy(update={"data": SimPath(f"/{process.name}/data"), "log": log})
+        server = self.server = counterpart(self.release, "block.chunkserver.daemon").ChunkServer(
+            config, clock=process, on_failed=self._failed
+        )
+
+        async def run() -> None:
+            await server.start()
+
+        return run()
+
+    def _failed(self, error: CurveError) -> None:
+        """What `main` does: the process ends at once."""
+        if not self.disk.errors:
+            self.world.fail(f"{self.process.name} gives up: {error}")
+            return
+        self.world.note(self.process.name, f"gives up: {error}")
+        self.say_last_word(error)
+        self.world.ended_by_its_disk(self.process)
+        raise Killed
+
+    def say_last_word(self, error: BaseException) -> None:
+        daemon = getattr(self.server, "daemon", None)
+        if hasattr(daemon, "say_last_word"):  # not in 0.1.0
+            daemon.say_last_word(error if isinstance(error, CurveError) else disk_failed(error, Path("/data")))
+
+    @property
+    def host(self) -> Any:
+        """Of consensus, while it runs."""
+        if not self.process.alive or self.server is None:
+            return None
+        return getattr(self.server, "daemon", self.server).host
+
+    @property
+    def serving(self) -> bool:
+        if self.host is None:
+            return False
+        return not (self.server.daemon.status if hasattr(self.server, "daemon") else self.server._status)
+
+    @property
+    def mark(self) -> int:
+        """The newest stamp of the metadata that this disk knows."""
+        return int(getattr(self.server, "daemon", self.server).mark.shown.stamp)
+
+    def _log_bytes(self) -> int:
+        log = self.disk.find(SimPath(f"/{self.process.name}/data/log"))
+        files = self.disk.files(log) if isinstance(log, Directory) else ()
+        return sum(file.size for _, file in files)
+
+    def log_excess(self) -> int:
+        """Bytes of the log beyond its limit and the margin. There is no bound for 0.1.0, nor while its format keeps the
+        log from going on: then beyond what that has left."""
+        if not self._runs and self._held_by_its_format():
+            self._inherited = self._log_bytes()
+        elif self._log_bytes() <= self._log_size:
+            self._inherited = 0
+        return 0 if self._runs else max(0, self._log_bytes() - max(self._log_size, self._inherited) - LOG_MARGIN)
+
+    def _held_by_its_format(self) -> bool:
+        """At feature level 1, what is not applied yet moves to the log's end only if it fits into one segment."""
+        return self.serving and not self.host.level.allows(Feature.LOG_COPIES) and self._held_by_much()
+
+    def log_is_stuck(self) -> bool:
+        """It is full, but not where it would have to grow for that format, on a file system without room."""
+        if not self.serving or not self.host.engine.log.stalled:
+            return False
+        return self.disk.room is None or not self._held_by_its_format()
+
+    def _held_by_much(self) -> bool:
+        engine = self.host.engine
+        oldest = [engine.groups[number] for number in engine.log.needed()[1] if number in engine.groups]
+        return any(
+            group.log.needed_bytes() > SEGMENT * 2 // 3 and group.log.releasable() >= group.raft.log.applied
+            for group in oldest
+            if group.raft is not None
+        )
+
+    def enlarge(self, files: int) -> None:
+        """The disk and `pool.size`, by so many chunks."""
+        self.world.note("-", f"{self.process.name} gets room for {files} more chunks")
+        self.disk.capacity += files * FILE_SIZE
+        self._more_files += files
+        self.world.kill(self.process, power=False)
+        self.process.start()
+
+    def format(self) -> None:
+        """A new, empty disk with the mount point's directory."""
+        self.disk.wipe()
+
+
+class ClientMachine:
+    """A process with a connection to the cluster; `work` runs in each of its lives."""
+
+    def __init__(self, world: World, name: str) -> None:
+        self.world = world
+        self.process = Process(world, name, self._boot)
+
+    def cluster(self, process: Process) -> Cluster:
+        return Cluster(ClientConfig(mds=list(MDS)), clock=process, deadline=5.0)
+
+    def _boot(self, process: Process) -> Coroutine[Any, Any, None]:
+        async def run() -> None:
+            await self.work(self.cluster(process))
+
+        return run()
+
+    async def work(self, cluster: Cluster) -> None:
+        raise NotImplementedError

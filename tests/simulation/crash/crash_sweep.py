@@ -1,0 +1,330 @@
+"""Losses of power of one chunkserver, at every operation on its disk: log, copyset, chunks, pool, snapshots.
+
+The member under test follows a leader played by this module, on a disk in memory (cluster_disk). Before each write,
+sync and change of a name the disk is copied; each copy then loses its power in several ways and is started by the
+product's own code. What must be there: every entry whose durability the member had reported, the state after the last
+one as the model has it, and nothing hollow, bad or corrupt. Then bits are flipped: no read may return other bytes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import itertools
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset import state_machine
+from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
+from curve_storage.consensus.api import Piece
+from curve_storage.consensus.entry import COMMAND, Entry
+from curve_storage.consensus.raft.messages import APPEND, Message
+from curve_storage.errors import Fenced, NoSpace
+from curve_storage.units import BLOCK_SIZE
+from tests.simulation.crash.member import GROUP, MEMBERS, NODE, Loss, Machine, Member, SweepOs, mounted
+from tests.simulation.crash.model import SPAN, Clients, State, content
+from tests.simulation.runtime.disk import MOUNTS, Disk, File
+from tests.simulation.runtime.loop import RUNNING
+
+FATES = 3
+
+
+@dataclass
+class Point:
+    root: Any
+    journal: Any
+    acknowledged: tuple[int, int]
+
+
+class Workload:
+    """Runs a seeded mix against a member, and keeps a copy of its disk ahead of each operation."""
+
+    def __init__(self, rng: random.Random, os: SweepOs) -> None:
+        self.rng = rng
+        self.os = os
+        self.points: list[Point] = []
+        self.states: dict[tuple[int, int], State] = {(0, 0): State()}
+        self.verdicts: dict[tuple[int, int], str] = {}
+        self.entries: list[Entry] = []  # of the leader's log, from index 1
+        self.commit = 0
+        self.sent = 0
+        self.term = 1
+        self.clients = Clients(rng, GROUP)
+        self.machine = Machine("m")
+        self.disk = mounted(self.machine)
+        self.peer = Machine("peer")
+        mounted(self.peer)
+
+    def _copy(self) -> None:
+        if RUNNING.process is self.machine:
+            root, journal = copy.deepcopy((self.disk.root, self.disk._journal))
+            self.points.append(Point(root, journal, self.member.acknowledged))
+
+    @contextmanager
+    def at(self, machine: Machine) -> Iterator[None]:
+        before, RUNNING.process = RUNNING.process, machine  # type: ignore[assignment]
+        try:
+            yield
+        finally:
+            RUNNING.process = before
+
+    async def run(self, steps: int) -> None:
+        with self.at(self.peer):
+            self.source = Member("peer", 1)
+            await self.source.begin()
+            self.source.copysets.create(GROUP, MEMBERS, self.source)  # type: ignore[arg-type]
+        with self.at(self.machine):
+            self.member = Member("m", 2)
+            await self.member.begin()
+            self.member.copysets.create(GROUP, MEMBERS, self.member)  # type: ignore[arg-type]
+            self.member.turn()
+            self.member.judge = self._judge
+            self.os.before = self._copy  # type: ignore[method-assign]
+            for _ in range(steps):
+                action = self.rng.random()
+                if action < 0.66:
+                    self.append()
+                elif action < 0.82:
+                    await self.checkpoint()
+                elif action < 0.9:
+                    self.member.pool.step()
+                elif action < 0.95:
+                    self.another_leader()
+                else:
+                    await self.install()
+            self._copy()
+            self.os.before = lambda: None  # type: ignore[method-assign]
+
+    def _judge(self, index: int, term: int, result: Any) -> None:
+        expect(self.verdicts.get((index, term), "apply"), result, index)
+
+    # --- the leader ------------------------------
+
+    def more(self, count: int) -> None:
+        for _ in range(count):
+            index = len(self.entries) + 1
+            before = self.states[self.position(index - 1)]
+            command = self.clients.command()
+            state, verdict = before.after(command)
+            self.entries.append(Entry(index, self.term, COMMAND, command.header, command.payload))
+            self.states[index, self.term], self.verdicts[index, self.term] = state, verdict
+
+    def position(self, index: int) -> tuple[int, int]:
+        return (index, self.entries[index - 1].term if index else 0)
+
+    def send(self, first: int, last: int) -> None:
+        previous = self.position(first - 1)
+        self.member.now += 0.01
+        message = Message(
+            APPEND, GROUP, 1 if self.term % 2 else 3, NODE, self.term, *previous, self.commit,
+            int(self.member.now * 1e9), entries=self.entries[first - 1 : last],
+        )  # fmt: skip
+        self.member.engine.step(message, self.member.now)
+        self.member.turn()
+        self.sent = last
+
+    def append(self) -> None:
+        if self.member.engine.groups[GROUP].installing:
+            return
+        self.more(self.rng.randrange(1, 4))
+        self.commit = self.rng.randrange(self.commit, min(self.sent, self.member.acknowledged[0]) + 1)
+        self.send(self.sent + 1, len(self.entries))
+        if self.rng.random() < 0.2:
+            self.release()
+
+    def another_leader(self) -> None:
+        """It lacks some of what is not committed, and writes something else there."""
+        self.term += 1
+        keep = self.rng.randrange(self.commit, len(self.entries) + 1)
+        del self.entries[keep:]
+        self.sent = keep
+        if self.member.acknowledged[0] > keep:
+            self.member.acknowledged = self.position(keep)
+        self.more(self.rng.randrange(1, 3))
+        self.send(keep + 1, len(self.entries))
+
+    async def checkpoint(self) -> None:
+        member = self.member
+        if self.rng.random() < 0.7:
+            member.io.ahead = self.append
+        index = await member.machine.checkpoint()
+        member.io.ahead = None
+        member.engine.checkpointed(member.engine.groups[GROUP], index)
+        self.release()
+
+    def release(self) -> None:
+        """As the host does after every checkpoint of any group."""
+        for file in self.member.engine.collect():
+            self.member.log.pool.recycle(file)
+
+    async def install(self) -> None:
+        """The leader's log begins after what the member has: a snapshot, from a replica that applied everything."""
+        self.more(self.rng.randrange(2, 8))
+        index, term = self.position(len(self.entries))
+        self.commit = index
+        member = self.member
+        while member.pool.step():  # without room some chunks would hold effects of entries that a crash then takes away
+            pass
+        sink = await member.machine.restore()
+        with self.at(self.peer):
+            source = self.source.machine
+            for entry in self.entries[source.applied :]:
+                source.apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
+                source.settle()
+            snapshot_ = await source.snapshot()
+            if len(self.entries) % 4:  # else as if the sender were of an earlier version
+                snapshot_.leave_out(sink.held)
+            pieces = [Piece(each.name, each.offset, bytes(each.data)) async for each in snapshot_.pieces()]
+        engine, group = member.engine, member.engine.groups[GROUP]
+        for piece in pieces:
+            try:
+                await sink.piece(piece)
+            except NoSpace:  # until the pool's worker has cleaned what was deleted
+                while member.pool.step():
+                    pass
+                await sink.piece(piece)
+        ends: list[str] = []
+        if not engine.begin_install(group, index, term, MEMBERS, lambda: ends.append("begun")):
+            raise Loss("the snapshot is not wanted")
+        member.turn()
+        await sink.commit(index)
+        engine.finish_install(group, index, term, MEMBERS, member.now, lambda: ends.append("finished"))
+        member.turn()
+        if ends != ["begun", "finished"]:
+            raise Loss(f"the installation did not end: {ends}")
+        self.sent = index
+        member.acknowledged = (index, term)
+
+
+def expect(verdict: str, result: Any, index: int) -> None:
+    refused = result is not None
+    if refused != (verdict in ("fenced", "stale")) or (verdict == "fenced") != isinstance(result, Fenced):
+        raise Loss(f"command {index} must be {verdict}, its answer is {result!r}")
+
+
+# --- recovery --------------------------------------------------------------------------------------------------------
+
+
+async def recover(point: Point, workload: Workload, rng: random.Random, all_kept: bool) -> None:
+    machine = Machine("m")
+    disk = mounted(machine)
+    disk.root, disk._journal = copy.deepcopy((point.root, point.journal))
+    if not all_kept:
+        disk.lose_power(rng)
+    with workload.at(machine):
+        member = Member("m", rng.getrandbits(32))
+        await member.begin()
+        log = member.log.groups[GROUP]
+        index, term = point.acknowledged
+        if log.last_index < index or (index > log.base_index and log.term_at(index) != term):
+            raise Loss(f"entry {index}@{term} was reported durable; the log ends at {log.last_index}@{log.last_term}")
+        copyset_ = member.machine
+        first = copyset_.applied + 1
+        if first <= log.last_index:
+            for entry in log.read(first, log.last_index, 1 << 40):
+                result = copyset_.apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
+                copyset_.settle()
+                expect(workload.verdicts[entry.index, entry.term], result, entry.index)
+        state = workload.states[log.last_index, log.last_term]
+        compare(copyset_, state)
+        await copyset_.checkpoint()
+        compare(copyset_, state)
+        rot(disk, copyset_, state, rng)
+
+
+def compare(copyset_: Copyset, state: State) -> None:
+    if copyset_.chunks.hollow:
+        raise Loss(f"chunks {sorted(copyset_.chunks.hollow)} have no file")
+    for chunk in sorted({*copyset_.chunks.ids(), *(chunk for chunk, _ in state.blocks)}):
+        bad = differing(copyset_, state, chunk)
+        if bad:
+            raise Loss(f"chunk {chunk}: {bad}")
+    table = copyset_.writers.dump()
+    for number, volume in state.volumes.items():
+        epoch, generation, low, applied = table["writers"].get(number, [0, 0, 0, []])
+        found = (table["fences"].get(number, 0), (epoch, generation), low, frozenset(applied))
+        if found != (volume.fence, volume.writer, volume.low, volume.applied):
+            raise Loss(f"the writer of volume {number} is {found}, expected {volume}")
+
+
+def differing(copyset_: Copyset, state: State, chunk: int, *, may_be_bad: bool = False) -> str:
+    file = copyset_.chunks.get(chunk)
+    data, bad = bytearray(SPAN * BLOCK_SIZE), []
+    if file is not None:
+        data = file.read_blocking(0, SPAN * BLOCK_SIZE)
+        bad = file.check(0, data)
+    # A torn header proves nothing about blocks that were never written: those may have to be fetched from a peer.
+    lost = [block for block in bad if (chunk, block) in state.blocks]
+    if lost and not may_be_bad:
+        return f"blocks {lost} are bad"
+    for block in range(SPAN):
+        expected = content(state.blocks.get((chunk, block), 0))
+        if block not in bad and data[block * BLOCK_SIZE : (block + 1) * BLOCK_SIZE] != expected:
+            return f"block {block} holds something else"
+    return ""
+
+
+def rot(disk: Disk, copyset_: Copyset, state: State, rng: random.Random) -> None:
+    """A bit of a chunk, or a sector of its table, changes: what is read is right, or known to be bad."""
+    if not state.blocks:
+        return
+    chunk, block = rng.choice(sorted(state.blocks))
+    copyset_.chunks.close_all()
+    file = disk.get(copyset_.path / chunk_file_name(chunk))
+    assert isinstance(file, File)
+    place = DATA_START + block * BLOCK_SIZE if rng.random() < 0.5 else 0
+    if rng.random() < 0.3:
+        for pages in (file.pages, file.durable):
+            table = pages.get(1, bytes(4096))
+            pages[1] = bytes(512) + table[512:]
+    else:
+        file.flip(place + rng.randrange(BLOCK_SIZE if place else 4096 + 4 * SPAN), rng.randrange(8))
+    wrong = differing(copyset_, state, chunk, may_be_bad=True)
+    if wrong:
+        raise Loss(f"after a bit or a sector has changed, chunk {chunk}: {wrong}, and nothing noticed")
+
+
+@contextmanager
+def on_simulated_disks(os: SweepOs) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        os.replace_real(patch.setattr)
+        patch.setattr(state_machine, "write_back", lambda _: None)  # no descriptor of this machine
+        try:
+            yield
+        finally:
+            RUNNING.process = None
+            MOUNTS.pop("m", None)
+            MOUNTS.pop("peer", None)
+
+
+def sweep(seed: int, steps: int = 60, every: int = 1) -> int:
+    """Every `every`-th operation of a workload, FATES losses of power each. Raises Loss; returns the recoveries."""
+    rng = random.Random(seed)
+    os = SweepOs(random.Random(seed))
+    done = 0
+
+    async def main() -> None:
+        nonlocal done
+        workload = Workload(rng, os)
+        await workload.run(steps)
+        for number, point in itertools.islice(enumerate(workload.points), seed % every, None, every):
+            for fate in range(FATES):
+                try:
+                    await recover(point, workload, random.Random(seed << 32 | number << 4 | fate), fate == 0)
+                except Exception as error:
+                    raise Loss(
+                        f"seed {seed}, operation {number} of {len(workload.points)}, fate {fate}: "
+                        f"{type(error).__name__}: {error}"
+                    ) from error
+                done += 1
+
+    with on_simulated_disks(os):
+        asyncio.run(main())
+    return done

@@ -1,0 +1,203 @@
+"""A replica of one copyset on a simulated disk, without network and event loop: what the crash sweep drives."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from typing import Any
+
+from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, Surroundings
+from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.consensus.api import Membership
+from curve_storage.consensus.config import LogConfig, RaftConfig
+from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.raft.messages import APPEND_REPLY
+from curve_storage.consensus.wal.disk import RealDisk
+from curve_storage.consensus.wal.shared_log import SharedLog
+from curve_storage.units import KiB, MiB
+from tests.simulation.crash.model import CHUNKS
+from tests.simulation.runtime.disk import Disk, SimPath
+from tests.simulation.runtime.operating_system import SimOs
+
+GROUP = (1 << 32) | 7
+MEMBERS = Membership(voters=(1, 2, 3))
+NODE = 2
+FILES = 2 * CHUNKS * 3
+LOG = LogConfig(segment_size=64 * KiB, max_size=64 * KiB * 4)
+"""So few segments that those which nobody needs are released soon."""
+
+
+class Loss(AssertionError):
+    """What was promised is not there."""
+
+
+class SweepOs(SimOs):
+    """Calls `before` ahead of everything that changes the disk."""
+
+    before: Callable[[], None] = staticmethod(lambda: None)
+
+    def pwrite(self, fd: int, data: Any, offset: int) -> int:
+        self.before()
+        return super().pwrite(fd, data, offset)
+
+    def write(self, fd: int, data: Any) -> int:
+        self.before()
+        return super().write(fd, data)
+
+    def fsync(self, fd: int) -> None:
+        self.before()
+        super().fsync(fd)
+
+    fdatasync = fsync
+
+    def rename(self, source: Any, target: Any) -> None:
+        self.before()
+        super().rename(source, target)
+
+    def link(self, source: Any, target: Any) -> None:
+        self.before()
+        super().link(source, target)
+
+
+class Machine:
+    """Stands for the process of cluster_disk: never dies by itself."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.loop = self
+        self.on_kill: list[Callable[[], None]] = []
+        self.hangs = False
+
+    def step(self) -> None:
+        pass
+
+
+def mounted(machine: Machine) -> Disk:
+    return Disk(machine)  # type: ignore[arg-type]
+
+
+class Inline(Executor):
+    """`ahead` runs once, before the next piece of work: what the event loop does while a thread waits for the disk."""
+
+    ahead: Callable[[], None] | None = None
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+        ahead, self.ahead = self.ahead, None
+        try:
+            if ahead is not None:
+                ahead()
+            future.set_result(fn(*args, **kwargs))
+        except BaseException as error:
+            future.set_exception(error)
+        return future
+
+
+class Member:
+    """One life of a chunkserver on a machine's disk."""
+
+    def __init__(self, name: str, seed: int) -> None:
+        self.acknowledged = (0, 0)
+        self.judge: Callable[[int, int, Any], None] = lambda index, term, result: None
+        """Hears what each command was answered."""
+        self.answers: dict[int, Any] = {}
+        self.now = 1.0
+        self.io = Inline()
+        data = SimPath(f"/{name}/data")
+        data.mkdir(parents=True, exist_ok=True)
+        self.pool = ChunkPool(
+            data / "pool", PoolConfig(size=FILES * 17 * MiB, first_batch=FILES, ready=2, reserve=0), self.failed
+        )
+        around = Surroundings(self.pool, OpenFiles(6), self.io, self, self.failed)  # type: ignore[arg-type]
+        self.copysets = BlockCopysets(data, around, trash_retention=300)
+        self.pool.scan(self.copysets.count_chunk_files())
+        while self.pool.step():
+            pass
+        salts = random.Random(seed)
+        self.log = SharedLog(RealDisk(data / "log"), LOG, lambda: salts.getrandbits(32))
+        self.log.open()
+        config = RaftConfig(hibernate_after=0.0)
+        self.engine = Engine(NODE, self.log, config, random.Random(seed), self)  # type: ignore[arg-type]
+
+    async def begin(self) -> None:
+        if self.log.damage:
+            raise Loss(f"the log is damaged: {self.log.damage}")
+        await self.copysets.load(self)  # type: ignore[arg-type]
+        if self.copysets.damaged:
+            raise Loss(f"the replica is damaged: {self.copysets.damaged}")
+
+    # --- what Copysets asks of the consensus host; Waiter; DiskSpace ------------------------------
+
+    def known_groups(self) -> list[int]:
+        return sorted(self.log.groups)
+
+    def add_group(self, group: int, machine: Any, membership: Membership | None = None) -> None:
+        found = self.engine.add_group(group, Watched(machine, self), membership, self.now)  # type: ignore[arg-type]
+        if found.raft is None:
+            raise Loss(f"the replica's log is corrupt: {found.log.corrupt}")
+
+    async def remove_group(self, group: int) -> None:
+        raise Loss(f"group {group} is given up: {self.copysets.damaged}")
+
+    def done(self, *_: Any) -> None: ...
+
+    members_changed = snapshot_needed = done
+
+    def failed(self, *error: Any) -> None:
+        raise Loss(f"the disk failed: {error}")
+
+    def exhausted(self, what: str) -> Any:
+        raise Loss(what)
+
+    @property
+    def machine(self) -> Copyset:
+        return self.copysets.by_group[GROUP]
+
+    # --- turns ------------------------------
+
+    def turn(self) -> None:
+        """Flush, write and sync what is to be, flush again; notes what the member reports to the leader."""
+        while True:
+            while not self.engine.flush(self.now):
+                pass
+            for messages in self.engine.outgoing.values():
+                for message in messages:
+                    if message.kind == APPEND_REPLY and not message.reject:
+                        self.reported(message.index)
+            self.engine.outgoing.clear()
+            if self.log.pool.wants_more():
+                self.log.pool.prepare()
+            if self.log.stalled and not self.log.pool.free:  # as the host does where a checkpoint frees nothing
+                self.log.pool.prepare(beyond_limit=True)
+            if self.log.stalled:
+                self.log.resume()
+            batch = self.engine.take_batch()
+            if batch is None:
+                return
+            batch.write()
+            self.engine.batch_done(batch)
+
+    def reported(self, index: int) -> None:
+        raft = self.engine.raft_of(GROUP)
+        if (term := raft.log.term(index)) is not None and index > self.acknowledged[0]:
+            self.acknowledged = (index, term)
+
+
+class Watched:
+    """A member's state machine."""
+
+    def __init__(self, machine: Copyset, member: Member) -> None:
+        self._machine = machine
+        self._member = member
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._machine, name)
+
+    def apply(self, index: int, term: int, header: bytes, payload: memoryview) -> Any:
+        result = self._machine.apply(index, term, header, payload)
+        self._member.judge(index, term, result)
+        return result

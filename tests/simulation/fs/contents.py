@@ -1,0 +1,196 @@
+"""The judges of files that many write to: pages and sizes close-to-open, appends, locks."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+from dataclasses import dataclass, field
+from struct import Struct
+
+from curve_storage.fs.protocol.model import CHUNK
+from curve_storage.fs.protocol.requests import SESSION_TTL
+from tests.simulation.fs.history import NEVER, Call, FileHistory
+from tests.simulation.fs.kernel import PAGE
+
+PLACES = (*range(0, 7 * PAGE, PAGE), CHUNK - PAGE, CHUNK)
+"""Offsets of the pages in use: inline ones, those in objects, and both sides of a chunk's end."""
+_MARK = Struct("<II")
+
+
+def marked(number: int, size: int) -> bytes:
+    """Data that tell which write they are of. size: a multiple of 8."""
+    return _MARK.pack(number, size) * (size // _MARK.size)
+
+
+def marks(data: bytes) -> list[int] | None:
+    """The numbers of the writes that it consists of; None when it does not."""
+    found, at = [], 0
+    while at + _MARK.size <= len(data):
+        number, size = _MARK.unpack_from(data, at)
+        size = size or PAGE
+        if size > len(data) or data[at : at + size] != (marked(number, size) if number else bytes(PAGE)):
+            return None
+        found.append(number)
+        at += size
+    return found if at == len(data) else None
+
+
+Facts = dict[tuple[str, int], int]
+"""("data", offset) → the number of the write, 0 for zeros; ("within", offset) → whether the file has that page."""
+
+
+@dataclass(eq=False)
+class Change:
+    """sent: from then on whoever opens the file has to see it; by: the call that has promised this. seen: when another
+    mount had it first."""
+
+    call: Call
+    facts: Facts
+    sent: float = NEVER
+    by: Call | None = None
+    seen: float = NEVER
+
+
+@dataclass(eq=False)
+class Look:
+    """since: what was sent before has to be there: when the file was opened or locked."""
+
+    call: Call
+    facts: Facts
+    since: int
+
+
+@dataclass(eq=False)
+class Hold:
+    """A lock that `call` has asked for. span: None for flock(2). Its holder counts on it until `ending`; `ended`: it is
+    surely gone."""
+
+    call: Call
+    span: range | None
+    exclusive: bool
+    ending: float = NEVER
+    ended: float = NEVER
+    writes: list[Change] = field(default_factory=list)
+
+    def meets(self, other: Hold) -> bool:
+        mine, theirs = self.span, other.span
+        if mine is None or theirs is None:
+            return mine is theirs and (self.exclusive or other.exclusive)
+        return mine.start < theirs.stop and theirs.start < mine.stop and (self.exclusive or other.exclusive)
+
+
+class SharedFile:
+    """One that begins empty. `check` raises Broken."""
+
+    def __init__(self, history: FileHistory) -> None:
+        self.history = history
+        empty = {(kind, place): 0 for kind in ("data", "within") for place in PLACES}
+        self.changes = [Change(Call(0, "create", (), -1, 0), empty, sent=0)]
+        self.looks: list[Look] = []
+        self.holds: list[Hold] = []
+
+    def sent(self, by: Call, changes: list[Change]) -> None:
+        """That call has succeeded, and promises it of those which had before it began."""
+        for change in changes:
+            if change.by is None and change.call.succeeded and (change.call is by or change.call.done < by.begun):
+                change.sent, change.by = by.done, by
+
+    def unlocked(self, by: Call, changes: list[Change]) -> None:
+        """Promises as much as a close; but that it has failed after a long silence is told only there."""
+        if not any(self.history.silent(by.mount)):
+            self.sent(by, changes)
+
+    def check(self) -> None:
+        for look, change in itertools.product(self.looks, self.changes):
+            shown = any(
+                key[0] == "data" and value and change.facts.get(key) == value for key, value in look.facts.items()
+            )
+            if shown and look.call.mount != change.call.mount:
+                change.seen = min(change.seen, look.call.done)
+        for look in self.looks:
+            for key, value in look.facts.items():
+                self._check_look(look, key, value)
+        self._check_locks()
+
+    def _may_be_lost(self, change: Change, look: Look) -> bool:
+        if change.seen < look.call.begun:
+            return False
+        if change.by is None:  # it goes with a lock or a lease, and its close says so
+            return any(each.start < look.call.done for each in self.history.silent(change.call.mount))
+        return change.by.kind not in ("sync", "synced write") and bool(self.history.losses(change.by))
+
+    def _check_look(self, look: Look, key: tuple[str, int], value: int) -> None:
+        mount = look.call.mount
+        changes = [each for each in self.changes if key in each.facts and each.call.begun < look.call.done]
+        owed = [
+            each
+            for each in changes
+            if each.call.succeeded
+            and (each.sent < look.since or (each.call.mount == mount and each.call.done < look.call.begun))
+            and not self._may_be_lost(each, look)
+        ]
+        newer = None
+        for change in (each for each in changes if each.facts[key] == value):
+            there = change.sent if change.call.mount == mount else min(change.sent, change.seen)
+            newer = next((each for each in owed if each.call.begun > _over(change, each, there)), None)
+            if newer is None:
+                return
+        why = "which nobody has written" if newer is None else f"although this has come since: {newer.call}"
+        raise look.call.broken(f"{key[0]} at {key[1]} is {value}, {why}; seen by")
+
+    def _check_locks(self) -> None:
+        history = self.history
+        for hold in self.holds:
+            call, others = hold.call, [other for other in self.holds if other is not hold and other.meets(hold)]
+            if call.error == errno.EAGAIN and not any(
+                other.call.begun < call.done and call.begun < other.ended for other in others
+            ):
+                raise call.broken("a lock is refused that nobody has")
+            for other in others if call.succeeded else ():
+                if not (other.call.succeeded and other.call.done < call.done < other.ending):
+                    continue
+                late = history.silent(call.mount, SESSION_TTL)  # then it was lost before its answer came
+                silent = history.silent(other.call.mount, SESSION_TTL)
+                if any(each.start < call.done and call.begun < each.end for each in late):
+                    continue
+                if not any(each.start < call.done and other.call.begun < each.end for each in silent):
+                    raise call.broken(f"two have a lock, {other.call} and")
+                history.world.counts["locks lost"] += 1
+                for change in other.writes:
+                    if change.call.begun > call.done and min(change.sent, change.seen) != NEVER:
+                        raise change.call.broken("a write takes effect after its lock was lost")
+
+
+def _over(change: Change, later: Change, there: float) -> float:
+    """The moment from which on what `later`'s mount begins comes after it."""
+    same = change.call.mount == later.call.mount and change.call.succeeded
+    return min(there, change.call.done) if same else there
+
+
+class Log:
+    """A file that is only appended to. appends: their argument is the number of their data. reads: from the open on;
+    their result is those numbers."""
+
+    def __init__(self) -> None:
+        self.appends: list[Call] = []
+        self.reads: list[Call] = []
+
+    def check(self) -> None:
+        """Raises Broken."""
+        appends = {call.arguments[0]: call for call in self.appends}
+        reads = [call for call in self.reads if call.succeeded]
+        longest = max((call.result or [] for call in reads), key=len, default=[])
+        for read in reads:
+            found = read.result
+            if found is None or not appends.keys() >= set(found):
+                raise read.broken("a log has what nobody has appended")
+            if len(set(found)) < len(found):
+                raise read.broken("an append was done twice")
+            if found != longest[: len(found)]:
+                raise read.broken(f"a log that is {longest} at another time")
+            for number, call in appends.items():
+                if call.succeeded and call.done < read.begun and number not in found:
+                    raise read.broken(f"append {number} is missing")
+            for earlier, later in itertools.pairwise(found):
+                if appends[later].succeeded and appends[later].done < appends[earlier].begun:
+                    raise read.broken(f"append {later} is behind one that began after it")

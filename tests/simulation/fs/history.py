@@ -1,0 +1,135 @@
+"""What programs have asked of their mounts and were told, and what may excuse a mount.
+
+Moments are counted, not measured: of two things that happen one is always the earlier.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+from dataclasses import dataclass
+from typing import Any
+
+from curve_storage.fs.protocol.requests import LEASE_TTL
+from tests.simulation.cluster.checker import Broken
+
+NEVER = math.inf
+LEASE = LEASE_TTL * 2 / 3
+"""Seconds of silence from which on a mount may lose what it has not sent: the last command before may not have been for
+its lease."""
+
+
+@dataclass(eq=False)
+class Call:
+    """mount: its session. error: errno. line: of the trace, when it ended. synced: it includes an fsync."""
+
+    mount: int
+    kind: str
+    arguments: tuple[Any, ...]
+    begun: int
+    done: float = NEVER
+    error: int = 0
+    result: Any = None
+    line: int = 0
+    synced: bool = False
+    time: float = 0.0
+    """Seconds of the world when it began."""
+
+    @property
+    def succeeded(self) -> bool:
+        return self.done != NEVER and not self.error
+
+    def __str__(self) -> str:
+        end = errno.errorcode[self.error] if self.error else "no answer" if self.done == NEVER else self.result
+        return f"{self.kind}{self.arguments} of mount {self.mount} [{self.begun}, {self.done}]: {end}"
+
+    def broken(self, what: str) -> Broken:
+        return Broken(f"{what}: {self}", self.line)
+
+
+@dataclass(frozen=True)
+class Silence:
+    """The metaservers have had no command of this mount between these moments. seconds: by their clock; without end
+    when its node was lost."""
+
+    mount: int
+    start: int
+    end: float
+    seconds: float
+    time: float = NEVER
+    """Seconds of the world at its start."""
+
+
+class FileHistory:
+    def __init__(self, world: Any) -> None:
+        self.world = world
+        self.silences: list[Silence] = []
+        self.syncs: list[Call] = []
+        """Of files and directories; the argument is the tag."""
+        self.failures: list[Call] = []
+        """What has failed although nothing that programs do is a reason."""
+        self.last_heard: dict[int, int] = {}
+        """By mount: when its last command took effect."""
+        self.lost: dict[int, int] = {}
+        """By mount: when its node was lost."""
+        self._moment = 0
+
+    def now(self) -> int:
+        self._moment += 1
+        return self._moment
+
+    def begin(self, mount: int, kind: str, *arguments: Any) -> Call:
+        return Call(mount, kind, arguments, self.now(), line=len(self.world.trace), time=self.world.scheduler.time)
+
+    def end(self, call: Call, result: Any = None, error: int = 0) -> None:
+        call.done, call.result, call.error = self.now(), result, error
+        self.world.note("call", str(call))
+        call.line = len(self.world.trace)
+        self.world.counts["calls"] += 1
+
+    def silent(self, mount: int, seconds: float = LEASE) -> list[Silence]:
+        return [each for each in self.silences if each.mount == mount and each.seconds >= seconds]
+
+    def losses(self, call: Call) -> list[Silence]:
+        """Those by which its effect may have been lost: no fsync of that mount has come between."""
+        if call.synced:
+            return []
+        synced = min(
+            (
+                each.done
+                for each in self.syncs
+                if each.mount == call.mount and each.succeeded and each.begun > call.done
+            ),
+            default=NEVER,
+        )
+        return [each for each in self.silent(call.mount) if call.begun < each.end <= synced]
+
+    def promised(self, call: Call, tag: int) -> bool:
+        """Whether an fsync of this node has said since that its effect is not lost. A loss is told once."""
+        syncs = [each for each in self.syncs if each.mount == call.mount and each.arguments == (tag,)]
+        first = next((each for each in syncs if each.begun > call.done), None)
+        return first is not None and all(
+            each.succeeded for each in syncs if each.done > call.begun and each.begun < first.done
+        )
+
+    def excused(self, call: Call) -> bool:
+        """Its mount may have lost a lock, a lease or a file without a name."""
+        return call.error in (errno.EIO, errno.ESTALE) and any(
+            each.start < call.done and each.end != NEVER for each in self.silent(call.mount)
+        )
+
+    def tells_old_loss(self, call: Call) -> bool:
+        """A close says that changes of its file were lost while the mount was silent: once, however late."""
+        since = max((each.end for each in self.silent(call.mount)), default=NEVER)
+        same = (call.mount, "close", call.arguments)
+        told = any(
+            each is not call and (each.mount, each.kind, each.arguments) == same and each.begun > since
+            for each in self.failures
+        )
+        return call.kind == "close" and call.error == errno.EIO and self.excused(call) and not told
+
+    def check(self) -> None:
+        """Raises Broken."""
+        for call in self.failures:
+            if not self.excused(call):
+                raise call.broken("a call fails without a reason")

@@ -1,0 +1,85 @@
+"""A client that keeps using its token after its mount was released, and uses tokens for what they do not cover."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import stat
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.errors import CurveError, Fenced, PermissionDenied
+from curve_storage.fs.admin import eviction, quotas
+from curve_storage.fs.client.meta.access_grant import FileGrant
+from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT
+from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.wire.token import Keyring
+from tests.simulation.cluster.world import KEYRING
+from tests.simulation.fs.quotas import MAX_BYTES, MAX_FILES, TREE
+from tests.simulation.fs.world import FILESYSTEM, FilesWorld
+
+_TIMEOUT = 3.0
+
+
+class HostileClient:
+    """Creates the tree as the administrator, and then attacks until the faults end.
+
+    Args:
+        retry: Repeats a call until it succeeds.
+    """
+
+    def __init__(self, world: FilesWorld, retry: Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]) -> None:
+        self._world = world
+        self._retry = retry
+        self._rng = random.Random(world.rng.getrandbits(64))
+        self._mounts = itertools.count(1000)
+
+    async def run(self, cluster: Cluster) -> None:
+        world, mount = self._world, next(self._mounts)
+        await self._retry(lambda: quotas.create(cluster, FILESYSTEM, TREE, most_bytes=MAX_BYTES, most_files=MAX_FILES))
+        request = pb.MountRequest(name=FILESYSTEM, mount=pb.Mount(id=mount, node="hostile", path="/mnt"))
+        access = await self._retry(lambda: cluster.mds.filesystems.OpenMount(request, timeout=10))
+        await self._retry(lambda: eviction.release(cluster, FILESYSTEM, mount))
+        foreign = pb.Access()
+        foreign.CopyFrom(access)
+        foreign.token = Keyring.load(KEYRING, cluster.clock).sign(
+            f"{r.SCOPE}:{access.filesystem.id + 1}", epoch=mount + 500, rights="rw", expires=cluster.clock.wall() + 3600
+        )
+        attacks = [
+            ("a released mount", access, mount),
+            ("a mount that names another session", access, mount + 500),
+            ("a mount that poses as an administrator", access, 0),
+            ("a mount of another file system", foreign, mount + 500),
+        ]
+        for (who, credentials, session), change in itertools.cycle(itertools.product(attacks, (False, True))):
+            if world.calm:
+                return
+            if await self._is_served(cluster, credentials, session, change):
+                world.fail(f"a {'command' if change else 'query'} of {who} was served")
+            await asyncio.sleep(self._rng.uniform(0.1, 1.5))
+
+    async def _is_served(self, cluster: Cluster, access: pb.Access, session: int, change: bool) -> bool:
+        async def keep_token() -> pb.Access:
+            return access
+
+        grant = FileGrant(access, keep_token, self._rng.choice((1, 0xFFFF_FFFF)))
+        monitor = StallMonitor(cluster.clock, grant.where)
+        partitions = Partitions(cluster, grant, monitor, session=session, patience=_TIMEOUT)
+        try:
+            if not change:
+                await partitions.ask(ROOT, r.GetUsage())
+            elif session:
+                await partitions.change(ROOT, r.Make(ROOT, b"hostile", stat.S_IFREG, 0, 0, 0, 1))
+            else:
+                await partitions.change(ROOT, r.SetQuota(0, 0, TREE.encode()))
+        except CurveError as error:
+            self._world.counts["hostile requests refused"] += isinstance(error, (Fenced, PermissionDenied))
+            return False
+        finally:
+            await partitions.close()
+        return True

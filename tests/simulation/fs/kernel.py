@@ -1,0 +1,368 @@
+"""The kernel's side of one FUSE connection: the device that a data process reads, and the calls of programs.
+
+As Linux does, it keeps what was read and not answered, repeats that when asked to, lets one change at a time into a
+directory or file, and keeps pages of files until an open or a notification drops them. Names and attributes it does not
+keep: so it asks more than Linux, and every answer is judged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import fcntl
+import itertools
+import os
+import stat
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any, NamedTuple
+
+from curve_storage.fuse import abi
+from curve_storage.fuse.abi import Opcode
+from tests.simulation.runtime.loop import RUNNING, Killed, Process, ProcessLoop
+
+PAGE = 4096
+_OFFERED = sum(flag for flag in abi.Init if "PASSTHROUGH" not in str(flag.name))
+_LARGEST = (1 << 63) - 1
+
+
+class Seen(NamedTuple):
+    """Of a node. tag: its group, which whoever made it has chosen to tell it from all others."""
+
+    node: int
+    tag: int
+    mode: int
+    size: int
+    links: int
+
+    @property
+    def is_directory(self) -> bool:
+        return stat.S_ISDIR(self.mode)
+
+
+class Handle(NamedTuple):
+    node: int
+    number: int
+    flags: int
+
+
+def _seen(reply: bytes, at: int) -> Seen:
+    fields = abi.ATTR.unpack_from(reply, at)
+    return Seen(fields[0], fields[12], fields[9], fields[1], fields[10])
+
+
+class Device:
+    """/dev/fuse, mounted. process: that serves it. on_notice: given the code and the body of a notification."""
+
+    def __init__(self, process: Process, on_notice: Callable[[int, bytes], None]) -> None:
+        self._process = process
+        self._on_notice = on_notice
+        self._uniques = itertools.count(2, 2)
+        self._unread: deque[int] = deque()
+        self._read: dict[int, None] = {}
+        self._requests: dict[int, tuple[tuple[int, ...], bytes, asyncio.Future[tuple[int, bytes]]]] = {}
+        self._reader: tuple[ProcessLoop, Callable[[], None]] | None = None
+        self._calling: ProcessLoop | None = None
+        self._ended = False
+        self.traps: list[tuple[frozenset[int], Callable[[], None]]] = []
+        """Each is called once, just before a request with one of its opcodes is answered with success."""
+
+    def waiting(self) -> list[str]:
+        return [f"{Opcode(head[0]).name} of {head[1]}" for head, _, _ in self._requests.values()]
+
+    async def request(self, opcode: int, node: int, body: bytes, gid: int = 0, pid: int = 0) -> bytes:
+        """Raises OSError."""
+        unique, answer = next(self._uniques), asyncio.get_running_loop().create_future()
+        self._requests[unique] = (opcode, node, gid, pid), body, answer
+        self._unread.append(unique)
+        self._wake()
+        error, reply = await answer
+        if error:
+            raise OSError(error, os.strerror(error))
+        return reply
+
+    def end(self) -> None:
+        """It is unmounted."""
+        self._ended = True
+        self._wake()
+
+    # --- for the data process ----------------------------------------------------------------------------------------
+
+    def watch(self, loop: ProcessLoop, callback: Callable[[], None] | None) -> None:
+        self._reader = None if callback is None else (loop, callback)
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._reader is not None and (self._unread or self._ended) and self._calling is not self._reader[0]:
+            self._calling = self._reader[0]
+            self._calling.call_soon(self._call)
+
+    def _call(self) -> None:
+        self._calling = None
+        if self._reader is not None:
+            self._reader[1]()
+            self._wake()
+
+    def _step(self) -> None:
+        if RUNNING.process is not self._process or not self._process.alive:
+            raise Killed
+        self._process.step()
+
+    def read(self, buffers: Any) -> int:
+        self._step()
+        if not self._unread:
+            raise OSError(errno.ENODEV if self._ended else errno.EAGAIN, "nothing to read")
+        unique = self._unread.popleft()
+        self._read[unique] = None
+        (opcode, node, gid, pid), body, _ = self._requests[unique & ~abi.RESEND_BIT]
+        size = abi.IN_HEADER.size + len(body)
+        data = abi.IN_HEADER.pack(size, opcode, unique, node, 0, gid, pid, 0, 0) + body
+        for buffer in buffers:
+            part, data = data[: len(buffer)], data[len(buffer) :]
+            buffer[: len(part)] = part
+        return size
+
+    def write(self, data: bytes) -> int:
+        _, error, unique = abi.OUT_HEADER.unpack_from(data)
+        if not error and unique in self._read and self._process.alive:
+            for trap in [each for each in self.traps if self._requests[unique & ~abi.RESEND_BIT][0][0] in each[0]]:
+                self.traps.remove(trap)
+                trap[1]()
+        self._step()
+        body = data[abi.OUT_HEADER.size :]
+        if not unique and error == abi.Notify.RESEND:
+            self._process.world.counts["requests repeated"] += len(self._read)
+            self._unread.extendleft(each | abi.RESEND_BIT for each in reversed(self._read))
+            self._read.clear()
+            self._wake()
+        elif not unique:
+            self._on_notice(error, body)
+        elif unique not in self._read:
+            raise OSError(errno.ENOENT, "nobody waits for it")
+        else:
+            del self._read[unique]
+            self._requests.pop(unique & ~abi.RESEND_BIT)[2].set_result((-error, body))
+        return len(data)
+
+
+class Kernel:
+    """Calls raise OSError. Offsets and sizes of `read`, `write` and `truncate` are multiples of PAGE."""
+
+    def __init__(self, process: Process) -> None:
+        self.device = Device(process, self._notice)
+        self._process = process
+        self._request = self.device.request
+        self._pages: dict[int, dict[int, bytes]] = {}
+        """A read fills the dictionary that was there when it began: what was dropped meanwhile stays so."""
+        self._held: dict[int, int] = {}
+        """By node: how many share its lock, or -1."""
+        self._waiting: list[asyncio.Future[None]] = []
+        self._threads = itertools.count(1)
+
+    def _notice(self, code: int, body: bytes) -> None:
+        if code == abi.Notify.INVAL_INODE:
+            node, offset, _ = abi.NOTIFY_INVAL_INODE.unpack(body)
+            if offset < 0:
+                return
+            self._pages.pop(node, None)
+        elif code != abi.Notify.INVAL_ENTRY:
+            return
+        if not self._process.threaded:
+            self._process.world.fail(f"{self._process.name} waits for the kernel, which may be waiting for it")
+
+    @asynccontextmanager
+    async def _locked(self, *nodes: int, shared: bool = False) -> AsyncIterator[None]:
+        held = self._held
+        while any(held.get(node, 0) < 0 if shared else held.get(node, 0) for node in nodes):
+            self._waiting.append(asyncio.get_running_loop().create_future())
+            await self._waiting[-1]
+        for node in nodes:
+            held[node] = held.get(node, 0) + 1 if shared else -1
+        try:
+            yield
+        finally:
+            for node in nodes:
+                held[node] = held[node] - 1 if shared else 0
+            waiting, self._waiting = self._waiting, []
+            for each in waiting:
+                each.set_result(None)
+
+    async def begin(self) -> None:
+        body = abi.INIT_IN.pack(abi.MAJOR, abi.MINOR, 0, _OFFERED & 0xFFFFFFFF) + abi.INIT_IN_FLAGS2.pack(
+            _OFFERED >> 32
+        )
+        await self._request(Opcode.INIT, 0, body)
+
+    # --- names -------------------------------------------------------------------------------------------------------
+
+    async def lookup(self, parent: int, name: bytes) -> Seen:
+        async with self._locked(parent, shared=True):
+            return _seen(await self._request(Opcode.LOOKUP, parent, name + b"\0"), abi.ENTRY_OUT_HEAD.size)
+
+    async def listing(self, node: int) -> dict[bytes, Seen]:
+        """Of a directory that fits into one answer."""
+        async with self._locked(node, shared=True):
+            reply = await self._request(Opcode.READDIRPLUS, node, abi.IO_IN.pack(0, 0, 4 * PAGE, 0, 0, 0, 0))
+        found, at = {}, 0
+        while at < len(reply):
+            seen = _seen(reply, at + abi.ENTRY_OUT_HEAD.size)
+            at += abi.ENTRY_OUT_HEAD.size + abi.ATTR.size
+            length = abi.DIRENT.unpack_from(reply, at)[2]
+            at += abi.DIRENT.size
+            name = reply[at : at + length]
+            if name in found:
+                self._process.world.fail(f"{self._process.name} lists {name!r} twice")
+            if name not in (b".", b".."):
+                found[name] = seen
+            at += length + -length % 8
+        return found
+
+    async def _change(self, opcode: int, parent: int, body: bytes, *more: int, tag: int = 0) -> bytes:
+        async with self._locked(parent, *more):
+            return await self._request(opcode, parent, body + b"\0", tag)
+
+    async def mkdir(self, parent: int, name: bytes, tag: int) -> Seen:
+        reply = await self._change(Opcode.MKDIR, parent, abi.MKDIR_IN.pack(0o755, 0) + name, tag=tag)
+        return _seen(reply, abi.ENTRY_OUT_HEAD.size)
+
+    async def symlink(self, parent: int, name: bytes, tag: int) -> Seen:
+        reply = await self._change(Opcode.SYMLINK, parent, name + b"\0there", tag=tag)
+        return _seen(reply, abi.ENTRY_OUT_HEAD.size)
+
+    async def create(self, parent: int, name: bytes, tag: int, flags: int) -> tuple[Seen, Handle]:
+        body = abi.CREATE_IN.pack(flags | os.O_CREAT, stat.S_IFREG | 0o644, 0, 0) + name
+        reply = await self._change(Opcode.CREATE, parent, body, tag=tag)
+        seen = _seen(reply, abi.ENTRY_OUT_HEAD.size)
+        return seen, self._opened(seen.node, flags, reply[abi.ENTRY_OUT_HEAD.size + abi.ATTR.size :])
+
+    async def create_temporary(self, parent: int) -> Handle:
+        """Open a new file with O_TMPFILE."""
+        body = abi.CREATE_IN.pack(os.O_RDWR, stat.S_IFREG | 0o644, 0, 0) + b"/"
+        reply = await self._change(Opcode.TMPFILE, parent, body)
+        node = _seen(reply, abi.ENTRY_OUT_HEAD.size).node
+        return self._opened(node, os.O_RDWR, reply[abi.ENTRY_OUT_HEAD.size + abi.ATTR.size :])
+
+    async def link(self, node: int, parent: int, name: bytes) -> None:
+        await self._change(Opcode.LINK, parent, abi.LINK_IN.pack(node) + name, node)
+
+    async def remove(self, parent: int, name: bytes, directory: bool) -> None:
+        await self._change(Opcode.RMDIR if directory else Opcode.UNLINK, parent, name)
+
+    async def rename(self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int) -> None:
+        head = abi.RENAME2_IN.pack(new_parent, flags, 0) if flags else abi.LINK_IN.pack(new_parent)
+        await self._change(
+            Opcode.RENAME2 if flags else Opcode.RENAME, parent, head + name + b"\0" + new_name, new_parent
+        )
+
+    async def sync_directory(self, node: int) -> None:
+        async with self._locked(node):
+            await self._request(Opcode.FSYNCDIR, node, abi.FSYNC_IN.pack(0, 0, 0))
+
+    # --- attributes --------------------------------------------------------------------------------------------------
+
+    async def stat(self, node: int) -> Seen:
+        return _seen(await self._request(Opcode.GETATTR, node, bytes(16)), abi.ATTR_OUT_HEAD.size)
+
+    async def _set(self, node: int, valid: int, size: int = 0, mode: int = 0) -> None:
+        body = abi.SETATTR_IN.pack(valid, 0, 0, size, 0, 0, 0, 0, 0, 0, 0, mode, 0, 0, 0, 0)
+        await self._request(Opcode.SETATTR, node, body)
+
+    async def chmod(self, seen: Seen, mode: int) -> None:
+        async with self._locked(seen.node):
+            try:
+                await self._set(seen.node, abi.SetAttr.MODE, mode=stat.S_IFMT(seen.mode) | mode)
+            except OSError as error:  # a file without a name has got the mode, although the kernel is to look again
+                if error.errno != errno.ESTALE or (await self.stat(seen.node)).mode & 0o777 != mode:
+                    raise
+
+    async def set_xattr(self, node: int, name: bytes, value: bytes) -> None:
+        body = abi.SETXATTR_IN.pack(len(value), 0) + abi.SETXATTR_IN_EXT.pack(0, 0) + name + b"\0" + value
+        async with self._locked(node):
+            await self._request(Opcode.SETXATTR, node, body)
+
+    async def truncate(self, node: int, size: int) -> None:
+        async with self._locked(node):
+            try:
+                await self._set(node, abi.SetAttr.SIZE, size=size)
+            finally:
+                self._pages[node] = {at: page for at, page in self._pages.get(node, {}).items() if at < size}
+
+    # --- open files --------------------------------------------------------------------------------------------------
+
+    async def open(self, node: int, flags: int) -> Handle:
+        thread, body = next(self._threads), abi.OPEN_IN.pack(flags, 0)
+        try:
+            reply = await self._request(Opcode.OPEN, node, body, pid=thread)
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+            reply = await self._request(Opcode.OPEN, node, body, pid=thread)
+        return self._opened(node, flags, reply)
+
+    def _opened(self, node: int, flags: int, reply: bytes) -> Handle:
+        number, how, _ = abi.OPEN_OUT.unpack(reply)
+        if not how & abi.Open.KEEP_CACHE:
+            self._pages.pop(node, None)
+        return Handle(node, number, flags)
+
+    async def read_through(self, handle: Handle, offset: int, size: int) -> bytes:
+        """Whatever the pages have."""
+        body = abi.IO_IN.pack(handle.number, offset, size, 0, 0, handle.flags, 0)
+        return await self._request(Opcode.READ, handle.node, body)
+
+    async def write_through(self, handle: Handle, offset: int, data: bytes) -> None:
+        async with self._locked(handle.node):
+            await self._write(handle, offset, data)
+
+    async def _write(self, handle: Handle, offset: int, data: bytes) -> None:
+        body = abi.IO_IN.pack(handle.number, offset, len(data), 0, 0, handle.flags, 0) + data
+        await self._request(Opcode.WRITE, handle.node, body)
+
+    async def read(self, handle: Handle, offset: int, size: int) -> bytes:
+        if handle.flags & os.O_DIRECT:
+            return await self.read_through(handle, offset, size)
+        async with self._locked(handle.node, shared=True):  # for the locks of its pages
+            pages, wanted = self._pages.setdefault(handle.node, {}), range(offset, offset + size, PAGE)
+            if all(at in pages for at in wanted):
+                self._process.world.counts["reads of pages"] += 1
+                return b"".join(pages[at] for at in wanted)
+            data = await self.read_through(handle, offset, size)
+            pages.update({offset + at: data[at : at + PAGE] for at in range(0, len(data), PAGE)})
+            return data
+
+    async def write(self, handle: Handle, offset: int, data: bytes) -> None:
+        async with self._locked(handle.node):
+            pages = self._pages.setdefault(handle.node, {})
+            for at in range(offset, offset + len(data), PAGE):
+                pages.pop(at, None)
+            await self._write(handle, offset, data)
+            if not handle.flags & os.O_DIRECT:
+                pages.update({offset + at: data[at : at + PAGE] for at in range(0, len(data), PAGE)})
+
+    async def punch(self, handle: Handle, offset: int, size: int) -> None:
+        mode = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.KEEP_SIZE
+        async with self._locked(handle.node):
+            for at in range(offset, offset + size, PAGE):
+                self._pages.get(handle.node, {}).pop(at, None)
+            await self._request(
+                Opcode.FALLOCATE, handle.node, abi.FALLOCATE_IN.pack(handle.number, offset, size, mode, 0)
+            )
+
+    async def sync(self, handle: Handle) -> None:
+        async with self._locked(handle.node):
+            await self._request(Opcode.FSYNC, handle.node, abi.FSYNC_IN.pack(handle.number, 0, 0))
+
+    async def flush(self, handle: Handle) -> None:
+        """What close(2) waits for. Each handle is a process of its own, which owns its locks."""
+        await self._request(Opcode.FLUSH, handle.node, abi.FLUSH_IN.pack(handle.number, 0, 0, handle.number))
+
+    async def release(self, handle: Handle) -> None:
+        await self._request(Opcode.RELEASE, handle.node, abi.RELEASE_IN.pack(handle.number, handle.flags, 0, 0))
+
+    async def lock(self, handle: Handle, kind: int, span: range | None, *, wait: bool = False) -> None:
+        """kind: fcntl.F_RDLCK and so on. span: of bytes; None for flock(2)."""
+        assert kind in (fcntl.F_RDLCK, fcntl.F_WRLCK, fcntl.F_UNLCK)
+        start, last, flags = (0, _LARGEST, abi.LK_FLOCK) if span is None else (span.start, span.stop - 1, 0)
+        body = abi.LK_IN.pack(handle.number, handle.number, start, last, kind, 1, flags, 0)
+        await self._request(Opcode.SETLKW if wait else Opcode.SETLK, handle.node, body)

@@ -1,0 +1,137 @@
+"""What is seen inside the metaservers: at each command, and in what their databases hold in the end."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import slices
+from curve_storage.fs.metadata.partition import Partition, decode_inode
+from curve_storage.fs.protocol.model import INLINE, LARGEST, ROOT, Entry, Inode, Record
+from curve_storage.fs.protocol.requests import HEAD, Head, LateWrite, Replay, Write, decode_command, decode_reply
+from tests.simulation.fs.history import FileHistory, Silence
+
+_NOTED = 5.0
+"""Seconds: a shorter silence excuses nothing."""
+_COMPARED_EVERY = 20
+_STAMP = 9
+"""Bytes of a command's header before its head."""
+
+
+class Ledger:
+    """Of the one file system. named: the objects of its records, after the newest command."""
+
+    def __init__(self, world: Any, history: FileHistory) -> None:
+        self.world = world
+        self.history = history
+        self.filesystem = 0
+        self.named: set[str] = set()
+        self.after_command: Callable[[Partition], None] = lambda _: None
+        """Is called with the state after each new command."""
+        self._results: dict[int, Any] = {}
+        self._heard: dict[int, tuple[int, float]] = {}
+        """By mount: the partition's clock and the world's at its last command."""
+        self._records: list[tuple[bytes, bytes]] = []
+        world.store.on_delete = self._deleted
+
+    def applied(self, machine: Any, index: int, header: bytes, payload: memoryview, result: Any) -> None:
+        if not header:
+            return
+        result = result if isinstance(result, bytes) else type(result)
+        compared = result, 0 if index % _COMPARED_EVERY else hash(tuple(everything(machine)))
+        if index in self._results:
+            if self._results[index] != compared:
+                self.world.fail(f"replicas differ after command {index}")
+            return
+        self._results[index] = compared
+        head = Head._make(HEAD.unpack_from(header, _STAMP))
+        self.filesystem = head.filesystem
+        partition = self.partition(machine)
+        if head.session and isinstance(result, bytes):
+            self._hear(head.session, partition.state.clock)
+            if isinstance(command := decode_command(payload), Replay):
+                self.world.counts["changes behind"] += len(command.changes)
+                written = [one for each in command.changes if isinstance(each, Write) for one in each.records]
+                self.world.counts["cargo kept"] += sum(bool(one.data) and one.end > INLINE for one in written)
+                self.world.counts["journals refused"] += bool(decode_reply(result).errno)
+            elif isinstance(command, LateWrite):
+                self.world.counts["late writes refused" if decode_reply(result).errno else "late writes"] += 1
+        self.after_command(partition)
+        if (records := partition.below(keys.RECORD)) != self._records:
+            self._records = records
+            self.named = {name for key, value in records for name in _objects(key, slices.decode_record(value))}
+            if missing := self.named - self.world.store.objects.keys():
+                self.world.fail(f"after command {index} a record names {min(missing)}, which the store does not have")
+
+    def partition(self, machine: Any) -> Partition:
+        return Partition(machine.engine, self.filesystem, 0)
+
+    def _hear(self, mount: int, clock: int) -> None:
+        history, now = self.history, self.history.now()
+        before, time = self._heard.get(mount, (clock, 0.0))
+        seconds = (clock - before) / 1000
+        if seconds >= _NOTED:
+            history.silences.append(Silence(mount, history.last_heard[mount], now, seconds, time))
+            self.world.note("-", f"mount {mount} is heard at moment {now}, after {seconds:.1f} s")
+        self._heard[mount], history.last_heard[mount] = (clock, self.world.scheduler.time), now
+
+    def _deleted(self, name: str) -> None:
+        if name in self.named:
+            self.world.fail(f"the object {name} is deleted while a record names it")
+
+
+def _objects(key: bytes, record: Record) -> list[str]:
+    return [] if record.objects is None else record.objects.names(keys.numbers(key, 1)[0], record.length)
+
+
+def everything(machine: Any) -> list[tuple[bytes, bytes]]:
+    return machine.engine.scan(b"", b"\xff", LARGEST)
+
+
+def inconsistency(partition: Partition) -> str | None:
+    """Counts everything anew: what is not as the partition has it."""
+    inodes = {inode.node: inode for inode in (decode_inode(value) for _, value in partition.below(keys.INODE))}
+    entries: dict[int, list[int]] = {}
+    listed = set()
+    for key, value in partition.below(keys.ENTRY):
+        parent, entry = keys.numbers(key, 1)[0], msgspec.msgpack.decode(value, type=Entry)
+        entries.setdefault(parent, []).append(entry.node)
+        listed.add((keys.key(keys.POSITION, parent, entry.position), entry.node.to_bytes(8) + key[9:]))
+    if listed != set(partition.below(keys.POSITION)):
+        return "listings and names differ"
+    reached, names = [ROOT], Counter([ROOT])
+    for node in reached:
+        if node not in inodes:
+            return f"node {node} has a name, but no inode"
+        names.update(entries.get(node, ()))
+        reached += [child for child in dict.fromkeys(entries.pop(node, ())) if child not in reached]
+    if entries:
+        return f"no path leads to the names in {sorted(entries)}"
+    stored: Counter[int] = Counter()
+    for key, value in partition.below(keys.RECORD):
+        record = slices.decode_record(value)
+        stored[keys.numbers(key, 1)[0]] += 0 if record.is_hole else record.length
+    if stored.keys() - inodes.keys():
+        return f"records of {sorted(stored.keys() - inodes.keys())}, which have no inodes"
+    nameless = {keys.numbers(key, 2)[1] for key, _ in partition.below(keys.NAMELESS)}
+    for node, inode in inodes.items():
+        counted = (_links(partition, inode, inodes, names[node]), stored[node], not names[node])
+        if (inode.links, inode.stored, node in nameless) != counted:
+            return f"{inode} has (links, stored, to be removed) {counted}"
+    charged = [inode for node, inode in inodes.items() if node in reached or inode.open_unlinked]
+    usage, used = partition.state.usage, sum(inode.charged_bytes for inode in charged)
+    files = sum(inode.charged_files for inode in charged)
+    if (usage.files, usage.bytes) != (files, used):
+        return f"{usage}, but there are {files} files with {used} bytes"
+    return None
+
+
+def _links(partition: Partition, inode: Inode, inodes: dict[int, Inode], names: int) -> int:
+    if not inode.is_directory or not names:
+        return names
+    children = [inodes[int.from_bytes(value[:8])] for _, value in partition.below(keys.key(keys.POSITION, inode.node))]
+    return 1 + names + sum(child.is_directory for child in children)

@@ -1,0 +1,302 @@
+"""The judge of names, links, modes and files that are written once: a model, and the search for an order of all calls
+in which the model gives each the answer that it had, and which keeps what had ended before what had not begun.
+
+Nodes are known by their tags. Of a mount that was lost or long silent the changes from some point on may be missing, if
+no fsync has covered them; what it was told from that point on is not judged. If it comes back, they may also take
+effect then, in their order; they must, where an fsync of their directory succeeds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from errno import EEXIST, EINVAL, EIO, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY, ESTALE
+from typing import Any, NamedTuple
+
+from curve_storage.fuse.abi import RENAME_EXCHANGE, RENAME_NOREPLACE
+from tests.simulation.cluster.checker import Broken
+from tests.simulation.fs.history import LEASE, NEVER, Call, FileHistory, Silence
+
+State = dict[tuple[Any, Any], int]
+"""(directory, name) → node; ("mode", node) → its permissions once they were changed; ("filled", node) → 1."""
+
+_GONE = frozenset({ENOENT, ESTALE})
+_CHANGES = frozenset({"make", "link", "remove", "rename", "chmod", "fill"})
+_SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
+"""Places that are tried."""
+
+
+class Outcome(NamedTuple):
+    """errors: any of them is right. after: the state if it may succeed, and then with this result."""
+
+    errors: frozenset[int] | set[int]
+    after: State | None = None
+    result: Any = None
+
+
+class Model:
+    """tops: directories that nobody removes. kinds: by tag "file", "directory" or "link"."""
+
+    def __init__(self) -> None:
+        self.tops: set[int] = set()
+        self.kinds: dict[int, str] = {}
+
+    def entries(self, state: State, node: int) -> dict[bytes, int]:
+        return {name: child for (parent, name), child in state.items() if parent == node}
+
+    def parents(self, state: State, node: int) -> list[int]:
+        return [parent for (parent, _), child in state.items() if child == node and not isinstance(parent, str)]
+
+    def _gone(self, state: State, *nodes: int) -> frozenset[int]:
+        return frozenset() if all(node in self.tops or self.parents(state, node) for node in nodes) else _GONE
+
+    def _is_directory(self, node: int) -> bool:
+        return self.kinds[node] == "directory"
+
+    def _within(self, state: State, node: int, outer: int) -> bool:
+        return node == outer or any(self._within(state, parent, outer) for parent in self.parents(state, node))
+
+    def _against_removal(self, state: State, node: int, as_directory: bool) -> set[int]:
+        if self._is_directory(node) != as_directory:
+            return {ENOTDIR if as_directory else EISDIR}
+        return {ENOTEMPTY} if self.entries(state, node) else set()
+
+    def lookup(self, state: State, parent: int, name: bytes) -> Outcome:
+        if (parent, name) not in state:
+            return Outcome({ENOENT, *self._gone(state, parent)})
+        return Outcome(set(), state, state[parent, name])
+
+    def list(self, state: State, node: int) -> Outcome:
+        return Outcome(self._gone(state, node), state, self.entries(state, node))
+
+    def stat(self, state: State, node: int) -> Outcome:
+        gone, links = self._gone(state, node), len(self.parents(state, node))
+        if self._is_directory(node) and not gone:
+            links = 2 + sum(map(self._is_directory, self.entries(state, node).values()))
+        return Outcome(gone, state, (links, state.get(("mode", node), 0)))
+
+    def read(self, state: State, node: int) -> Outcome:
+        return Outcome(self._gone(state, node), state, ("filled", node) in state)
+
+    def fill(self, state: State, node: int) -> Outcome:
+        return Outcome(set(), {**state, ("filled", node): 1})
+
+    def chmod(self, state: State, node: int, mode: int) -> Outcome:
+        return Outcome(self._gone(state, node), {**state, ("mode", node): mode})
+
+    def make(self, state: State, parent: int, name: bytes, node: int, or_open: bool) -> Outcome:
+        if gone := self._gone(state, parent):
+            return Outcome(gone)
+        if (there := state.get((parent, name))) is None:
+            return Outcome(set(), {**state, (parent, name): node}, node)
+        if or_open:  # ESTALE: the kernel is to look again
+            return Outcome({ESTALE}, state if self.kinds[there] == "file" else None, there)
+        return Outcome({EEXIST})
+
+    def link(self, state: State, node: int, parent: int, name: bytes) -> Outcome:
+        errors = {*self._gone(state, parent), *([EEXIST] if (parent, name) in state else [])}
+        return Outcome(errors | self._gone(state, node), None if errors else {**state, (parent, name): node})
+
+    def remove(self, state: State, parent: int, name: bytes, directory: bool) -> Outcome:
+        if (parent, name) not in state:
+            return Outcome({ENOENT, *self._gone(state, parent)})
+        if errors := self._against_removal(state, state[parent, name], directory):
+            return Outcome(errors)
+        return Outcome(set(), {key: value for key, value in state.items() if key != (parent, name)})
+
+    def rename(self, state: State, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int) -> Outcome:
+        node, there = state.get((parent, name)), state.get((new_parent, new_name))
+        errors = set(self._gone(state, parent, new_parent))
+        if node is None or (there is None and flags & RENAME_EXCHANGE):
+            errors.add(ENOENT)
+        if there is not None and flags & RENAME_NOREPLACE:
+            errors.add(EEXIST)
+        if node is not None and self._within(state, new_parent, node):
+            errors.add(EINVAL)
+        if node is not None and there is not None and there != node:
+            if not flags & RENAME_EXCHANGE:
+                errors |= self._against_removal(state, there, self._is_directory(node))
+            elif self._within(state, parent, there):
+                errors.add(EINVAL)
+        if errors or node is None or node == there:
+            return Outcome(errors, None if errors else state)
+        after = {**state, (new_parent, new_name): node}
+        if flags & RENAME_EXCHANGE and there is not None:
+            after[parent, name] = there
+        else:
+            del after[parent, name]
+        return Outcome(set(), after)
+
+
+class _Step(NamedTuple):
+    """A call in the search. until: it has had its effect by then, if any. open: nobody knows whether. promised: it
+    may be late, but not lost. doubted: the search tries first that it was lost."""
+
+    call: Call
+    until: float
+    open: bool
+    losses: list[Silence]
+    promised: bool
+    doubted: bool
+
+    @property
+    def changes(self) -> bool:
+        return self.call.kind in _CHANGES and (self.open or not self.call.error)
+
+
+class _Search(NamedTuple):
+    """stuck: the first step that no order which was tried gets past, with the state there; None: one explains all."""
+
+    steps: list[_Step]
+    stuck: _Step | None
+    state: State
+    cut_short: bool = False
+    losses: int = 0
+
+    @property
+    def stuck_at(self) -> float:
+        return NEVER if self.stuck is None else self.stuck.until
+
+
+_Place = tuple[int, State, frozenset[Silence], tuple[tuple[Silence, int], ...]]
+"""The steps that are done, one bit each; the model's state; the losses that have begun; the steps that these hold back
+and that may still come."""
+
+
+class Names:
+    def __init__(self, history: FileHistory) -> None:
+        self.history = history
+        self.model = Model()
+        self.calls: list[Call] = []
+
+    def check(self) -> None:
+        """Raises Broken. That a change was lost may show only much later, with more orders between than can be tried.
+        So short searches find out first which changes to doubt: those that let them get further."""
+        search = self._search(self._steps(), _SHORT_SEARCH)
+        while search.cut_short and (better := self._guess_again(search)) is not search:
+            search = better
+        if search.cut_short:
+            search = self._search(search.steps, _LONG_SEARCH)
+        if search.stuck is None:
+            self.history.world.counts["changes lost"] += search.losses
+            return
+        call = search.stuck.call
+        what = f"none of {_LONG_SEARCH} orders of the calls" if search.cut_short else "no order of the calls"
+        raise Broken(f"{what} explains {call}; the model has {search.state}", call.line)
+
+    def _guess_again(self, search: _Search) -> _Search:
+        """The one that gets furthest, of this and those that think otherwise of one change."""
+        best = search
+        for step in search.steps:
+            if step.losses and step.changes and step.call.begun < search.stuck_at and best.stuck is not None:
+                guess = [each._replace(doubted=not each.doubted) if each is step else each for each in search.steps]
+                best = max(best, self._search(guess, _SHORT_SEARCH), key=lambda each: each.stuck_at)
+        return best
+
+    def _search(self, steps: list[_Step], most: int) -> _Search:
+        everything, seen = (1 << len(steps)) - 1, set()
+        furthest: tuple[int, State] = (-1, {})
+        stack: list[Iterator[_Place]] = [iter([(0, {}, frozenset(), ())])]
+        while stack and len(seen) < most:
+            if (place := next(stack[-1], None)) is None:
+                stack.pop()
+                continue
+            done, state, lost, late = place
+            if done == everything and not any(steps[number].promised for _, number in late):
+                return _Search(steps, None, state, losses=len(lost))
+            if (key := (done, hash(frozenset(state.items())), lost, late)) in seen:
+                continue
+            seen.add(key)
+            due = _due(steps, done)
+            first = min(due or [number for _, number in late], key=lambda number: steps[number].until)
+            if furthest[0] < 0 or steps[first].until > steps[furthest[0]].until:
+                furthest = first, state
+            stack.append(self._next(steps, due, place))
+        return _Search(steps, steps[furthest[0]], furthest[1], cut_short=bool(stack))
+
+    def _steps(self) -> list[_Step]:
+        history, steps = self.history, []
+        fills = {call.arguments[0]: call for call in self.calls if call.kind == "fill"}
+        arrived = self._arrived()
+        for call in sorted(self.calls, key=lambda call: call.begun):
+            unknown = call.done == NEVER or (history.excused(call) and (call.error == EIO or call.kind == "fill"))
+            if unknown and call.kind not in _CHANGES:
+                continue
+            fill = fills.get(call.arguments[0]) if call.kind == "read" else None
+            if fill is not None and fill.mount == call.mount and not (fill.succeeded and fill.done < call.begun):
+                continue  # a mount reads what it has not sent yet
+            until = call.done
+            if unknown:
+                until = max(call.begun, history.lost.get(call.mount, 0), history.last_heard.get(call.mount, 0)) + 0.5
+            promised = call.kind in ("make", "remove", "rename") and history.promised(call, call.arguments[0])
+            losses = history.losses(call)
+            if call.done < arrived.get(call.mount, 0):
+                losses = [loss for loss in losses if loss.end != NEVER]
+            if call.kind not in _CHANGES:  # by then no lease is of any use
+                losses = [loss for loss in losses if call.time < loss.time + LEASE or call.done > loss.end]
+            unmet = call.kind == "make" and call.result == call.arguments[2] and call.begun > arrived.get(call.mount, 0)
+            doubted = unmet and any(loss.end == NEVER for loss in losses)
+            steps.append(_Step(call, until, unknown, losses, promised, doubted))
+        return steps
+
+    def _arrived(self) -> dict[int, int]:
+        """By mount: when it began to make the last node that another mount has met. What had ended before did not go
+        with its machine. A search that supposed so would learn better only much later, with all between to try anew."""
+        makers = {call.arguments[2]: call for call in self.calls if call.kind == "make"}
+        arrived: dict[int, int] = {}
+        for call in self.calls:
+            if call.succeeded and call.kind in ("lookup", "make", "list"):
+                for node in call.result.values() if call.kind == "list" else (call.result,):
+                    if (maker := makers.get(node)) is not None and maker.mount != call.mount:
+                        arrived[maker.mount] = max(arrived.get(maker.mount, 0), maker.begun)
+        return arrived
+
+    def _next(self, steps: list[_Step], due: list[int], place: _Place) -> Iterator[_Place]:
+        """What changes nothing and fits is taken at once: no order is better for having it later."""
+        done, state, lost, late = place
+        ways: list[_Place] = []
+        worse: list[_Place] = []
+        for number in sorted(due, key=lambda number: steps[number].until):
+            step, then = steps[number], done | 1 << number
+            call, begun = step.call, [loss for loss in step.losses if loss in lost]
+            change = step.changes
+            unsent = [loss for loss in begun if call.done < loss.end]
+            after = None if unsent else self._after(step, state)
+            if not change and (begun or after is not None):
+                return iter([(then, state, lost, late)])
+            if not change:
+                continue
+            if after is not None:
+                (worse if step.doubted else ways).append((then, after, lost, late))
+            if step.open or after == state:
+                worse.append((then, state, lost, late))
+            for loss in begun[:1] or step.losses:
+                if loss.end != NEVER or not step.promised:
+                    held = late if loss.end == NEVER else (*late, (loss, number))
+                    (ways if unsent or step.doubted else worse).append((then, state, lost | {loss}, held))
+        end = min((steps[number].until for number in due), default=NEVER)
+        for loss, number in {loss: number for loss, number in reversed(late)}.items():
+            if loss.end <= end and (after := self._after(steps[number], state)) is not None:
+                worse.insert(0, (done, after, lost, tuple(each for each in late if each[1] != number)))
+        return iter(ways + worse)
+
+    def _after(self, step: _Step, state: State) -> State | None:
+        """None: here the model answers otherwise."""
+        call = step.call
+        outcome: Outcome = getattr(self.model, call.kind)(state, *call.arguments)
+        if step.open:
+            return outcome.after
+        if call.error:
+            return state if call.error in outcome.errors else None
+        return outcome.after if outcome.result == call.result else None
+
+
+def _due(steps: list[_Step], done: int) -> list[int]:
+    """Those that may come next: nothing that is left had ended when they began."""
+    due, end = [], NEVER
+    for number in range((~done & done + 1).bit_length() - 1, len(steps)):
+        if steps[number].call.begun > end:
+            break
+        if not done >> number & 1:
+            due.append(number)
+            end = min(end, steps[number].until)
+    return due

@@ -1,0 +1,160 @@
+"""What metaservers and mounts touch of the machine beyond `cluster_patches`: RocksDB, the store, /dev/fuse, and more of
+the disk."""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.consensus.api import CheckpointPace
+from curve_storage.fs.client.cache import cached_file, disk_cache
+from curve_storage.fs.client.meta import access_grant
+from curve_storage.fs.client.write_behind import client, lease, lease_policy
+from curve_storage.fs.metaserver import (
+    kv_store,
+    state_machine,
+)
+from curve_storage.fs.mount import mount  # noqa: F401  # what is loaded by then is patched
+from tests.simulation.fs import database
+from tests.simulation.fs.object_servers import patch_servers
+from tests.simulation.fs.store import RecordedRemoteStore
+from tests.simulation.runtime.disk import MOUNTS, PAGE, Directory, File, SimPath, close
+from tests.simulation.runtime.loop import RUNNING, OneThread
+from tests.simulation.runtime.operating_system import SimOs
+from tests.simulation.runtime.patches import simulated
+
+_JIFFY = 4_000_000
+"""Nanoseconds: files' times are no finer."""
+
+
+class NodeOs(SimOs):
+    """With times of files, and the FUSE devices of `world.devices`."""
+
+    SIMULATED = (
+        "pwrite", "pwritev", "write", "writev", "readv", "fstat", "ftruncate", "utime", "open", "stat", "scandir",
+    )  # fmt: skip
+
+    def __init__(self, world: Any) -> None:
+        super().__init__(world.rng)
+        self._devices = world.devices
+        self._times: dict[File, int] = {}
+
+    def pwrite(self, fd: int, data: Any, offset: int) -> int:
+        done = super().pwrite(fd, data, offset)
+        assert RUNNING.process is not None
+        self._times[self._open(fd)] = int(RUNNING.process.wall() * 1e9) // _JIFFY * _JIFFY
+        return done
+
+    def write(self, fd: int, data: Any) -> int:
+        return self._devices[fd].write(bytes(data)) if fd in self._devices else super().write(fd, data)
+
+    def writev(self, fd: int, buffers: Any) -> int:
+        return self.write(fd, b"".join(buffers))
+
+    def readv(self, fd: int, buffers: Any) -> int:
+        return self._devices[fd].read(buffers)
+
+    def fstat(self, fd: int) -> Any:
+        file = self._file(fd)
+        time = self._times.get(file, 0)
+        return SimpleNamespace(st_size=file.size, st_blocks=8 * len(file.pages), st_mtime_ns=time, st_mtime=time / 1e9)
+
+    def utime(self, fd: int, times: tuple[float, float] | None = None, ns: tuple[int, int] = (0, 0)) -> None:
+        self._times[self._file(fd)] = ns[1] if times is None else int(times[1] * 1e9)
+
+    def ftruncate(self, fd: int, size: int) -> None:
+        file = self._file(fd)
+        if size < file.size:
+            last = file.read(size - size % PAGE, size % PAGE)
+            file.pages = {number: page for number, page in file.pages.items() if number < size // PAGE}
+            file.write(size - size % PAGE, last)
+        file.size = size
+
+    def open(self, path: Any, flags: int, mode: int = 0o777) -> int:
+        return super().open(SimPath(path), flags, mode)
+
+    def stat(self, path: Any) -> Any:
+        path = SimPath(path)
+        return SimpleNamespace(st_blocks=8 * len(getattr(MOUNTS[path.parts[1]].get(path), "pages", ())))
+
+    def scandir(self, path: SimPath) -> Any:
+        entries = [SimpleNamespace(name=each.name, path=each, stat=partial(self.stat, each)) for each in path.iterdir()]
+        return nullcontext(iter(entries))
+
+    def _open(self, fd: int) -> File:
+        assert RUNNING.process is not None
+        return MOUNTS[RUNNING.process.name].handles[fd]  # type: ignore[return-value]
+
+
+def _remove_tree(path: SimPath, ignore_errors: bool = False) -> None:
+    if ignore_errors and not path.exists():
+        return
+    for each in list(path.iterdir()):
+        _remove_tree(each) if isinstance(MOUNTS[path.parts[1]].get(each), Directory) else each.unlink()
+    path.rmdir()
+
+
+def _opened(for_writing: Any) -> Any:
+    return lambda path, mode="r", **_: io.BytesIO(path.read_bytes()) if mode == "rb" else for_writing(path, mode)
+
+
+def _disk_usage(path: SimPath) -> Any:
+    found = os.statvfs(path)
+    return SimpleNamespace(free=found.f_bavail * found.f_frsize, total=found.f_blocks * found.f_frsize)
+
+
+@contextmanager
+def simulated_files(world: Any) -> Iterator[None]:
+    """Metaservers and mounts on the simulated machines of `world`, whose `ledger` sees every command applied."""
+    cached_file.CachedFile.__del__.__defaults__ = (close,)  # for good, as `os.close`
+    apply = state_machine.Machine.apply
+
+    def watched(self: Any, index: int, term: int, header: bytes, payload: memoryview) -> Any:
+        result = apply(self, index, term, header, payload)
+        world.ledger.applied(self, index, header, payload, result)
+        return result
+
+    install = state_machine.Machine._install
+
+    async def counted(self: Any, incoming: SimPath) -> None:
+        await install(self, incoming)
+        world.counts["dumps installed"] += 1
+
+    with simulated(world), pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")  # by a process that was killed
+        disk = NodeOs(world)
+        for name in disk.SIMULATED:
+            patch.setattr(os, name, _inside(getattr(disk, name), getattr(os, name)))
+        patch.setattr(SimPath, "open", _opened(SimPath.open))
+        patch.setattr(shutil, "rmtree", _remove_tree)
+        patch.setattr(shutil, "disk_usage", _disk_usage)
+        patch.setattr(kv_store, "Rdict", database.Database)
+        patch.setattr(kv_store, "WriteBatch", database.Batch)
+        patch.setattr(kv_store, "ReadOptions", database.Bounds)
+        patch.setattr(
+            state_machine, "_PACE", CheckpointPace(after_bytes=1 << 20, after_seconds=world.checkpoint_seconds)
+        )
+        patch.setattr(state_machine.Machine, "apply", watched)
+        patch.setattr(state_machine.Machine, "_install", counted)
+        patch.setattr(disk_cache, "ThreadPoolExecutor", OneThread)
+        patch.setattr(access_grant, "open_store", lambda *_: world.store)
+        patch.setattr(access_grant, "RemoteStore", lambda *given: RecordedRemoteStore(world.store, *given))
+        patch_servers(patch)
+        for module in (client, lease, lease_policy):
+            for name in world.lease_settings.keys() & vars(module).keys():
+                patch.setattr(module, name, world.lease_settings[name])
+        yield
+
+
+def _inside(simulated: Any, other: Any) -> Any:
+    """Python itself needs some of them, for instance to show a traceback."""
+    return lambda *given, **named: (other if RUNNING.process is None else simulated)(*given, **named)

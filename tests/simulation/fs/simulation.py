@@ -1,0 +1,372 @@
+"""One life of a shared file system from one seed: programs in two or three mounts and faults, then calm, and the
+reckoning. In some lives volumes are in use beside it."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import zlib
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.metadata import keys
+from curve_storage.fuse.abi import Opcode
+from curve_storage.proto import mds_pb2 as pb
+from tests.simulation.cluster import simulation
+from tests.simulation.cluster.checker import Broken, History
+from tests.simulation.cluster.faults import Faults
+from tests.simulation.cluster.simulation import Life
+from tests.simulation.cluster.workload import Director
+from tests.simulation.cluster.world import StorageMachine
+from tests.simulation.fs import store as files_store
+from tests.simulation.fs.hostile import HostileClient
+from tests.simulation.fs.ledger import everything, inconsistency
+from tests.simulation.fs.object_servers import SERVICE, ObjectServers
+from tests.simulation.fs.patches import simulated_files
+from tests.simulation.fs.quotas import QuotaWorkload
+from tests.simulation.fs.stale_lease import StaleLeaseWorkload
+from tests.simulation.fs.workload import KEEP, Workload
+from tests.simulation.fs.world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
+from tests.simulation.runtime.loop import Process
+
+EVENTS = 300
+"""Pieces of work of programs in a life."""
+OBJECT_SERVERS = "object servers"
+"""The focus in which real object servers keep the data, and are killed and paused."""
+_WITHIN = 120.0
+_LOAD_WITHIN = 90.0
+_MOST_OF_ALL = 12
+_OF_CLUSTERS = {
+    "crash": 5, "crash in the middle": 6, "power": 1, "pause": 3, "partition": 3, "one-way": 3, "heal": 9, "reset": 4,
+    "slow disk": 1, "wall clock": 1, "hang": 1, "lose a disk": 1,
+}  # fmt: skip
+_OF_NODES = ("takeover", "node lost", "node cut off")
+_CHANGES = frozenset(
+    {Opcode.CREATE, Opcode.MKDIR, Opcode.LINK, Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2}
+)
+_OF_CONTENTS = frozenset({Opcode.WRITE, Opcode.FLUSH, Opcode.SETATTR, Opcode.FALLOCATE, Opcode.SETLK})
+_SYNCS = frozenset({Opcode.FSYNC, Opcode.FSYNCDIR})
+
+
+class Administrator(Director):
+    """Makes the file system, and then directs the volumes, if there are any."""
+
+    def __init__(self, world: FilesWorld, history: History, volumes: bool) -> None:
+        super().__init__(world, history, floods=0.0)
+        self.made = False
+        self._object_servers = world.object_servers
+        self.also: Callable[[Cluster], Awaitable[None]] | None = None
+        """What the administrator does in a simulation without volumes."""
+        if not volumes:
+            self.nodes.clear()
+
+    async def work(self, cluster: Cluster) -> None:
+        pool = pb.CreatePoolRequest(name="files", replicas=3, copysets=1, zones=3, kind=pb.POOL_KIND_META)
+        await asyncio.sleep(1.0)
+        await self.persist(lambda: cluster.mds.topology.CreatePool(pool, timeout=10))
+        store = "/store"
+        if self._object_servers is not None:
+            await self._object_servers.create(cluster)
+            store = f"curve://{SERVICE}"
+        await self.persist(lambda: lifecycle.create(cluster, FILESYSTEM, store=store, options={}, keep=KEEP))
+        self.made = True
+        if self.nodes:
+            await super().work(cluster)
+        else:
+            self.ready = self.idle = self.verified = True
+            if self.also is not None:
+                await self.also(cluster)
+
+
+class FileFaults(Faults):
+    world: FilesWorld
+
+    def __init__(self, world: FilesWorld, director: Director, focus: str, busy: bool) -> None:
+        super().__init__(world, director, focus)
+        self.interval = self.rng.choice((0.3, 0.8, 2.0))
+        self.actions |= {
+            "takeover": self.takeover, "hand-over": self.hand_over, "node lost": self.lose_node,
+            "node cut off": self.cut_off, "store away": self.store_away, "MDS away": self.mds_away,
+            OBJECT_SERVERS: self.fail_object_server,
+        }  # fmt: skip
+        weights: dict[str, float] = {**_OF_CLUSTERS, "takeover": 8, "hand-over": 2, "store away": 2, "MDS away": 1}
+        weights |= {"node lost": self.rng.choice((0, 1)), "node cut off": self.rng.choice((0, 1))}
+        if busy:
+            weights = {name: weight / 6 if name in _OF_CLUSTERS else weight for name, weight in weights.items()}
+            weights |= {"heal": 3, "store away": 0.3, "MDS away": 0.2}
+        if focus:
+            weights[focus] = 4 if focus == OBJECT_SERVERS else _MOST_OF_ALL
+        self.names, self.weights = list(weights), list(weights.values())
+        self._cut_off: set[tuple[str, str]] = set()
+        self._flaky = self.rng.choice((0.0, 0.0, 0.2))
+
+    def start(self) -> None:
+        self.world.store.flaky = self._flaky if self.world.storm else 0.0
+        super().start()
+
+    def processes(self) -> list[Process]:
+        return [*super().processes(), *(node.process for node in self.world.nodes)]
+
+    def _names(self) -> list[str]:
+        return [*super()._names(), files_store.NAME]
+
+    def _node(self, process: Process) -> FileNode | None:
+        return next((node for node in self.world.nodes if node.process is process), None)
+
+    def _victim(self) -> Process:
+        """No node: the loss of its power is a fault of its own."""
+        if self.rng.random() < 0.7:
+            return self.rng.choice(self.world.metaservers).process
+        return self.rng.choice(super().processes())
+
+    def restart(self, process: Process) -> None:
+        node = self._node(process)
+        if node is None:
+            super().restart(process)
+        elif not node.programs.alive:
+            node.boot()
+        elif not process.alive:
+            self.world.fell(process, power=False)
+            self.world.note("fault", f"{process.name} has a new data process")
+            process.start()
+
+    def heal(self) -> None:
+        if self.network.cut - self._cut_off:
+            self.world.note("fault", "the network is whole" + " but for a node" * bool(self._cut_off))
+            self.network.set_cut(self.network.cut & self._cut_off)
+
+    def pause(self) -> None:
+        if self.rng.random() < 0.6:
+            super().pause()
+            return
+        process, seconds = (
+            self.rng.choice(self.world.nodes).process,
+            self.rng.choice((1.0, 4.0, 15.0)) * self.rng.random(),
+        )
+        self.world.note("fault", f"{process.name} stands still for {seconds:.2f} s")
+        process.paused_until = max(process.paused_until, self.world.scheduler.time + seconds)
+
+    def _at_an_answer(self, among: frozenset[int], fault: Callable[[FileNode], None]) -> None:
+        """Just before some node gives the next of this kind."""
+        node = self.rng.choice(self.world.nodes)
+        if len(node.kernel.device.traps) < 2:
+            node.kernel.device.traps.append((among, lambda: fault(node) if self.world.storm else None))
+
+    def _after_an_answer(self, among: frozenset[int], fault: Callable[[FileNode], None]) -> None:
+        delay, world = self.rng.choice((0.001, 0.03, 0.3)) * self.rng.random(), self.world
+        self._at_an_answer(among, lambda node: world.scheduler.later(delay, lambda: world.storm and fault(node)))
+
+    def takeover(self) -> None:
+        """kill -9 of a data process: when it has done a request and not said so, or after some of its steps."""
+        if self.rng.random() < 0.5:
+            self._at_an_answer(self.rng.choice((_CHANGES, _OF_CONTENTS, _SYNCS)), lambda node: self._kill(node, 1))
+        else:
+            self._kill(self.rng.choice(self.world.nodes), self.rng.randint(1, self.rng.choice((10, 100, 300))))
+
+    def _kill(self, node: FileNode, steps: int) -> None:
+        process = node.process
+        if not process.alive or process.crash_after:
+            return
+        process.crash_after, life = steps, process.lives
+
+        def look() -> None:
+            if process.lives == life and process.told != life:
+                if not process.alive:
+                    self._replace(process)
+                elif process.crash_after:
+                    self.world.scheduler.later(0.01, look)
+
+        look()
+
+    def _replace(self, process: Process) -> None:
+        process.kill()
+        self.world.fell(process, power=False)
+        self.world.scheduler.later(self.rng.choice((0.01, 0.3, 2.0)) * self.rng.random(), lambda: self.restart(process))
+
+    def hand_over(self) -> None:
+        node = self.rng.choice(self.world.nodes)
+        self.world.note("fault", f"the data process of {node.process.name} is upgraded")
+        node.hand_over(lambda: self._replace(node.process))
+
+    def lose_node(self) -> None:
+        self._after_an_answer(self.rng.choice((_CHANGES, _OF_CONTENTS, _SYNCS)), self._lose)
+
+    def _lose(self, node: FileNode) -> None:
+        if node.programs.alive:
+            self.world.note("fault", f"loss of power of {node.process.name}")
+            node.lose()
+            self._restart_later(node.process)
+
+    def cut_off(self) -> None:
+        self._after_an_answer(self.rng.choice((_CHANGES, _CHANGES, _OF_CONTENTS)), self._cut)
+
+    def _cut(self, node: FileNode) -> None:
+        """For longer than leases last, or locks."""
+        if self._cut_off:
+            return
+        name, seconds = node.process.name, self.rng.choice((7.0, 22.0, 22.0, 40.0))
+        self.world.note("fault", f"{name} is cut off for {seconds:g} s")
+        self._cut_off = {link for other in self._names() for link in ((name, other), (other, name))}
+        self.network.set_cut(self.network.cut | self._cut_off)
+
+        def back() -> None:
+            links, self._cut_off = self._cut_off, set()
+            self.world.note("fault", f"{name} is back")
+            self.network.set_cut(self.network.cut - links)
+
+        self.world.scheduler.later(seconds, back)
+
+    def store_away(self) -> None:
+        store, seconds = self.world.store, self.rng.choice((0.5, 3.0, 15.0)) * self.rng.random()
+        self.world.note("fault", f"the store is away for {seconds:.2f} s")
+        store.away = True
+        self.world.scheduler.later(seconds, lambda: setattr(store, "away", False))
+
+    def fail_object_server(self) -> None:
+        assert self.world.object_servers is not None
+        process, seconds = self.world.object_servers.holder(), self.rng.choice((0.5, 3.0, 16.0))
+        if self.rng.random() < 0.3:
+            self.world.note("fault", f"{process.name} is paused for {seconds} s")
+            process.paused_until = max(process.paused_until, self.world.scheduler.time + seconds)
+        elif process.alive:
+            self.world.note("fault", f"{process.name} is killed")
+            self.world.kill(process, power=True)
+            self.world.scheduler.later(min(seconds, 3.0), process.start)
+
+    def mds_away(self) -> None:
+        self.world.note("fault", "all MDS end")
+        for machine in self.world.mds:
+            self.world.kill(machine.process, power=False)
+            self.world.scheduler.later(self.rng.uniform(1.0, 10.0), lambda each=machine.process: self.restart(each))
+
+
+class FilesLife(Life):
+    world: FilesWorld
+
+    def __init__(self, seed: int, events: int, focus: str = "") -> None:
+        self.seed, self.events = seed, events
+        self.world = world = FilesWorld(seed)
+        rng = random.Random(f"files {seed}")
+        patient = focus == "open files" or (seed % 3 == 2 and not focus)
+        quotas = focus == "quotas"
+        workload = {"quotas": QuotaWorkload, "stale lease": StaleLeaseWorkload}.get(focus, Workload)
+        focus = "" if patient or workload is not Workload else focus
+        # A busy run has leases, which need a cluster that mostly works.
+        busy = rng.random() < 0.5 or workload is not Workload or focus in _OF_NODES
+        volumes, nodes = rng.random() < 0.3 and not busy, rng.choice((2, 3))
+        world.lease_settings = {
+            "BUSY": rng.choice((1, 1, 3)),
+            "FIRST_REST": rng.choice((0.1, 0.1, 10.0)),
+            "_LONGEST_REST": rng.choice((0.5, 320.0)),
+            "IDLE_AFTER": rng.choice((2.0, 10.0)),
+            "SEND_EVERY": rng.choice((0.05, 0.5)),
+            "MOST_CHANGES": rng.choice((4, 512)),
+            "MOST_WEIGHT": rng.choice((20_000, 1 << 20, 1 << 20)),
+            "_MOST_UNSENT": 30_000,
+        }
+        if busy:
+            world.lease_settings |= {"BUSY": 1, "FIRST_REST": 0.1, "_LONGEST_REST": 0.2, "IDLE_AFTER": 10.0}
+        world.unasked_flushes = rng.choice((0.0, 0.01))
+        world.level_after, world.paces = 0.5, (0.3, 1.0)
+        world.log_segments, world.checkpoint_seconds = rng.choice(((4,), (4,), (12,))), rng.choice((60.0, 3.0))
+        world.chunkservers += [MetaMachine(world, number) for number in range(1, rng.choice((4, 4, 5)))]
+        world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if volumes]
+        if focus == OBJECT_SERVERS:
+            world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if not volumes]
+            world.object_servers, volumes = ObjectServers(world), False
+        self.load = workload(world, nodes, patient=patient, busy=busy)
+        world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
+        self.history = History(world)
+        self.director = Administrator(world, self.history, volumes)
+        if quotas:
+            self.director.also = HostileClient(world, self.director.persist).run
+        if focus == "locks":
+            self.load.crowd_locks()
+        self.faults = FileFaults(world, self.director, "" if focus == "locks" else focus, busy)
+
+    def clients(self) -> list[Process]:
+        servers = self.world.object_servers.machines.values() if self.world.object_servers else ()
+        nodes = (each for node in self.world.nodes for each in (node.process, node.programs))
+        return [*super().clients(), *nodes, *servers]
+
+    def live(self) -> None:
+        world, director = self.world, self.director
+        for process in (*world.processes(), *super().clients()):
+            process.start()
+        self._until(lambda: director.made, _WITHIN, "the file system is not made")
+        for node in world.nodes:
+            node.boot()
+        self._until(lambda: director.ready and self.load.ready, _WITHIN, "the file system is not mounted")
+        self.faults.start()
+        self._watch_logs()
+        self._watch_replicas()
+        deadline = world.scheduler.time + _LOAD_WITHIN
+        while world.scheduler.time < deadline and world.counts["pieces of work"] < self.events:
+            world.step()
+        self._settle()
+        try:
+            self.history.check()
+            self.load.check()
+        except Broken as broken:
+            world.fail(str(broken), broken.upto)
+            world.step()
+
+    def _watch_replicas(self) -> None:
+        """Nothing rots here. A rebuild would hide that a crash has lost what it must not."""
+        for machine in self.world.metaservers:
+            if machine.serving and machine.server.copysets.damaged:
+                self.world.fail(f"a replica of {machine.process.name} is damaged: {machine.server.copysets.damaged}")
+        self.world.scheduler.later(0.2, self._watch_replicas)
+
+    def _settle(self) -> None:
+        world, director, load = self.world, self.director, self.load
+        world.store.flaky = 0.0
+        self._end_faults()
+        world.calm = True
+        self._until(lambda: director.idle and self._all_mounts(load.idle), _WITHIN, "calls do not end")
+        self._until(lambda: not any(node.unsaved for node in world.nodes), _WITHIN, "a lost mount is not saved")
+        world.counts["verify"] = 1
+        self._until(lambda: director.verified and self._all_mounts(load.verified), _WITHIN, "not all can be looked at")
+        if load.patient:
+            self._until(self._swept, _WITHIN, "what has no name stays")
+        for node in world.nodes:
+            node.kernel.device.end()
+        self._until(lambda: all(node.unmounted for node in world.nodes), _WITHIN, "a mount does not end")
+        self._until(self._healthy, _WITHIN, "the copysets do not become healthy")
+        self._until(self._equal, _WITHIN, "the replicas do not become equal")
+        if wrong := inconsistency(self._partition()):
+            world.fail(f"the metadata do not agree: {wrong}")
+            world.step()
+
+    def _all_mounts(self, among: set[int]) -> Any:
+        waiting = {node.mount: node.kernel.device.waiting() for node in self.world.nodes if node.mount not in among}
+        return f"by mount, {waiting}" if waiting else True
+
+    def _partition(self) -> Any:
+        """Of the replica that has applied most; None while there is none."""
+        serving = [each.server.copysets for each in self.world.metaservers if each.serving]
+        replicas = [replica for each in serving for replica in each.by_group.values() if not replica.busy.locked()]
+        return self.world.ledger.partition(max(replicas, key=lambda each: each.applied)) if replicas else None
+
+    def _swept(self) -> Any:
+        if (partition := self._partition()) is None:
+            return "no replica serves"
+        left = partition.below(keys.NAMELESS) + partition.below(keys.GARBAGE)
+        return f"{len(left)} files and records" if left else True
+
+    def _replica(self, machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
+        if not isinstance(machine, MetaMachine):
+            return super()._replica(machine, group)
+        replica = machine.server.copysets.by_group.get(group)
+        if replica is None or replica.busy.locked():
+            return "there is none, or it is busy"
+        return replica.applied, zlib.crc32(repr(everything(replica)).encode())
+
+
+def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
+    """focus: a kind of fault that comes most, "locks", "open files" (some are held for long), "quotas" (a full
+    tree and a hostile client) or "stale lease" (see `files_stale_lease`).
+    Raises Violation with the seed and the last 100 events."""
+    return simulation.lived(lambda: FilesLife(seed, events, focus), simulated_files)

@@ -1,0 +1,106 @@
+"""An object store on the simulated network. A request whose answer does not come may have taken effect, or take it
+much later."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from curve_storage.errors import CurveError, NotFound, Unavailable
+from curve_storage.objectstore.objectserver_client import RemoteStore
+from tests.simulation.runtime.loop import RUNNING
+
+NAME = "store"
+_TIMEOUT = 4.0
+
+
+class Store:
+    """Implements objectstore.api.ObjectStore, for whichever process calls. away: it refuses everything. flaky: share of
+    requests that fail, before or after their effect. on_delete: told each name first."""
+
+    where = "/store"
+
+    def __init__(self, world: Any) -> None:
+        self.world = world
+        self.objects: dict[str, bytes] = {}
+        self.away = False
+        self.flaky = 0.0
+        self.on_delete: Callable[[str], None] = lambda name: None
+
+    async def prepare(self) -> None:
+        await self._ask(lambda: None)
+
+    async def put(self, name: str, data: bytes) -> None:
+        def put(data: bytes = bytes(data)) -> None:
+            if self.objects.setdefault(name, data) != data:
+                self.world.fail(f"the object {name} is written again with other data")
+
+        await self._ask(put)
+
+    async def get(self, name: str, offset: int, length: int) -> bytes:
+        def get() -> bytes:
+            if name not in self.objects:
+                raise NotFound("there is no such object", where=name)
+            return self.objects[name][offset : offset + length]
+
+        return await self._ask(get)
+
+    async def delete(self, names: list[str]) -> None:
+        def delete() -> None:
+            for name in names:
+                self.on_delete(name)
+                self.world.counts["objects deleted"] += self.objects.pop(name, None) is not None
+
+        await self._ask(delete)
+
+    async def clear(self) -> None:
+        await self.delete(list(self.objects))
+
+    async def _ask(self, work: Callable[[], Any]) -> Any:
+        assert RUNNING.process is not None
+        asker, network, rng = RUNNING.process.name, self.world.network, self.world.rng
+        answer = asyncio.get_running_loop().create_future()
+
+        def settle(result: Any) -> None:
+            if not answer.done():
+                answer.set_result(result)
+
+        def arrive() -> None:
+            result: Any = Unavailable("the store does not serve", where=self.where)
+            fails = rng.random() < self.flaky
+            if not self.away and not (fails and rng.random() < 0.5):
+                try:
+                    found = work()
+                except CurveError as error:
+                    found = error
+                result = result if fails else found
+            network.send(NAME, asker, lambda: settle(result))
+
+        network.send(asker, NAME, arrive)
+        late = asyncio.get_running_loop().call_later(_TIMEOUT, settle, Unavailable("no answer", where=self.where))
+        result = await answer
+        late.cancel()
+        if isinstance(result, CurveError):
+            raise result
+        return result
+
+
+class RecordedRemoteStore(RemoteStore):
+    """The client of real object servers. It records their objects in `record`, where the ledger looks for them."""
+
+    def __init__(self, record: Store, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._record = record
+
+    async def put(self, name: str, data: bytes | memoryview) -> None:
+        data = bytes(data)
+        await super().put(name, data)
+        self._record.objects[name] = data
+        self._record.world.counts["objects on object servers"] += 1
+
+    async def delete(self, names: list[str]) -> None:
+        for name in names:
+            self._record.on_delete(name)
+            self._record.objects.pop(name, None)
+        await super().delete(names)

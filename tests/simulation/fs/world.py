@@ -1,0 +1,198 @@
+"""The machines of a shared file system: metaservers, and nodes with a kernel, a data process and programs."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
+from curve_storage.errors import CurveError, NotFound
+from curve_storage.fs.client.cache import retained
+from curve_storage.fs.client.cache.disk_cache import Limits
+from curve_storage.fs.metaserver.config import MetaServerConfig
+from curve_storage.fs.metaserver.daemon import MetaServer
+from curve_storage.fs.mount.mount import Mount
+from curve_storage.fuse.handshake import SessionFacts
+from curve_storage.fuse.session import Session
+from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.units import KiB, MiB
+from tests.simulation.cluster.world import MDS, SEGMENT, StorageMachine, World
+from tests.simulation.fs.history import NEVER, FileHistory, Silence
+from tests.simulation.fs.kernel import Device, Kernel
+from tests.simulation.fs.ledger import Ledger
+from tests.simulation.fs.object_servers import ObjectServers
+from tests.simulation.fs.store import Store
+from tests.simulation.runtime.disk import FIRST_HANDLE, Disk, SimPath
+from tests.simulation.runtime.loop import Process
+
+FILESYSTEM = "shared"
+
+
+class FilesWorld(World):
+    """Metaservers are among the `chunkservers`, as for the MDS."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.store = Store(self)
+        self.object_servers: ObjectServers | None = None
+        """If there are any, they keep the data, and `store` only records what they have acknowledged."""
+        self.history = FileHistory(self)
+        self.ledger = Ledger(self, self.history)
+        self.devices: dict[int, Device] = {}
+        self.nodes: list[FileNode] = []
+        self.mounts = itertools.count(1)
+        self.checkpoint_seconds = 60.0
+        self.lease_settings: dict[str, float] = {}
+        """Constants of write-behind by name, in place of those that a life is too short to reach."""
+        self.unasked_flushes = 0.0
+        """Share of writes after which a database flushes by itself."""
+
+    @property
+    def metaservers(self) -> list[MetaMachine]:
+        return [each for each in self.chunkservers if isinstance(each, MetaMachine)]
+
+
+class MetaMachine(StorageMachine):
+    def __init__(self, world: World, number: int) -> None:
+        super().__init__(world, number, "ms")
+        del self._settings["open_chunks"]
+
+    def _boot(self, process: Process) -> Coroutine[Any, Any, None]:
+        config = MetaServerConfig(data=Path("/unused"), reserve=0, **self._settings)
+        log = type(config.log).model_construct(segment_size=SEGMENT // 2, max_size=self._log_size // 2)
+        config = config.model_copy(update={"data": SimPath(f"/{process.name}/data"), "log": log})
+        self.server = MetaServer(config, clock=process, on_failed=self._failed)
+        return self.server.start()
+
+
+class FileNode:
+    """process: the data process; it does what `curve-fs` does, and this what the volume host does. programs: all
+    others, which end only with the node; `work` runs in each of their lives, when the file system is mounted. unsaved:
+    the last generation of each lost mount whose folder is still to be saved; here the data process does that, too."""
+
+    def __init__(self, world: FilesWorld, name: str, work: Callable[[FileNode], Coroutine[Any, Any, None]]) -> None:
+        self.world = world
+        self.process = Process(world, name, self._serve)
+        self.programs = Process(world, f"{name}-programs", self._run)
+        self.disk = Disk(self.process)
+        self.mount = 0
+        self.mounted = self.unmounted = False
+        self.unsaved: dict[int, int] = {}
+        self._work = work
+        self._cache = Limits(world.rng.choice((0, 300 * KiB, 256 * MiB)), 0.1)
+        self._in_step = world.rng.random() < 0.1
+
+    def boot(self) -> None:
+        """With a new mount."""
+        self.mount = next(self.world.mounts)
+        self.kernel = Kernel(self.process)
+        self.mounted = False
+        self._descriptor = FIRST_HANDLE - self.mount
+        self._facts: SessionFacts | None = None
+        self._session: Session | None = None
+        self._generation = 0
+        self.world.devices[self._descriptor] = self.kernel.device
+        self.world.note(self.process.name, f"has mount {self.mount}")
+        self.process.start()
+        self.programs.start()
+
+    def lose(self) -> None:
+        """Its power, or only its keeper and data process."""
+        world, history = self.world, self.world.history
+        history.lost[self.mount] = now = history.now()
+        history.silences.append(Silence(self.mount, now, NEVER, NEVER))
+        if world.rng.random() < 0.8:  # else it is as if it never came back
+            self.unsaved[self.mount] = self._generation
+        self.programs.kill()
+        self.process.kill()
+        if world.rng.random() < 0.7:
+            self.disk.age(world.rng)
+        world.fell(self.process, power=world.rng.random() < 0.7, silent=3.0)
+
+    async def _run(self, process: Process) -> None:
+        await self.kernel.begin()
+        self.mounted = True
+        await self._work(self)
+
+    def _folder(self, mount: int) -> SimPath:
+        folder = SimPath(f"/{self.process.name}/mounts/{mount}")
+        folder.mkdir(parents=True, exist_ok=True)
+        return folder
+
+    async def _open(self, cluster: Cluster, mount: int, generation: int, *, again: bool) -> Mount:
+        wish = pb.Mount(id=mount, node=self.process.name, path="/mnt")
+        while True:
+            try:
+                return await Mount.open(cluster, FILESYSTEM, wish, generation, again=again)
+            except CurveError as error:
+                if not error.retryable:
+                    raise
+            await asyncio.sleep(0.5)
+
+    async def _salvage(self, cluster: Cluster, lost: int) -> None:
+        self.unsaved[lost] += 1
+        with suppress(NotFound):  # it was lost before the MDS knew of it
+            mount = await self._open(cluster, lost, self.unsaved[lost], again=True)
+            await mount.salvage(self._folder(lost))
+            await mount.close()
+        self.world.note(self.process.name, f"has saved what mount {lost} had left")
+        self.world.counts["mounts saved"] += 1
+        del self.unsaved[lost]
+
+    async def _serve(self, process: Process) -> None:
+        cluster = Cluster(ClientConfig(mds=list(MDS)), clock=process, deadline=5.0)
+        caches = SimPath(f"/{process.name}/caches")
+        for lost in self.unsaved:
+            retained.put(caches, self._folder(lost) / retained.CACHE, lost, process.wall())
+        salvages = [asyncio.create_task(self._salvage(cluster, lost)) for lost in self.unsaved]
+        await asyncio.gather(self._serve_mount(process, cluster, caches), *salvages)
+
+    async def _serve_mount(self, process: Process, cluster: Cluster, caches: SimPath) -> None:
+        self._generation += 1
+        self._session = None
+        self._served = mount = await self._open(cluster, self.mount, self._generation, again=self._facts is not None)
+        folder = self._folder(self.mount)
+        requests = await mount.take_over(folder, caches, self._descriptor, self._cache, "never", in_step=self._in_step)
+        ended = asyncio.Event()
+
+        def negotiated(facts: SessionFacts) -> None:
+            self._facts, requests.granted = facts, facts.flags
+
+        self._session = session = Session(
+            self._descriptor, requests, clock=process, facts=self._facts, on_facts=negotiated, on_end=ended.set, slabs=2
+        )
+        session.start(takeover=self._generation > 1)
+        if self._facts is not None:
+            negotiated(self._facts)
+
+        def fenced(error: CurveError) -> None:
+            if not ended.is_set():
+                self.world.fail(f"{process.name} is fenced by nobody: {error}")
+
+        mount.served_by(session, fenced)
+        await ended.wait()
+        await mount.finish()
+        self.unmounted = True
+
+    def hand_over(self, then: Callable[[], None]) -> None:
+        """As for an upgrade: the data process answers what it can, and leaves the rest. then: it has ended."""
+        loop, session = self.process.loop, self._session
+        if loop is None or session is None:
+            return
+        self._session = None
+
+        async def stop() -> None:
+            session.stop_reading()
+            await session.drain(0.5)
+            await self._served.give_back()
+            session.abandon()
+            self._served.stop()
+            await asyncio.sleep(0.05)
+            self.world.scheduler.later(0.0, lambda: then() if loop.alive else None)
+
+        loop.call_soon(lambda: loop.create_task(stop()))

@@ -1,0 +1,137 @@
+"""Mistakes that whole simulated clusters must find: seen by clients only, through every layer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
+from curve_storage.block.chunkserver.copyset.pending_owners import PendingOwners
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.copyset.writer_table import Verdict, WriterTable
+from curve_storage.client.reachability import BrokenLinks
+from curve_storage.clock import ClusterClock
+from curve_storage.consensus.host.raft_host import Host
+from curve_storage.consensus.host.relocator import Relocation
+from curve_storage.consensus.raft.core import Raft
+from curve_storage.consensus.raft.slow_disk import OwnDisk
+from curve_storage.consensus.wal.shared_log import SharedLog
+from curve_storage.errors import CurveError, StoreReadOnly
+from curve_storage.mds.restore import inventory as survey
+from curve_storage.mds.restore import procedure, volumes
+from curve_storage.mds.topology import metadata_version
+from tests.simulation.mutations.registry import CLUSTERS, FULL, HOSTILE, LASTING, apply_in_spite_of, mutation
+
+
+@mutation("A volume's old writer goes on after a takeover: no chunkserver checks epochs", CLUSTERS)
+def old_writers_go_on_after_a_takeover(patch: pytest.MonkeyPatch) -> None:
+    apply_in_spite_of(patch, Verdict.FENCED)
+    patch.setattr(WriterTable, "fenced", lambda self, *request: False)
+    patch.setattr(WriterTable, "epoch", lambda self, volume: 0)
+
+
+@mutation("At feature level 1, a leader ignores another volume's pending command for a chunk", HOSTILE, "race")
+def pending_commands_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PendingOwners, "is_foreign", lambda self, group, chunk, volume: False)
+
+
+@mutation("A volume can write chunks that are allocated to no volume", HOSTILE, "allocation")
+def unallocated_chunks_can_be_written(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(AllocationTable, "permits", lambda self, chunk, volume: not self.is_foreign(chunk, volume))
+
+
+@mutation("Checkpoints and Raft snapshots omit the chunk allocations", HOSTILE, "allocation")
+def checkpoints_omit_allocations(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(AllocationTable, "dump", lambda self: {})
+
+
+@mutation("A claim after a restore is not compared with the copysets' allocations", HOSTILE, "claim")
+def claimed_segments_are_trusted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(volumes, "were_allocated", lambda survey, volume, segments: True)
+
+
+@mutation("A restore raises the segment counter above an invented chunk id", HOSTILE, "counter")
+def invented_ids_raise_the_counter(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(procedure, "_MAX_SERIAL_LEAD", 1 << 64)
+
+
+@mutation("A deposed leader serves reads", CLUSTERS)
+def deposed_leaders_serve_reads(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Raft, "lease_valid", lambda self, now: self.applied >= self.leadership.replication.term_start)
+
+
+@mutation("A session's repeated and late writes are applied again", CLUSTERS)
+def sessions_are_not_deduplicated(patch: pytest.MonkeyPatch) -> None:
+    apply_in_spite_of(patch, Verdict.ALREADY_APPLIED, Verdict.STALE)
+
+
+@mutation(
+    "Acknowledged data that find no space on a disk are left to the other replicas, whatever those have", CLUSTERS
+)
+def data_without_space_are_dropped(patch: pytest.MonkeyPatch) -> None:
+    original = Copyset._put
+
+    def put(self: Any, number: int, change: Any) -> bool:
+        if not original(self, number, change) and not self.chunks.exists(number):
+            self.chunks.leave_to_others(number, self.applied, change.volume)
+        return True
+
+    patch.setattr(Copyset, "_put", put)
+
+
+@mutation("Every machine judges tokens by its own time of day", CLUSTERS, "wrong clock")
+def each_machine_trusts_its_own_clock(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ClusterClock, "hear", lambda self, wall: None)
+
+
+@mutation("A chunkserver whose disk has failed stays up and does nothing any more", LASTING, "disk error")
+def failed_disks_end_no_process(patch: pytest.MonkeyPatch) -> None:
+    def fatal(self: Any, error: CurveError) -> None:
+        if self.fatal_error is None:
+            self.fatal_error = error
+            self._running = False
+            self.engine.close(error)
+
+    patch.setattr(Host, "fatal", fatal)
+
+
+@mutation("An MDS goes on when etcd was set back to a backup", CLUSTERS, "older metadata")
+def older_metadata_are_served(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(metadata_version, "missing", lambda *_: False)
+
+
+@mutation("A restore does not look for segments that the backup lacks", CLUSTERS, "restores")
+def restores_look_for_no_chunks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(survey, "recorded", lambda records: lambda chunk: True)
+
+
+@mutation("A copyset without a majority keeps the log that all others write to", CLUSTERS, "lost majority")
+def entries_are_never_written_anew(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(SharedLog, "relocate", lambda self, log, entries: False)
+    patch.setattr(Relocation, "_pays", lambda self, slow, total: False)
+
+
+@mutation("A checkpoint that finds the file system full counts all the same", FULL)
+def checkpoints_without_space_count(patch: pytest.MonkeyPatch) -> None:
+    original = Copyset.checkpoint
+
+    async def checkpoint(self: Any) -> int:
+        try:
+            return await original(self)
+        except StoreReadOnly:
+            return int(self.applied)
+
+    patch.setattr(Copyset, "checkpoint", checkpoint)
+
+
+@mutation("A client that does not reach a leader tells nobody", LASTING, "link")
+def nobody_hears_of_a_broken_link(patch: pytest.MonkeyPatch) -> None:
+    async def tell(self: Any, copyset: Any, reached: Any, pool: Any) -> None: ...
+
+    patch.setattr(BrokenLinks, "_tell", tell)
+
+
+@mutation("A leader whose disk hangs goes on leading", LASTING, "hung disk")
+def leaders_stay_on_hanging_disks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(OwnDisk, "loses", lambda self: False)

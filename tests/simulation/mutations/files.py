@@ -1,0 +1,285 @@
+"""Mistakes that simulated file systems must find."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from curve_storage.aio import eager
+from curve_storage.errors import Unavailable
+from curve_storage.fs.admin import eviction
+from curve_storage.fs.client.background import Chores
+from curve_storage.fs.client.data import staging
+from curve_storage.fs.client.data.object_io import RecordObjects, checksums_of
+from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.client.locks import Locking
+from curve_storage.fs.client.write_behind.client import WriteBehind
+from curve_storage.fs.client.write_behind.journal import Journal
+from curve_storage.fs.client.write_behind.lease import Lease
+from curve_storage.fs.metadata import keys, partition, queries, sessions
+from curve_storage.fs.metadata.ops import attributes, leases, locks, slices
+from curve_storage.fs.metadata.partition import NOBODY, Occupied, Partition
+from curve_storage.fs.metaserver.kv_store import Frozen
+from curve_storage.fs.metaserver.service import MetaService
+from curve_storage.fs.metaserver.state_machine import Machine
+from curve_storage.fs.protocol.model import Objects, Record
+from curve_storage.fs.protocol.requests import HEAD, Evict, Head
+from tests.simulation.mutations.registry import FILES, mutation
+
+
+async def _nothing(*_: Any, **__: Any) -> None:
+    pass
+
+
+@mutation("What the kernel repeats to a new data process is done again", FILES, "takeover")
+def successors_are_not_given_old_answers(patch: pytest.MonkeyPatch) -> None:
+    original = sessions.Session.hear
+    patch.setattr(sessions.Session, "hear", lambda self, head, clock: original(self, head._replace(unique=0), clock))
+
+
+@mutation("A late copy of a mount's command is applied", FILES)
+def late_commands_are_applied(patch: pytest.MonkeyPatch) -> None:
+    original = sessions.Session.refusal
+    patch.setattr(sessions.Session, "refusal", lambda self, head: original(self, head._replace(number=1 << 62)))
+
+
+@mutation("A new data process does not look for the writes that the one before has staged", FILES, "takeover")
+def staged_writes_end_with_their_process(patch: pytest.MonkeyPatch) -> None:
+    original = staging.left_in
+
+    def left_in(*given: Any) -> Any:
+        for stages in original(*given).values():
+            for stage in stages:
+                stage.remove()
+        return {}
+
+    patch.setattr(staging, "left_in", left_in)
+
+
+@mutation("An open keeps the kernel's pages, whatever others have written", FILES)
+def pages_are_always_kept(patch: pytest.MonkeyPatch) -> None:
+    original = Filesystem.open
+
+    async def open_(self: Any, *given: Any, **named: Any) -> Any:
+        handle, _, *more = await original(self, *given, **named)
+        return handle, True, *more
+
+    patch.setattr(Filesystem, "open", open_)
+
+
+@mutation("A lock goes before what was written under it is stored", FILES, "locks")
+def locks_do_not_carry_data(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Locking, "_store", _nothing)
+
+
+@mutation("An object counts as stored although the store has not answered", FILES, "store away")
+def objects_are_stored_on_trust(patch: pytest.MonkeyPatch) -> None:
+    original = RecordObjects._patiently
+
+    async def patiently(self: Any, attempt: Any) -> Any:
+        if "_put" not in attempt.__code__.co_names:
+            return await original(self, attempt)
+        try:
+            return await attempt()
+        except Unavailable:
+            return None
+
+    patch.setattr(RecordObjects, "_patiently", patiently)
+
+
+@mutation("A mount does not say which files without a name it has open", FILES, "open files")
+def open_files_are_swept(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Chores, "_hold", _nothing)
+
+
+@mutation("A lock is taken from a mount that is not silent", FILES)
+def living_mounts_lose_locks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(sessions, "alive", lambda *_: False)
+
+
+@mutation("A lock of a mount whose node is lost stays for ever", FILES, "node lost")
+def lost_mounts_keep_locks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(locks, "sessions", type("Immortal", (), {"alive": lambda *_: True, "load": sessions.load}))
+
+
+@mutation("A metaserver that starts again takes its database for newer than it is", FILES, "crash")
+def restarts_skip_commands(patch: pytest.MonkeyPatch) -> None:
+    original = Machine._open
+
+    def open_(self: Any) -> None:
+        original(self)
+        self.applied = self._durable = self.applied and self.applied + 1
+
+    patch.setattr(Machine, "_open", open_)
+
+
+@mutation("The dump for a new replica lacks the locks and the sessions", FILES, "lose a disk")
+def dumps_lack_sessions(patch: pytest.MonkeyPatch) -> None:
+    original = Frozen.take
+
+    def take(self: Any, size: int) -> Any:
+        return [pair for pair in original(self, size) if pair[0][8:9] not in (keys.SESSION, keys.LOCKS)]
+
+    patch.setattr(Frozen, "take", take)
+
+
+@mutation("Any metaserver answers questions, from what it has applied", FILES, "partition")
+def followers_answer_questions(patch: pytest.MonkeyPatch) -> None:
+    original = MetaService._query
+
+    def query(self: Any, request: Any) -> None:
+        self._host.lease_valid = lambda group: True
+        try:
+            original(self, request)
+        finally:
+            del self._host.lease_valid
+
+    patch.setattr(MetaService, "_query", query)
+
+
+@mutation("What is removed or cut still counts as used", FILES)
+def usage_never_falls(patch: pytest.MonkeyPatch) -> None:
+    original = Partition.count
+
+    def count(self: Any, inode: Any, size: int, files: int = 0, **how: bool) -> None:
+        original(self, inode, max(0, size), max(0, files), **how)
+
+    patch.setattr(Partition, "count", count)
+
+
+# --- write-behind ----------------------------------------------------------------------------------------------------
+
+
+@mutation("A new data process does not send the journal of the one before", FILES, "takeover")
+def journals_end_with_their_process(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Journal, "read", lambda self: [])
+
+
+@mutation("A new data process does again what the journal has, when the kernel repeats it", FILES, "takeover")
+def journals_give_no_answers(patch: pytest.MonkeyPatch) -> None:
+    original = Lease.recover
+
+    async def recover(self: Any) -> list[Any]:
+        await original(self)
+        return []
+
+    patch.setattr(Lease, "recover", recover)
+
+
+@mutation("fsync does not wait for the journal", FILES, "node lost")
+def syncs_do_not_wait_for_the_journal(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(WriteBehind, "sync", _nothing)
+
+
+@mutation("A question about a node that another mount has under a lease is answered without a recall", FILES)
+def questions_recall_nothing(patch: pytest.MonkeyPatch) -> None:
+    original = Partition._under_another
+
+    def under_another(self: Any, inode: Any) -> None:
+        try:
+            original(self, inode)
+        except Occupied:
+            if self._passes == NOBODY:
+                raise
+            inode.lease = 0
+
+    patch.setattr(Partition, "_under_another", under_another)
+
+
+@mutation("A lease that is wanted is given back without the rest of its journal", FILES)
+def recalled_journals_are_dropped(patch: pytest.MonkeyPatch) -> None:
+    original = Lease.end
+
+    def end(self: Any) -> None:
+        self._unsent.clear()
+        original(self)
+
+    patch.setattr(Lease, "end", end)
+
+
+@mutation("A mount that is cut off trusts its lease for ever", FILES, "stale lease")
+def leases_are_trusted_for_ever(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Lease, "trusted", property(lambda self: not self.ending))
+
+
+@mutation("A lease ends after a moment, although its mount is heard", FILES)
+def leases_end_early(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(partition, "LEASE_TTL", 0.3)
+
+
+@mutation("A journal names the object of a closed file before the store has it", FILES)
+def cargo_is_unloaded_on_trust(patch: pytest.MonkeyPatch) -> None:
+    original = RecordObjects.store_data
+
+    async def store_data(self: Any, node: int, record: Record) -> Record:
+        objects = Objects(self._session, self._count + 1, checksums_of(record.data))
+        eager.begin(original(self, node, record))
+        return Record(record.offset, record.length, objects)
+
+    patch.setattr(RecordObjects, "store_data", store_data)
+
+
+@mutation("A journal that was refused is lost without a word", FILES, "stale lease")
+def lost_journals_are_not_told(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(WriteBehind, "_lose", lambda self, nodes: None)
+
+
+# --- quotas and hostile clients ---------------------------------------------------------------------------------------
+
+
+@mutation("Extended attributes do not count towards the quota", FILES, "quotas")
+def xattrs_are_not_charged(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(attributes, "xattr_size", lambda name, value: 0)
+
+
+@mutation("Removing an open file frees its quota", FILES, "quotas")
+def open_unlinked_files_are_not_charged(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Filesystem, "charge_if_open", _nothing)
+
+
+@mutation("A lease gets a share that the quota does not have", FILES, "quotas")
+def leases_exceed_the_quota(patch: pytest.MonkeyPatch) -> None:
+    original = leases._renew
+
+    def renew(*given: Any) -> Any:
+        grant = original(*given)
+        grant.bytes = grant.files = 1 << 30
+        return grant
+
+    patch.setattr(leases, "_renew", renew)
+
+
+@mutation("A write that the quota refuses is reported as stored", FILES, "quotas")
+def fsync_hides_a_full_quota(patch: pytest.MonkeyPatch) -> None:
+    original = slices.write
+
+    def write(state: Any, wanted: Any) -> Any:
+        tree = state.tree(state.inode(wanted.node).tree) if type(state) is Partition else None
+        if tree and tree.usage.bytes + sum(record.length for record in wanted.records) > tree.usage.most_bytes:
+            wanted = replace(wanted, records=[])
+        return original(state, wanted)
+
+    patch.setattr(slices, "write", write)
+
+
+@mutation("The release of a mount does not end its session at the metaservers", FILES, "quotas")
+def released_mounts_are_not_evicted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(eviction, "Evict", lambda mount: Evict(mount + 1_000_000))
+
+
+@mutation("A metaserver answers the queries of a released mount", FILES, "quotas")
+def ended_sessions_may_read(patch: pytest.MonkeyPatch) -> None:
+    original = queries.answer
+
+    def answer(stored: Any, head: Any, query: Any) -> Any:
+        ended = sessions.load(Partition(stored, head.filesystem, head.partition), head.session).left
+        return original(stored, head._replace(session=0) if ended else head, query)
+
+    patch.setattr(queries, "answer", answer)
+
+
+@mutation("A metaserver accepts a token for another file system or mount", FILES, "quotas")
+def metaservers_ignore_what_a_token_is_for(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(MetaService, "_head", lambda self, request, write: Head._make(HEAD.unpack(request.meta)))

@@ -1,0 +1,45 @@
+"""Mutations of the object server, which the scenarios of test_object_servers.py must detect."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from curve_storage.fs.objectserver import daemon
+from curve_storage.fs.objectserver.failover import Holder
+from curve_storage.fs.objectserver.reachability import WatchedVolume
+from curve_storage.fs.objectserver.volume_backend.page_journal import Pages
+from curve_storage.fs.objectserver.volume_backend.store import VolumeObjects
+from curve_storage.wire.token import TokenVerifier
+from tests.simulation.mutations.registry import OBJECTS, mutation
+
+
+@mutation("An object server checks tokens against its machine's clock", OBJECTS, "clock ahead")
+def object_servers_use_their_own_clock(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(daemon, "TokenVerifier", lambda keyring, clock: TokenVerifier(keyring))
+
+
+@mutation("A holder that is cut off from its volume does not report it", OBJECTS, "storage")
+def stalled_holders_keep_the_volume(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(WatchedVolume, "stalled_offsets", lambda self: [])
+
+
+@mutation("A standby takes over without testing that it reaches the volume", OBJECTS, "both cut off")
+def standbys_take_over_untested(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Holder, "_can_do_better", lambda *_: asyncio.sleep(0, True))
+
+
+@mutation("A standby does not forward the requests of a client that does not reach the holder", OBJECTS, "client")
+def standbys_do_not_forward(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Holder, "_route", lambda self, ask: self._find(doubt=ask.doubt))
+
+
+@mutation("An object is acknowledged before its index entry is in the journal", OBJECTS, "crashes")
+def puts_are_acknowledged_before_the_journal(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Pages, "settle", lambda self: asyncio.sleep(0))
+
+
+@mutation("The footer of a deleted object is not erased, so a rebuild brings the object back", OBJECTS, "damaged index")
+def footers_of_deleted_objects_stay(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(VolumeObjects, "_erase_footers", lambda *_: asyncio.sleep(0))

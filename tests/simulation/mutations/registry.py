@@ -1,0 +1,96 @@
+"""Known mistakes, each planted alone, and the check that must find it. docs/durability.md has the same list.
+
+A mutation patches the product for one test; `checked by` names the check whose failure is expected. Without a mutation
+the same checks pass (test_mutations.py).
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset.writer_table import Verdict, WriterTable
+
+Plant = Callable[[pytest.MonkeyPatch], None]
+
+GROUPS = "simulated groups"
+LOG = "crash sweep of the log"
+COPYSET = "crash sweep of a chunkserver"
+CLUSTERS = "simulated clusters"
+LASTING = "steady writes beside a lasting fault"
+FULL = "loss of power on a full file system"
+HOSTILE = "hostile client"
+FILES = "simulated file systems"
+OBJECTS = "simulated object servers"
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@dataclass(frozen=True)
+class Mutation:
+    """what: the mistake in a sentence; check: what finds it, one of the constants above; focus: the kind of fault that
+    simulated clusters need for it, or the lasting fault."""
+
+    what: str
+    check: str
+    plant: Plant
+    focus: str = ""
+
+    @property
+    def name(self) -> str:
+        return self.plant.__name__
+
+    def files(self) -> list[str]:
+        """Of the product, those whose code it replaces, from the checkout's root. Raises AttributeError when the
+        product no longer has what it replaces."""
+        listed = _Listed()
+        self.plant(listed)  # type: ignore[arg-type]
+        return sorted(listed.files)
+
+
+class _Listed:
+    """Takes a plant's patches, and makes none."""
+
+    def __init__(self) -> None:
+        self.files: set[str] = set()
+
+    def setattr(self, target: Any, name: str, value: object) -> None:
+        getattr(target, name)
+        module = target if inspect.ismodule(target) else sys.modules[target.__module__]
+        self.files.add(str(Path(str(module.__file__)).relative_to(ROOT)))
+
+
+MUTATIONS: list[Mutation] = []
+
+
+def mutation(what: str, check: str, focus: str = "") -> Callable[[Plant], Plant]:
+    def add(plant: Plant) -> Plant:
+        MUTATIONS.append(Mutation(what, check, plant, focus))
+        return plant
+
+    return add
+
+
+def apply_in_spite_of(patch: pytest.MonkeyPatch, *verdicts: Verdict) -> None:
+    """The writers' table lets through what it should have answered with these."""
+    original = WriterTable.admit
+
+    def admit(self: Any, *request: int) -> Verdict:
+        verdict = original(self, *request)
+        return Verdict.APPLY if verdict in verdicts else verdict
+
+    patch.setattr(WriterTable, "admit", admit)
+
+
+def all_mutations() -> list[Mutation]:
+    from tests.simulation.mutations import clusters, consensus, object_servers, storage
+    from tests.simulation.mutations import files as mutations_of_files
+
+    assert clusters and consensus and mutations_of_files and storage
+    assert object_servers
+    return MUTATIONS

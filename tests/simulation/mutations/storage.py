@@ -1,0 +1,214 @@
+"""Mistakes in the shared log, checkpoints, chunk files, writers' table and snapshots, found by crash sweeps."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset import raft_snapshot, state_machine
+from curve_storage.block.chunkserver.copyset.change_index import ChangedBlocks, ChangeIndex
+from curve_storage.block.chunkserver.copyset.writer_table import Verdict, WriterTable
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+from curve_storage.block.chunkserver.disk.released_files import LeftFiles
+from curve_storage.consensus.wal import recovery
+from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.record import STATE, TRUNCATE
+from curve_storage.consensus.wal.segment import release_copied
+from curve_storage.consensus.wal.shared_log import SharedLog
+from curve_storage.replica_server import snapshot_install
+from curve_storage.system import atomic_file
+from tests.simulation.mutations.registry import COPYSET, LOG, apply_in_spite_of, mutation
+
+
+@mutation("Log records are taken without checking their data's checksum", LOG)
+def torn_records_are_trusted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(recovery._Reader, "intact", lambda self, offset, record: True)
+
+
+@mutation("A truncation of the log is not recorded", LOG)
+def truncations_are_not_recorded(patch: pytest.MonkeyPatch) -> None:
+    original = SharedLog._put
+
+    def put(self: Any, log: Any, kind: int, **fields: Any) -> bool:
+        return True if kind == TRUNCATE else original(self, log, kind, **fields)
+
+    patch.setattr(SharedLog, "_put", put)
+
+
+@mutation("A segment is reused, and its number and salt are not compared", LOG)
+def segments_are_reused_without_their_number(patch: pytest.MonkeyPatch) -> None:
+    original = recovery._Reader.header
+    patch.setattr(recovery._Reader, "header", lambda self, offset, owner: original(self, offset, None))
+
+
+@mutation("A new segment does not carry the groups' states on", LOG)
+def new_segments_forget_the_groups(patch: pytest.MonkeyPatch) -> None:
+    original = SharedLog._write
+
+    def write(self: Any, kind: int, **fields: Any) -> None:
+        if kind != STATE:
+            original(self, kind, **fields)
+
+    patch.setattr(SharedLog, "_write", write)
+
+
+@mutation("What a slow group needs is written anew, and counts before it is on the disk", LOG)
+def relocated_entries_count_at_once(patch: pytest.MonkeyPatch) -> None:
+    original = SharedLog.relocate
+
+    def relocate(self: Any, *arguments: Any) -> bool:
+        done = original(self, *arguments)
+        if done:
+            entries, truncation, end = self._batch.parts[-3:]
+            self._batch.parts[-3:] = truncation, entries, end
+        return done
+
+    patch.setattr(SharedLog, "relocate", relocate)
+
+
+@mutation("What a slow group needs is copied in steps, and the copies count before the last step", LOG)
+def copies_count_before_they_are_complete(patch: pytest.MonkeyPatch) -> None:
+    original = SharedLog.copy
+
+    def copy(self: Any, copying: Any, entries: Any) -> int:
+        done = original(self, copying, entries)
+        if copying.moves:
+            begin = copying.moves[0][2] >> 32
+            release_copied(self.segments, copying.log.group, copying.first, copying.next - 1, begin)
+        return done
+
+    patch.setattr(SharedLog, "copy", copy)
+
+
+@mutation("A member that is behind keeps chunks that have changed since", COPYSET)
+def changed_chunks_are_not_sent(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ChangeIndex, "unchanged", lambda self, chunks, after: set(chunks))
+
+
+@mutation("The second copy for a member lacks blocks that have changed since the first", COPYSET)
+def changed_blocks_are_not_sent(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ChangedBlocks, "note", lambda self, chunk, offset, length: None)
+
+
+@mutation("The chunks that a member keeps are not on the disk when its log is void", COPYSET)
+def chunks_that_stay_are_not_synced(patch: pytest.MonkeyPatch) -> None:
+    original = raft_snapshot.CopysetSink.commit
+
+    async def commit(self: Any, index: int) -> None:
+        async def nothing() -> None: ...
+
+        self._copyset.checkpoint = self._copyset.save_chunks = nothing
+        try:
+            await original(self, index)
+        finally:
+            del self._copyset.checkpoint, self._copyset.save_chunks
+
+    patch.setattr(raft_snapshot.CopysetSink, "commit", commit)
+
+
+@mutation("The log is written but not synced before the acknowledgement", COPYSET)
+def the_log_is_not_synced(patch: pytest.MonkeyPatch) -> None:
+    def write(self: Any) -> None:
+        for file, offset, buffers in self.parts:
+            file.write(offset, buffers)
+
+    patch.setattr(Batch, "write", write)
+
+
+@mutation("A log segment is released before the checkpoint has passed it", COPYSET)
+def segments_are_released_too_early(patch: pytest.MonkeyPatch) -> None:
+    original = SharedLog.collect
+    patch.setattr(SharedLog, "_needing", lambda self, segment: [])
+    patch.setattr(SharedLog, "collect", lambda self, keep=0: original(self))
+
+
+@mutation("A checkpoint says more than has been synced", COPYSET)
+def checkpoints_claim_what_is_not_synced(patch: pytest.MonkeyPatch) -> None:
+    original = state_machine._sync
+    patch.setattr(state_machine, "_sync", lambda path, handles, changes, meta: original(path, [], changes, meta))
+
+
+@mutation("A checkpoint's writers are newer than its index", COPYSET)
+def checkpoints_hold_newer_writers(patch: pytest.MonkeyPatch) -> None:
+    original = state_machine.Copyset._save
+
+    async def save(self: Any, meta: Any, changes: bytes, dirty: Any) -> None:
+        ahead, self.around.io.ahead = self.around.io.ahead, None
+        if ahead is not None:
+            ahead()
+        meta.writers = self.writers.dump()
+        await original(self, meta, changes, dirty)
+
+    patch.setattr(state_machine.Copyset, "_save", save)
+
+
+@mutation("The parent directory is not synced after a file was replaced", COPYSET)
+def replaced_files_without_a_sync_of_the_directory(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(atomic_file, "fsync_directory", lambda path: None)
+    patch.setattr(state_machine, "fsync_directory", lambda path: None)
+
+
+@mutation("The parent directory is not synced after a snapshot took a replica's place", COPYSET)
+def installed_snapshots_without_a_sync_of_the_directory(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(raft_snapshot, "fsync_directory", lambda path: None)
+    patch.setattr(snapshot_install, "fsync_directory", lambda path: None)
+
+
+@mutation("A snapshot's chunk files are not synced before it takes the replica's place", COPYSET)
+def installed_snapshots_without_a_sync_of_their_files(patch: pytest.MonkeyPatch) -> None:
+    original = raft_snapshot.make_ready
+    patch.setattr(raft_snapshot, "make_ready", lambda target, handles, files: original(target, [], files))
+
+
+@mutation("A checkpoint's file is overwritten in place", COPYSET)
+def checkpoints_are_not_atomic(patch: pytest.MonkeyPatch) -> None:
+    def write_in_place(path: Any, data: bytes, *, mode: int = 0o600) -> None:
+        os: Any = atomic_file.os
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
+        os.write(descriptor, data)
+        os.fsync(descriptor)
+        os.close(descriptor)
+
+    patch.setattr(state_machine, "write_atomic", write_in_place)
+
+
+@mutation("A repeated write is applied again", COPYSET)
+def repeated_requests_are_applied_again(patch: pytest.MonkeyPatch) -> None:
+    apply_in_spite_of(patch, Verdict.ALREADY_APPLIED)
+
+
+@mutation("The writers' table is forgotten by a restart", COPYSET)
+def restarts_forget_the_writers(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(WriterTable, "restore", lambda self, state: None)
+
+
+@mutation("The epoch of a writer is not compared", COPYSET)
+def epochs_are_not_compared(patch: pytest.MonkeyPatch) -> None:
+    apply_in_spite_of(patch, Verdict.FENCED)
+
+
+@mutation("A late request below what the writer has acknowledged is applied", COPYSET)
+def late_requests_are_applied(patch: pytest.MonkeyPatch) -> None:
+    apply_in_spite_of(patch, Verdict.STALE)
+
+
+@mutation("Checksums are not compared when a block is read", COPYSET)
+def checksums_are_not_compared(patch: pytest.MonkeyPatch) -> None:
+    original = ChunkFile.check
+
+    def check(self: Any, offset: int, data: Any) -> list[int]:
+        original(self, offset, data)
+        return []
+
+    patch.setattr(ChunkFile, "check", check)
+
+
+@mutation("A lost sector of the checksum table counts as unwritten blocks", COPYSET)
+def lost_checksums_read_as_zeros(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ChunkFile, "_contradictions", lambda self: [])
+
+
+@mutation("The file of a deleted chunk is moved away after another one has got its name", COPYSET)
+def names_of_deleted_chunks_are_not_freed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LeftFiles, "free_name", lambda self, path: None)

@@ -1,0 +1,48 @@
+"""Event loops, network and files of simulated clusters as C extensions, for runs of many seeds: the same lives, sooner.
+
+`run_seeds.py --compiled` makes them in build/sim, and takes them from there; run as a program, this only makes them.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+TARGET = ROOT / "build" / "sim"
+MODULES = ("cluster/checker", "runtime/file", "runtime/loop", "runtime/network", "runtime/rpc")
+
+
+def build() -> None:
+    """Unless it is there, made from the present sources. Raises CalledProcessError."""
+    sources = [f"tests/simulation/{module}.py" for module in MODULES]
+    ready, wanted = TARGET / "ready", b"".join((ROOT / name).read_bytes() for name in sources)
+    if ready.exists() and ready.read_bytes() == wanted:
+        return
+    print("compiling the simulated machines (about a minute)", flush=True)
+    shutil.rmtree(TARGET, ignore_errors=True)
+    for name in sources:
+        (TARGET / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(ROOT / name, TARGET / name)
+        for package in Path(name).parents[:-1]:
+            (TARGET / package / "__init__.py").touch()
+    command = [sys.executable, "-m", "mypyc", "--config-file=", "--ignore-missing-imports", "--no-site-packages"]
+    environment = {**os.environ, "MYPYC_OPT_LEVEL": "2", "MYPYC_DEBUG_LEVEL": "0", "PYTHONPATH": ""}
+    subprocess.run([*command, *sources], cwd=TARGET, env=environment, check=True)
+    ready.write_bytes(wanted)
+
+
+def use() -> None:
+    """From now on these, and the product that `make compiled` has made, are imported."""
+    build()
+    sys.path[:0] = [str(TARGET), str(ROOT / "build" / "compiled")]
+    for package in {f"tests/simulation/{module}".rpartition("/")[0] for module in MODULES}:
+        import_module(package.replace("/", ".")).__path__.insert(0, str(TARGET / package))
+
+
+if __name__ == "__main__":
+    build()

@@ -1,0 +1,433 @@
+"""Virtual time for real coroutines: one scheduler, and one asyncio event loop per life of a process.
+
+A process runs its ready callbacks in order, a few at a time, so that processes interleave; nothing else runs meanwhile.
+It can be paused (its callbacks wait), and killed between any two callbacks or file operations: then not one more line
+of it runs, `finally` blocks included. What it would have run in threads happens at a later moment of the same loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import random
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from contextvars import Context, copy_context
+from typing import Any, Final
+
+from tests.simulation.runtime.task import SimTask
+
+STEPS_PER_TURN: Final = 8
+WALL: Final = 1_700_000_000.0
+_NEVER: Final = float("inf")
+_push: Final[Any] = heapq.heappush
+_pop: Final[Any] = heapq.heappop
+_set_running_loop: Final[Any] = asyncio._set_running_loop
+
+
+class Killed(BaseException):
+    """Unwinds a process that was killed in the middle of a callback; what it does from here on has no effect."""
+
+
+class Scheduler:
+    """Events in order of virtual time (seconds), then of their making."""
+
+    def __init__(self) -> None:
+        self.time = 0.0
+        self._queue: list[tuple[float, int, Callable[[], object]]] = []
+        self._order = 0
+
+    def at(self, when: float, action: Callable[[], object]) -> None:
+        self._order += 1
+        _push(self._queue, (when if when > self.time else self.time, self._order, action))
+
+    def later(self, delay: float, action: Callable[[], object]) -> None:
+        self.at(self.time + delay, action)
+
+    def step(self) -> None:
+        self.time, _, action = _pop(self._queue)
+        action()
+
+    def run(self, seconds: float) -> None:
+        """The next event, and all that follow it within that time."""
+        self.step()
+        end = self.time + seconds
+        while self._queue and self._queue[0][0] <= end:
+            self.step()
+
+
+class Call:
+    """Stands for asyncio.Handle and TimerHandle, of which most calls of a simulation need nothing."""
+
+    __slots__ = ("args", "callback", "context", "gone", "moment")
+
+    def __init__(self, callback: Any, args: tuple[Any, ...], context: Context | None, moment: float = 0.0) -> None:
+        self.callback = callback
+        self.args: Any = args
+        self.context = context if context is not None else copy_context()
+        self.gone = False
+        self.moment = moment
+
+    def cancel(self) -> None:
+        self.gone = True
+        self.callback = self.args = None  # what they hold is freed now, as asyncio does
+
+    def cancelled(self) -> bool:
+        return self.gone
+
+    def when(self) -> float:
+        return self.moment
+
+
+class SimExecutor:
+    """Stands for a ThreadPoolExecutor: `ProcessLoop.run_in_executor` runs the work."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        pass
+
+    def shutdown(self, *args: Any, **kwargs: Any) -> None:
+        pass
+
+
+class OneThread(SimExecutor):
+    """One whose work is done in the order in which it was asked for."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self._queue: deque[Callable[[], None]] = deque()
+
+    def enqueue(self, work: Callable[[], None]) -> Callable[[], None]:
+        """Returns what does the oldest."""
+        self._queue.append(work)
+        return lambda: self._queue.popleft()() if self._queue else None
+
+    def shutdown(self, *args: Any, **kwargs: Any) -> None:
+        self._queue.clear()
+
+
+class Process:
+    """A program on a machine of its own: survives its lives. rate, offset: of its monotonic clock against the world's.
+
+    boot: makes the coroutine of a new life. network: see cluster_network; errors: reported to `world`."""
+
+    def __init__(self, world: Any, name: str, boot: Callable[[Process], Coroutine[Any, Any, None]]) -> None:
+        self.world = world
+        self.scheduler: Scheduler = world.scheduler
+        self.name = name
+        self.boot = boot
+        self.rng: random.Random = world.rng
+        self.offset = self.rng.uniform(100, 100_000)
+        self.rate = 1 + self.rng.uniform(-0.03, 0.03)
+        self.wall_offset = self.rng.uniform(-2, 2)
+        self.paused_until = 0.0
+        self.loop: ProcessLoop | None = None
+        self.lives = 0
+        self.told = 0
+        """The last of them whose end its peers and its disk were told."""
+        self.crash_after = 0
+        """Steps (callbacks, file operations) until it is killed; 0: not armed."""
+        self.consensus: dict[str, Any] = {}
+        """Settings of the product's ConsensusConfig."""
+        self.slow = 1.0
+        """Factor on the time that its disk takes."""
+        self.hangs = False
+        """Nothing that is asked of its disk ends."""
+        self.threaded = False
+        """What runs at the moment runs in a thread."""
+        self._stuck: list[Callable[[], object]] = []
+        self.on_kill: list[Callable[[], object]] = []
+        self._buried: list[ProcessLoop] = []
+
+    # --- its clock -------------------------------------------------------------------------------------------------
+
+    def monotonic(self) -> float:
+        return self.offset + self.scheduler.time * self.rate
+
+    def wall(self) -> float:
+        return WALL + self.scheduler.time + self.wall_offset
+
+    # --- life ------------------------------------------------------------------------------------------------------
+
+    @property
+    def alive(self) -> bool:
+        return self.loop is not None
+
+    def start(self) -> None:
+        assert self.loop is None
+        self.lives += 1
+        self.crash_after = 0
+        self.paused_until = 0.0
+        loop = self.loop = ProcessLoop(self)
+
+        def begin() -> None:
+            loop.create_task(self.boot(self)).add_done_callback(ended)
+
+        def ended(main: asyncio.Task[None]) -> None:
+            if not main.cancelled() and (error := main.exception()) is not None:
+                self.world.ended(self, error)
+
+        loop.call_soon(begin)
+
+    def kill(self) -> None:
+        loop, self.loop = self.loop, None
+        if loop is None:
+            return
+        self.crash_after = 0
+        self._buried.append(loop)
+        for action in self.on_kill:
+            action()
+
+    def step(self) -> None:
+        """Counts one step of this process; it may be its last. Raises Killed."""
+        if self.crash_after:
+            self.crash_after -= 1
+            if not self.crash_after:
+                self.world.note(self.name, "dies in the middle of its work")
+                self.kill()
+                raise Killed
+
+    def hang(self, hangs: bool) -> None:
+        """The disk hangs, or answers again."""
+        self.hangs = hangs
+        if not hangs:
+            stuck, self._stuck = self._stuck, []
+            for ask in stuck:
+                ask()
+            if self.paused_until == _NEVER:
+                self.resume()
+
+    def resume(self) -> None:
+        self.paused_until = 0.0
+        if self.loop is not None:
+            self.loop._wake(self.scheduler.time)
+
+    def on_disk(self, action: Callable[[], Any], delay: float | None = None) -> None:
+        """What a thread does with the disk, after as long as that takes (seconds), or when it answers again."""
+        loop = self.loop
+        assert loop is not None
+        if self.hangs:
+            self._stuck.append(lambda: loop.later(self.disk_delay(), action))
+        else:
+            loop.later(self.disk_delay() if delay is None else delay, action)
+
+    def disk_delay(self) -> float:
+        rng = self.rng
+        delay = rng.uniform(0.0001, 0.003) if rng.random() < 0.95 else rng.uniform(0.01, 0.1)
+        return delay * self.slow
+
+    def dispose(self) -> None:
+        """Ends the coroutines of all lives, after the simulation: none may see a real event loop."""
+        self.kill()
+        for loop in self._buried:
+            loop.dispose()
+        self._buried.clear()
+
+
+class Running:
+    """process: whose code runs at the moment. Not an attribute of a class: each change of one slows all its objects."""
+
+    def __init__(self) -> None:
+        self.process: Process | None = None
+
+
+RUNNING: Final = Running()
+
+
+class ProcessLoop:
+    """The event loop of one life: as much of asyncio.AbstractEventLoop as the product uses."""
+
+    def __init__(self, process: Process) -> None:
+        self.process = process
+        self._scheduler = process.scheduler
+        self._ready: deque[Call] = deque()
+        self._timers: list[tuple[float, int, Call]] = []
+        self._order = 0
+        self._woken = _NEVER
+        self._turns: set[float] = set()
+        """When the scheduler will call."""
+        self._tasks: dict[int, asyncio.Task[Any]] = {}
+
+    def next_number(self) -> int:
+        self._order += 1
+        return self._order
+
+    @property
+    def alive(self) -> bool:
+        return self.process.loop is self
+
+    # --- turns -----------------------------------------------------------------------------------------------------
+
+    def _wake(self, when: float) -> None:
+        if when < self._woken:
+            scheduler = self._scheduler
+            self._woken = when = when if when > scheduler.time else scheduler.time
+            if when not in self._turns:
+                self._turns.add(when)
+                scheduler.at(when, self._turn)
+
+    def _turn(self) -> None:
+        process, now = self.process, self._scheduler.time
+        self._turns.discard(now)
+        if now != self._woken or process.loop is not self:
+            return  # it was woken earlier, and this moment is forgotten
+        self._woken = _NEVER
+        if process.paused_until > now:
+            if process.paused_until != _NEVER:
+                self._wake(process.paused_until)
+            return
+        ready, timers = self._ready, self._timers
+        if timers:
+            local = process.monotonic() + 1e-9
+            while timers and timers[0][0] <= local:
+                call = _pop(timers)[2]
+                if not call.gone:
+                    ready.append(call)
+        if ready:
+            self.run(STEPS_PER_TURN)
+        if not self.alive:
+            return
+        if ready:
+            self._wake(now + 2e-5)
+            return
+        while timers and timers[0][2].gone:
+            _pop(timers)
+        if timers:
+            self._wake((timers[0][0] - process.offset) / process.rate)
+
+    def run(self, most: int) -> None:
+        process, ready = self.process, self._ready
+        RUNNING.process = process
+        _set_running_loop(self)
+        try:
+            while ready and most and self.alive:
+                call = ready.popleft()
+                if call.gone:
+                    continue
+                most -= 1
+                if process.crash_after:
+                    process.step()
+                try:
+                    call.context.run(call.callback, *call.args)
+                except (KeyboardInterrupt, SystemExit):
+                    raise
+                except BaseException as error:
+                    self.call_exception_handler({"message": f"in {call.callback!r}", "exception": error})
+        except Killed:
+            pass
+        finally:
+            _set_running_loop(None)
+            RUNNING.process = None
+
+    def dispose(self) -> None:
+        self._ready.clear()
+        self._timers.clear()
+        for task in list(self._tasks.values()):
+            with suppress(BaseException):
+                task._log_destroy_pending = False  # type: ignore[attr-defined]
+                task.get_coro().close()  # type: ignore[union-attr]
+        self._tasks.clear()
+
+    # --- AbstractEventLoop -------------------------------------------------------------------------------------------
+
+    def time(self) -> float:
+        return self.process.monotonic()
+
+    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> Any:
+        call = Call(callback, args, context)
+        process = self.process
+        if self.alive:
+            self._ready.append(call)
+            if RUNNING.process is not process:
+                self._wake(self._scheduler.time)
+        return call
+
+    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> Any:
+        return self.call_soon(callback, *args, context=context)
+
+    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
+        return self._set_timer(Call(callback, args, context, self.process.monotonic() + delay))
+
+    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
+        return self._set_timer(Call(callback, args, context, when))
+
+    def _set_timer(self, call: Call) -> Call:
+        process, when = self.process, call.moment
+        if self.alive:
+            _push(self._timers, (when, self.next_number(), call))
+            if RUNNING.process is not process:
+                self._wake((when - process.offset) / process.rate)
+        return call
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return asyncio.Future(loop=self)  # type: ignore[arg-type]
+
+    def create_task(self, coro: Any, *, name: str | None = None, context: Any = None) -> asyncio.Task[Any]:
+        task: asyncio.Task[Any] = SimTask(coro, loop=self, name=name, context=context)  # type: ignore[arg-type]
+        self._tasks[id(task)] = task
+        task.add_done_callback(self._task_done)
+        return task
+
+    def _task_done(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.pop(id(task), None)
+
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:
+        future = self.create_future()
+
+        def work() -> None:
+            failure: Exception | None = None
+            result = None
+            self.process.threaded = True
+            try:
+                result = func(*args)
+            except Exception as error:
+                failure = error
+            finally:
+                self.process.threaded = False
+
+            def settle() -> None:
+                if future.done():
+                    return
+                if failure is not None:
+                    future.set_exception(failure)
+                else:
+                    future.set_result(result)
+
+            self.call_soon(settle)
+
+        if self.alive:
+            self.process.on_disk(executor.enqueue(work) if isinstance(executor, OneThread) else work)
+        return future
+
+    def later(self, delay: float, action: Callable[[], Any]) -> None:
+        """After real seconds of the world, not of the process' clock; what threads and devices do."""
+        if delay <= 0:
+            self.call_soon(action)
+        else:
+            self._scheduler.later(delay, lambda: self.call_soon(action))
+
+    def add_reader(self, fd: int, callback: Any) -> None:
+        self.process.world.devices[fd].watch(self, callback)
+
+    def remove_reader(self, fd: int) -> None:
+        self.process.world.devices[fd].watch(self, None)
+
+    async def create_server(self, factory: Any, host: Any = None, port: Any = None, **_: Any) -> Any:
+        return self.process.world.network.listen(self, factory, host, port)
+
+    async def create_connection(self, factory: Any, host: Any = None, port: Any = None, **_: Any) -> Any:
+        return await self.process.world.network.connect(self, factory, f"{host}:{port}")
+
+    def is_running(self) -> bool:
+        return True
+
+    def is_closed(self) -> bool:
+        return False
+
+    def get_debug(self) -> bool:
+        return False
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        error = context.get("exception")
+        if isinstance(error, Killed) or not self.alive:
+            return
+        self.process.world.unforeseen(self.process, context.get("message", ""), error)

@@ -1,0 +1,305 @@
+"""Where the product touches the machine: clocks, randomness, threads, files, sockets. For the length of a simulation
+these names lead to the simulated ones; everything else in the product runs as it is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import fcntl
+import pkgutil
+import random
+import secrets
+import sys
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import cache, partial
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any
+
+import structlog
+from grpc import aio
+
+from curve_storage.consensus.wal.appender import Batch
+from curve_storage.errors import CurveError, DiskFailed
+from curve_storage.replica_server.disk.errors import disk_failed
+from tests.releases.kept import counterpart, package
+from tests.simulation.runtime.loop import RUNNING, Process, ProcessLoop, SimExecutor
+from tests.simulation.runtime.operating_system import SimOs
+from tests.simulation.runtime.rpc import SimChannel, SimGrpcServer
+
+_PACKAGES = ("client", "consensus", "coordination", "mds", "rpc", "wire")
+_PRESENT_PACKAGES = ("aio", "block.chunkserver", "block.client", "replica_server", "system")
+
+
+class SimSync:
+    """The thread that writes log batches: one at a time, each after as long as the disk takes."""
+
+    def __init__(self, finished: Callable[[Batch, CurveError | None, float], None]) -> None:
+        self._finished = finished
+
+    def start(self) -> None:
+        assert RUNNING.process is not None and RUNNING.process.loop is not None
+        self._loop: ProcessLoop = RUNNING.process.loop
+
+    def submit(self, batch: Batch) -> None:
+        process = self._loop.process
+        delay = process.disk_delay()
+
+        def write() -> None:
+            error: CurveError | None = None
+            process.threaded = True
+            try:
+                batch.write()
+            except DiskFailed as failed:
+                error = failed
+            finally:
+                process.threaded = False
+            # The disk is done; the loop hears of it later.
+            self._loop.later(process.rng.uniform(0, 1e-3), partial(self._finished, batch, error, delay))
+
+        process.on_disk(write, delay)
+
+    def settle(self) -> None:
+        pass
+
+    def stop(self) -> None:
+        pass
+
+
+class SimEvent:
+    """threading.Event of the pool's worker."""
+
+    def __init__(self) -> None:
+        self._set = False
+        self._waiter: Callable[[], None] | None = None
+
+    def set(self) -> None:
+        self._set = True
+        waiter, self._waiter = self._waiter, None
+        if waiter is not None:
+            waiter()
+
+    def clear(self) -> None:
+        self._set = False
+
+    def then(self, waiter: Callable[[], None], loop: ProcessLoop, timeout: float) -> None:
+        """Stands for `wait`."""
+        self._waiter = waiter
+        loop.later(0.0 if self._set else timeout, lambda: self.set() if self._waiter is waiter else None)
+
+
+def start_pool(pool: Any) -> None:
+    """The pool's worker, as steps of the event loop."""
+    process = RUNNING.process
+    assert process is not None and process.loop is not None
+    loop = process.loop
+
+    def work() -> None:
+        if pool._stopping:
+            return
+        pool._wake.clear()
+        process.threaded = True
+        try:
+            busy = pool._try_step()
+        except OSError as error:
+            pool._on_failed(disk_failed(error, pool._root))
+            return
+        except CurveError as error:
+            pool._on_failed(error)
+            return
+        finally:
+            process.threaded = False
+        if busy:
+            go_on()
+        else:  # a thread that is woken may be kept waiting for a processor
+            pool._wake.then(lambda: loop.later(process.rng.uniform(0.0, 0.1), go_on), loop, 1.0)
+
+    def go_on() -> None:
+        if process.loop is loop:
+            process.on_disk(work)
+
+    process.on_disk(work)
+
+
+class SimHttp:
+    def __init__(self, *_: Any) -> None:
+        pass
+
+    async def start(self) -> int:
+        return 0
+
+    async def stop(self) -> None:
+        pass
+
+
+class _Wrapped:
+    """A module with some names replaced."""
+
+    def __init__(self, module: Any, **names: Any) -> None:
+        self.__dict__.update(names)
+        self._module = module
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._module, name)
+
+
+@contextmanager
+def simulated(world: Any) -> Iterator[None]:
+    """The product on the simulated machines of `world`, and the earlier releases that some of them run."""
+    undo: list[tuple[Any, str, Any]] = []
+
+    def put(target: Any, name: str, value: Any) -> None:
+        undo.append((target, name, target.__dict__[name]))
+        setattr(target, name, value)
+
+    before = structlog.get_config()
+
+    def trace(_logger: Any, method: str, event: dict[str, Any]) -> Any:
+        process = RUNNING.process
+        fields = " ".join(f"{key}={value}" for key, value in event.items() if key not in ("event", "source"))
+        world.note(process.name if process else "-", f"{event.get('source')}: {event['event']} {fields}", method)
+        raise structlog.DropEvent
+
+    hooks = sys.get_asyncgen_hooks()
+    try:
+        disk = SimOs(world.rng)
+        for name in ("", *world.releases):
+            _patch(name, disk, put)
+        _machine(world.rng, disk, put)
+        structlog.configure(
+            processors=[structlog.processors.format_exc_info, trace],
+            wrapper_class=structlog.make_filtering_bound_logger(20),
+            logger_factory=structlog.ReturnLoggerFactory(),
+            cache_logger_on_first_use=False,
+        )
+        sys.set_asyncgen_hooks(firstiter=None, finalizer=lambda _: None)  # those of killed processes are never closed
+        yield
+    finally:
+        sys.set_asyncgen_hooks(*hooks)
+        asyncio._set_running_loop(None)
+        for target, name, value in reversed(undo):
+            setattr(target, name, value)
+        structlog.configure(**before)
+
+
+def _machine(rng: random.Random, disk: SimOs, put: Callable[[Any, str, Any], None]) -> None:
+    """What the product takes from Python's library. In the library itself, for compiled modules look nowhere else; no
+    other program runs in this process meanwhile."""
+    disk.replace_real(put)
+    for name in ("monotonic", "perf_counter"):
+        put(time, name, partial(_clock, getattr(time, name), Process.monotonic))
+    put(time, "time", partial(_clock, time.time, Process.wall))
+    put(time, "sleep", _never)
+    for name in ("random", "uniform", "randrange", "randint", "choice", "sample", "shuffle", "getrandbits"):
+        put(random, name, getattr(rng, name))
+    real = random.Random
+
+    def generator(seed: Any = None) -> random.Random:
+        return real(rng.getrandbits(64) if seed is None else seed)
+
+    put(random, "Random", generator)
+    put(random, "SystemRandom", generator)
+    put(secrets, "token_hex", lambda size: rng.randbytes(size).hex())
+    put(secrets, "token_bytes", rng.randbytes)
+    put(secrets, "randbits", rng.getrandbits)
+    put(uuid, "uuid4", lambda: uuid.UUID(bytes=rng.randbytes(16), version=4))
+    put(fcntl, "flock", lambda *_: None)
+
+
+def _clock(real: Callable[[], float], simulated: Callable[[Process], float]) -> float:
+    process = RUNNING.process
+    return real() if process is None else simulated(process)
+
+
+def _never(seconds: float) -> None:
+    raise AssertionError("nothing may block in the simulation")
+
+
+@cache
+def _load(release: str) -> str:
+    """Import every module that simulated daemons can use, so that none escapes the patches. Return the package name."""
+    product = package(release).__name__ if release else "curve_storage"
+    for part in (*_PACKAGES, *(("chunkserver",) if release else _PRESENT_PACKAGES)):
+        for found in pkgutil.walk_packages(import_module(f"{product}.{part}").__path__, f"{product}.{part}."):
+            if not found.name.endswith(".main"):
+                import_module(found.name)
+    return product
+
+
+def _patch(release: str, disk: SimOs, put: Callable[[Any, str, Any], None]) -> None:
+    """Patch the code of an earlier release, or the present code if `release` is empty."""
+    product = _load(release)
+    modules = {
+        name.removeprefix(f"{product}."): module
+        for name, module in list(sys.modules.items())
+        if name.startswith(f"{product}.") and not name.endswith("_pb2")
+    }
+    registry = SimpleNamespace(register=lambda _: None, unregister=lambda _: None)
+    for name, module in modules.items():
+        if module.__dict__.get("ThreadPoolExecutor") is ThreadPoolExecutor:
+            put(module, "ThreadPoolExecutor", SimExecutor)
+        if name.endswith(".daemon") and "HttpEndpoint" in module.__dict__:
+            put(module, "HttpEndpoint", SimHttp)
+            put(module, "metrics", SimpleNamespace(registry=lambda: registry))
+        if name.endswith(".daemon") and "ConsensusConfig" in module.__dict__:
+            put(module, "ConsensusConfig", partial(_tuned, module.ConsensusConfig))
+    raft_host = counterpart(release, "consensus.host.raft_host")
+    if release == "0.1.0":
+        put(raft_host, "LogSync", SimSync)
+    else:
+        put(modules["replica_server.daemon"], "Host", partial(raft_host.Host, log_sync=SimSync))
+        failure_record = modules["replica_server.disk.failure_record"]
+        put(failure_record, "threading", SimpleNamespace(Thread=_AtOnce))
+        put(failure_record.LastWord, "_report", _tell_all)
+    # The product's own would keep the servers of killed processes for ever.
+    put(modules["wire.metrics"], "collector", modules["wire.metrics"].WireCollector())
+    write_back = counterpart(release, "block.chunkserver.disk.writeback")
+    put(write_back, "_libc", SimpleNamespace(sync_file_range=disk.sync_file_range))
+    put(write_back, "ctypes", SimpleNamespace(get_errno=lambda: errno.EIO))
+    put(write_back, "PART", write_back.FILE_SIZE)
+    file_pool = counterpart(release, "block.chunkserver.disk.file_pool")
+    put(file_pool, "threading", SimpleNamespace(Event=SimEvent))
+    put(file_pool.ChunkPool, "start", start_pool)
+    put(file_pool.ChunkPool, "_write_ahead", lambda pool, path: None)
+    keyring = modules["wire.token"].Keyring
+    put(keyring, "load", classmethod(lambda cls, path, clock=None: cls("k1", {"k1": b"k" * 32}, clock)))
+    put(modules["mds.daemon"], "make_server", SimGrpcServer)
+    put(modules["mds.daemon"], "listen", lambda server, address, tls: server.listen(address))
+    put(counterpart(release, "rpc.mds_client"), "tcp_channel", SimChannel)
+    put(modules["coordination.etcd"], "aio", _Wrapped(aio, insecure_channel=SimChannel))
+
+
+class _AtOnce:
+    """A thread that has ended when it was started."""
+
+    def __init__(self, target: Callable[[], None], daemon: bool) -> None:
+        self._target = target
+
+    def start(self) -> None:
+        process = RUNNING.process
+        assert process is not None
+        if not process.hangs:
+            self._target()
+
+    def join(self, timeout: float) -> None:
+        pass
+
+
+def _tell_all(word: Any, request: Any, addresses: dict[str, None]) -> bool:
+    """The process that says it does not live to hear an answer."""
+    process = RUNNING.process
+    assert process is not None
+    for address in addresses:
+        process.world.rpc.tell(process.name, address, "/curve.mds.v1.Heartbeat/Report", request.SerializeToString())
+    return True
+
+
+def _tuned(config: Any, **values: Any) -> Any:
+    """The configuration of consensus, with what is drawn for this machine."""
+    assert RUNNING.process is not None
+    return config(**values, **RUNNING.process.consensus)

@@ -1,0 +1,170 @@
+"""Seeded lives of shared file systems, and their judges on histories that are made by hand. A failure names its seed:
+`python -m tests.simulation.run_seeds --kind files --seed <seed>` repeats it."""
+
+from __future__ import annotations
+
+import errno
+import random
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.fs.metaserver.kv_store import Engine, shared_cache
+from tests.simulation.cluster.checker import Broken
+from tests.simulation.fs import simulation
+from tests.simulation.fs.contents import Change, Look, SharedFile
+from tests.simulation.fs.history import NEVER, Call, FileHistory, Silence
+from tests.simulation.fs.names import Names
+from tests.simulation.fs.patches import simulated_files
+from tests.simulation.fs.world import FilesWorld
+from tests.simulation.runtime.disk import Disk, SimPath
+from tests.simulation.runtime.loop import RUNNING, Process
+
+KINDS = (
+    "crash", "crash in the middle", "power", "partition", "reset", "duplicates", "disks lost", "MDS away", "store away",
+    "requests repeated", "hand-over", "node lost", "node cut off", "objects deleted", "reads of pages",
+    "dumps installed", "changes behind", "mounts saved",
+)  # fmt: skip
+TOP = 1
+
+
+@pytest.mark.timeout(900)
+def test_lives_are_eventful() -> None:
+    total: Counter[str] = Counter()
+    for seed in range(1, 16):
+        total += simulation.run(seed).world.counts
+        if all(total[kind] for kind in KINDS):
+            break
+    assert all(total[kind] for kind in KINDS) and total["calls"] > 1000, total
+
+
+@pytest.mark.timeout(900)
+def test_a_full_tree_and_a_hostile_client_are_exercised() -> None:
+    kinds = ("refused for space", "synced writes", "open unlinked files", "changes behind", "hostile requests refused")
+    total: Counter[str] = Counter()
+    for seed in range(1, 5):
+        total += simulation.run(seed, focus="quotas").world.counts
+        if all(total[kind] for kind in kinds):
+            break
+    assert all(total[kind] for kind in kinds), total
+
+
+@pytest.mark.timeout(900)
+def test_the_same_seed_lives_the_same_life() -> None:
+    assert simulation.run(4, 150).digest == simulation.run(4, 150).digest
+
+
+def _use(engine: Engine) -> list[Any]:
+    rng, found = random.Random(1), []
+    for _ in range(300):
+        low, high = sorted(bytes(rng.choices(b"abc", k=rng.randint(1, 3))) for _ in range(2))
+        frozen = engine.freeze()
+        engine.write({low: rng.choice((None, high, high))}, [(low, high)] if low < high and rng.random() < 0.1 else [])
+        found += [engine.get(high), frozen.take(1000), engine.scan(low, high + b"b", 3, backwards=rng.random() < 0.5)]
+        frozen.close()
+    engine.close()
+    return found
+
+
+def test_the_simulated_database_answers_as_rocksdb_does(tmp_path: Path) -> None:
+    cache, world = shared_cache(1 << 20), FilesWorld(1)
+    real = _use(Engine(tmp_path / "db", cache, create=True))
+    with simulated_files(world):
+        process = Process(world, "machine", None)  # type: ignore[arg-type]
+        Disk(process)
+        process.start()
+        RUNNING.process = process
+        try:
+            simulated = _use(Engine(SimPath("/machine/db"), cache, create=True))  # type: ignore[arg-type]
+        finally:
+            RUNNING.process = None
+            world.dispose([process])
+    assert simulated == real
+
+
+# --- the judges themselves -------------------------------------------------------------------------------------------
+
+
+class Story:
+    """Calls one after the other, in one directory."""
+
+    def __init__(self) -> None:
+        self.history = FileHistory(FilesWorld(1))
+        self.names = Names(self.history)
+        self.names.model.tops.add(TOP)
+        self.names.model.kinds = {TOP: "directory", 2: "file", 3: "file"}
+
+    def call(self, mount: int, kind: str, *arguments: Any, result: Any = None, error: int = 0) -> Call:
+        call = self.history.begin(mount, kind, *arguments)
+        self.history.end(call, result, error)
+        if kind == "sync":
+            self.history.syncs.append(call)
+        elif hasattr(self.names.model, kind):
+            self.names.calls.append(call)
+        return call
+
+    def lose(self, mount: int) -> None:
+        self.history.silences.append(Silence(mount, self.history.now(), NEVER, NEVER))
+
+
+@pytest.mark.parametrize(
+    ("lost", "synced", "left", "right"),
+    [
+        (False, False, {b"a": 2, b"b": 3}, True),
+        (False, False, {b"a": 2}, False),
+        (True, False, {b"a": 2}, True),
+        (True, False, {}, True),
+        (True, False, {b"b": 3}, False),
+        (True, True, {b"a": 2}, True),
+        (True, True, {}, False),
+    ],
+)
+def test_only_a_lost_mount_loses_and_only_its_last_unsynced_changes(
+    lost: bool, synced: bool, left: dict[bytes, int], right: bool
+) -> None:
+    story = Story()
+    story.call(1, "make", TOP, b"a", 2, False, result=2)
+    if synced:
+        story.call(1, "sync", TOP)
+    story.call(1, "make", TOP, b"b", 3, False, result=3)
+    story.call(1, "lookup", TOP, b"b", result=3)
+    if lost:
+        story.lose(1)
+    story.call(2, "list", TOP, result=left)
+    if right:
+        story.names.check()
+    else:
+        with pytest.raises(Broken, match="no order of the calls explains list"):
+            story.names.check()
+
+
+def test_what_another_mount_has_seen_is_not_lost() -> None:
+    story = Story()
+    story.call(1, "make", TOP, b"a", 2, False, result=2)
+    story.call(2, "lookup", TOP, b"a", result=2)
+    story.lose(1)
+    story.call(2, "lookup", TOP, b"a", error=errno.ENOENT)
+    with pytest.raises(Broken):
+        story.names.check()
+
+
+@pytest.mark.parametrize("opened_after_the_close", [False, True])
+def test_old_data_are_right_only_for_who_has_opened_before_the_close(opened_after_the_close: bool) -> None:
+    story = Story()
+    file = SharedFile(story.history)
+    file.changes.append(change := Change(story.call(1, "write"), {("data", 0): 7}))
+    early = story.history.now()
+    file.sent(story.call(1, "close"), [change])
+    since = story.history.now() if opened_after_the_close else early
+    file.looks.append(Look(story.call(2, "pread"), {("data", 0): 0}, since))
+    if opened_after_the_close:
+        with pytest.raises(Broken, match="although this has come since"):
+            file.check()
+    else:
+        file.check()
+
+
+def test_mount_that_is_cut_off_does_not_answer_from_an_expired_lease() -> None:
+    simulation.run(1, focus="stale lease")

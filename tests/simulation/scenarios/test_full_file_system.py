@@ -1,0 +1,22 @@
+"""Another program fills a chunkserver's file system."""
+
+from __future__ import annotations
+
+from tests.simulation.cluster.scripted import scripted
+
+
+def test_the_log_keeps_what_no_checkpoint_could_take() -> None:
+    with scripted(3) as script:
+        world = script.world
+        machine = script.machine(min(script.members() - {world.term().core.monitor.leaders[1, 1].leader}))
+        machine.disk.room = 0
+        (group,) = machine.host.engine.groups.values()
+        filled = machine.process.monotonic()
+        assert script.within(70, lambda: group.checkpointed_at > filled + 1)
+        released = group.log.released
+        world.kill(machine.process, power=True)
+        machine.disk.room = None
+        machine.process.start()
+        assert script.within(10, lambda: machine.serving)
+        assert machine.host.engine.group(group.id).machine.durable_index() >= released
+        assert script.goes_on()

@@ -1,0 +1,87 @@
+"""64 writers fill a thin pool: each write is acknowledged, or waits with the reason in the cluster's status,
+and all go on when a volume is deleted."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.units import CHUNK_SIZE, GiB
+from tests.simulation.cluster.steady_load import patiently
+from tests.simulation.cluster.world import ClientMachine, StorageMachine, World
+from tests.simulation.runtime.patches import simulated
+
+WRITERS = 64
+OLD = 20
+"""Chunks of the volume that is deleted; the disks have 40."""
+CHUNKS = 32
+PATIENCE = 600.0
+
+
+def content(writer: int) -> bytes:
+    return b"writer%02d" % writer * 512
+
+
+def place(writer: int) -> int:
+    """Each chunk has two writers."""
+    return (writer % CHUNKS) * CHUNK_SIZE + (writer // CHUNKS) * 8192
+
+
+class Program(ClientMachine):
+    def __init__(self, world: World) -> None:
+        super().__init__(world, "program")
+        self.acknowledged_before = 0
+        self.reasons: list[str] = []
+        self.finished = False
+
+    async def work(self, cluster: Cluster) -> None:
+        mds = cluster.mds
+        pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=1, zones=3)
+        await patiently(lambda: mds.topology.CreatePool(pool, timeout=10))
+        for path in ("/old", "/new"):
+            await patiently(lambda: mds.namespace.CreateVolume(pb.CreateVolumeRequest(path=path, size=GiB), timeout=5))  # noqa: B023
+        old = await BlockVolume.open(cluster, path="/old", patience=20.0)
+        for chunk in range(OLD):
+            await old.write(chunk * CHUNK_SIZE, b"x" * 4096)
+        await old.close()
+        new = await BlockVolume.open(cluster, path="/new", patience=None)
+        writers = [asyncio.create_task(new.write(place(number), content(number))) for number in range(WRITERS)]
+        await asyncio.sleep(30)
+        done = [number for number, writer in enumerate(writers) if writer.done()]
+        self.acknowledged_before = len(done)
+        status = await patiently(lambda: mds.admin.GetStatus(pb.Empty(), timeout=5))
+        self.reasons = [reason.message for reason in status.reasons]
+        for number in done:
+            assert bytes(await new.read(place(number), 4096)) == content(number), f"acknowledged data differ: {number}"
+        await patiently(
+            lambda: mds.namespace.DeleteVolume(
+                pb.DeleteVolumeRequest(volume=pb.VolumeRef(path="/old"), force=True), timeout=5
+            )
+        )
+        await asyncio.gather(*writers)
+        for number in range(WRITERS):
+            assert bytes(await new.read(place(number), 4096)) == content(number), f"acknowledged data differ: {number}"
+        self.finished = True
+
+
+@pytest.mark.timeout(300)
+def test_writers_wait_for_space_with_a_reason_and_go_on() -> None:
+    world = World(5)
+    world.chunkservers += [StorageMachine(world, number) for number in (1, 2, 3)]
+    program = Program(world)
+    with simulated(world):
+        try:
+            for process in world.processes():
+                process.start()
+            program.process.start()
+            while not program.finished and world.scheduler.time < PATIENCE:
+                world.step()
+        finally:
+            world.dispose([program.process])
+    assert program.finished, f"writers still wait after {PATIENCE} s; before the deletion: {program.reasons}"
+    assert 0 < program.acknowledged_before < WRITERS, "the pool was to be full for some of them"
+    assert any("is full and takes no more writes" in reason for reason in program.reasons), program.reasons

@@ -1,0 +1,315 @@
+"""A client uses the token of its own volume against the chunks of other volumes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+import pytest
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client import metadata_backup
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import ChunkNotExist, CurveError, Fenced, InvalidArgument, PermissionDenied
+from curve_storage.mds.volumes import chunk_allocations, chunk_ids
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
+from tests.simulation.cluster import restore
+from tests.simulation.cluster.scripted import Script, drain, scripted
+from tests.simulation.cluster.steady_load import patiently
+
+T = TypeVar("T")
+SECRET = b"precious" * (BLOCK_SIZE // 8)
+
+
+@contextmanager
+def refused(*errors: type[CurveError]) -> Iterator[None]:
+    """Like `pytest.raises`, but fails with an AssertionError, which a simulated machine reports."""
+    try:
+        yield
+    except errors:
+        return
+    raise AssertionError("a hostile request was accepted")
+
+
+def perform(script: Script, scenario: Callable[[Script, Cluster], Awaitable[T]]) -> T:
+    """Run a scenario on the client's machine. Afterwards, the script's verified writes must continue."""
+    results: list[T] = []
+
+    async def order(cluster: Cluster) -> None:
+        results.append(await scenario(script, cluster))
+
+    script.orders.append(order)
+    assert script.within(300, lambda: results)
+    assert script.goes_on(4)
+    return results[0]
+
+
+async def raise_level(_script: Script, cluster: Cluster) -> None:
+    await patiently(lambda: cluster.mds.admin.RaiseFeatureLevel(pb.Empty(), timeout=5))
+    await asyncio.sleep(3 * chunk_allocations.INTERVAL)
+
+
+def run(scenario: Callable[[Script, Cluster], Awaitable[T]], *, level: int = 1, copysets: int = 1) -> T:
+    with scripted(3, copysets) as script:
+        if level > 1:
+            perform(script, raise_level)
+        return perform(script, scenario)
+
+
+async def create(cluster: Cluster, path: str) -> tuple[BlockVolume, int, int]:
+    """Return a new volume, and the copyset and id of its first chunk, which is written."""
+    await patiently(lambda: cluster.mds.namespace.CreateVolume(pb.CreateVolumeRequest(path=path, size=2 * GiB)))
+    volume = await BlockVolume.open(cluster, path=path, patience=30.0)
+    await volume.write(0, SECRET)
+    group, chunk = volume._segments.get(0)[0]
+    return volume, group, chunk
+
+
+async def race_with_first_writes(kind: MessageType, _script: Script, cluster: Cluster) -> int:
+    """Return the number of acknowledged writes that were lost."""
+    attacker, _, _ = await create(cluster, "/attacker")
+    victim, group, first = await create(cluster, "/victim")
+    payload = bytes(BLOCK_SIZE) if kind is MessageType.CHUNK_WRITE else b""
+
+    async def attack(chunk: int, delay: float) -> None:
+        await asyncio.sleep(delay)
+        await attacker._data.mutate(kind, group, chunk, 0, BLOCK_SIZE, payload)
+
+    acknowledged = lost = 0
+    for number in range(1, 9):
+        attacks = [attack(first + number, 0.0002 * step) for step in range(1, 10)]
+        results = await asyncio.gather(victim.write(number * CHUNK_SIZE, SECRET), *attacks, return_exceptions=True)
+        if results[0] is None:
+            acknowledged += 1
+            try:
+                lost += bytes(await victim.read(number * CHUNK_SIZE, BLOCK_SIZE)) != SECRET
+            except CurveError:
+                lost += 1
+    assert acknowledged
+    return lost
+
+
+@pytest.mark.parametrize("kind", [MessageType.CHUNK_WRITE, MessageType.CHUNK_DISCARD, MessageType.CHUNK_DELETE])
+def test_request_that_races_with_a_first_write_destroys_nothing(kind: MessageType) -> None:
+    assert run(partial(race_with_first_writes, kind)) == 0
+
+
+@pytest.mark.parametrize("level", [1, 2])
+def test_deleting_a_volume_keeps_listed_chunks_of_other_volumes(level: int) -> None:
+    async def scenario(script: Script, cluster: Cluster) -> bytes:
+        attacker, _, _ = await create(cluster, "/attacker")
+        victim, _, chunk = await create(cluster, "/victim")
+        volume = attacker._session.volume.id
+        await attacker.close()
+        fencer = script.world.term().core.fencer
+        leader = next(machine for machine in script.world.mds if machine.daemon._term is script.world.term())
+        leader.process.loop.call_soon(lambda: asyncio.ensure_future(fencer.delete(volume, (1, 1), [chunk], 5.0)))
+        await asyncio.sleep(3)
+        return bytes(await victim.read(0, BLOCK_SIZE))
+
+    assert run(scenario, level=level) == SECRET
+
+
+def test_invented_ids_neither_exhaust_the_counter_nor_can_be_claimed_after_a_restore() -> None:
+    async def scenario(script: Script, cluster: Cluster) -> None:
+        attacker, group, _ = await create(cluster, "/attacker")
+        await attacker._data.mutate(MessageType.CHUNK_WRITE, group, 2**64 - 2**24, 0, BLOCK_SIZE, SECRET)
+        pairs = restore.records(script.world.etcd.backup())
+        await patiently(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
+        state = await metadata_backup.restored(cluster.mds, lambda _: None)
+        assert "chunks_invented" in [finding.kind for finding in state.findings]
+        _, _, latest = await create(cluster, "/victim")
+
+        session = attacker._session
+        future = pb.ClaimedSegment(
+            index=1,
+            pool_id=1,
+            first_chunk=chunk_ids.first_chunk(chunk_ids.serial_of(latest) + 1, 1),
+            copyset_ids=[1] * 64,
+        )
+        newer = f"w.{session.epoch}.{session.generation + 1}.{0:016x}"
+        for segments, error in (([future], Fenced), ([future, future], InvalidArgument)):
+            claim = pb.ClaimVolumeRequest(volume=session.volume, session=newer, token=session.token, segments=segments)
+            with refused(error):
+                await cluster.mds.namespace.ClaimVolume(claim)
+
+    run(scenario)
+
+
+def test_claim_of_a_segment_with_foreign_data_is_refused_during_a_restore() -> None:
+    async def scenario(script: Script, cluster: Cluster) -> bytes:
+        attacker, _, _ = await create(cluster, "/attacker")
+        pairs = restore.records(script.world.etcd.backup())
+        victim, _, chunk = await create(cluster, "/victim")
+        victim_id, session = victim._session.volume.id, attacker._session
+        await victim.close()
+        await patiently(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
+        claim = pb.ClaimVolumeRequest(
+            volume=session.volume,
+            session=f"w.{session.epoch}.{session.generation + 1}.{0:016x}",
+            token=session.token,
+            segments=[pb.ClaimedSegment(index=0, pool_id=1, first_chunk=chunk, copyset_ids=[1] * 64)],
+        )
+
+        async def is_refused() -> bool:
+            try:
+                await cluster.mds.namespace.ClaimVolume(claim, timeout=5)
+            except Fenced:
+                return True
+            return False
+
+        assert await patiently(is_refused)
+        await metadata_backup.restored(cluster.mds, lambda _: None)
+        found = await BlockVolume.open(cluster, path=f"/lost+found/{victim_id}", patience=30.0)
+        return bytes(await found.read(0, BLOCK_SIZE))
+
+    assert run(scenario) == SECRET
+
+
+async def attack_chunk(attacker: BlockVolume, group: int, chunk: int) -> None:
+    """Send every request type for the chunk. Each change must be refused, and no read may return data."""
+    data, session = attacker._data, attacker._session
+
+    async def send(kind: MessageType, meta: bytes, payload: bytes = b"") -> bytes:
+        return bytes((await data.calls.call(kind, group, lambda *_: meta, payload, length=-1)).payload)
+
+    for kind in (MessageType.CHUNK_WRITE, MessageType.CHUNK_DISCARD, MessageType.CHUNK_DELETE):
+        with refused(PermissionDenied):
+            await data.mutate(kind, group, chunk, 0, BLOCK_SIZE, SECRET if kind is MessageType.CHUNK_WRITE else b"")
+    sequence = data.sequence(group)
+    number = sequence.begin()
+    vector = VECTOR.pack(group, session.volume_id, session.epoch, session.generation, 0, sequence.low)
+    vector += EXTENT.pack(chunk, number, 0, BLOCK_SIZE)
+    for _ in range(2):  # A repetition must not be acknowledged as a duplicate.
+        with refused(PermissionDenied):
+            await send(MessageType.CHUNK_WRITEV, vector, SECRET)
+    sequence.end(number)
+    with suppress(PermissionDenied, ChunkNotExist):
+        assert not any(await data.read(group, chunk, 0, BLOCK_SIZE))
+    with suppress(PermissionDenied):
+        assert not any(await send(MessageType.CHUNK_READV, vector))
+    named = msgspec.msgpack.encode({"group": group, "chunk": chunk})
+    with refused(PermissionDenied, ChunkNotExist):
+        await send(MessageType.CHUNK_CHECKSUMS, named)
+    forged = {"group": group, "chunks": [(chunk, session.volume_id)], "complete": False}
+    for kind in (MessageType.ALLOCATE, MessageType.DELETE_VOLUME, MessageType.FENCE, MessageType.CHUNK_FETCH):
+        with refused(PermissionDenied):
+            await send(kind, msgspec.msgpack.encode(forged))
+
+
+async def attack_volume(attacker: BlockVolume, victim: BlockVolume) -> None:
+    """Attack a written, a discarded and an unwritten chunk, and future and invented ids. The victim must not notice."""
+    await victim.write(CHUNK_SIZE, SECRET)
+    await victim.discard(CHUNK_SIZE, CHUNK_SIZE)
+    places = victim._segments.get(0)
+    group, first = places[0]
+    future = [chunk_ids.first_chunk(chunk_ids.serial_of(first) + step, 1) for step in (1, 2)]
+    for place in (*places[:3], *((group, chunk) for chunk in (*future, 1, 2**64 - 2**24))):
+        await attack_chunk(attacker, *place)
+    assert bytes(await victim.read(0, BLOCK_SIZE)) == SECRET
+    for offset in (CHUNK_SIZE, 2 * CHUNK_SIZE):
+        assert not any(await victim.read(offset, BLOCK_SIZE))
+        await victim.write(offset, SECRET)
+        assert bytes(await victim.read(offset, BLOCK_SIZE)) == SECRET
+        await victim.discard(offset, CHUNK_SIZE)
+
+
+def test_token_reaches_only_chunks_that_are_allocated_to_its_volume() -> None:
+    """One victim is older than the feature level. The protection survives new replicas, power loss and MDS outages."""
+    with scripted(4) as script:
+        world = script.world
+        old, _, _ = perform(script, lambda _, cluster: create(cluster, "/old"))
+        perform(script, raise_level)
+        attacker, _, _ = perform(script, lambda _, cluster: create(cluster, "/attacker"))
+        new, _, _ = perform(script, lambda _, cluster: create(cluster, "/new"))
+
+        async def attack(_script: Script, _cluster: Cluster) -> None:
+            await attack_volume(attacker, old)
+            await attack_volume(attacker, new)
+
+        perform(script, attack)
+        perform(script, lambda *_: new.write(GiB, SECRET))  # This segment gets one of the attacked future ids.
+        assert script.goes_on(40), "until the allocations have left the log"
+        leaving = world.term().core.monitor.leaders[1, 1].leader
+        drain(script, leaving)
+        assert script.within(120, lambda: leaving not in script.members())
+        for machine in [script.machine(member) for member in sorted(script.members())]:
+            world.kill(machine.process, power=True)
+            machine.process.start()
+        assert script.goes_on(4)
+        perform(script, attack)
+        for machine in world.mds:
+            world.kill(machine.process, power=False)
+        perform(script, attack)
+
+
+def claim_of(volume: BlockVolume, index: int, first_chunk: int) -> pb.ClaimVolumeRequest:
+    session = volume._session
+    return pb.ClaimVolumeRequest(
+        volume=session.volume,
+        session=f"w.{session.epoch}.{session.generation + 1}.{0:016x}",
+        token=session.token,
+        segments=[pb.ClaimedSegment(index=index, pool_id=1, first_chunk=first_chunk, copyset_ids=[1] * 64)],
+    )
+
+
+def test_claim_names_only_segments_that_were_allocated_to_its_volume() -> None:
+    """The segments are empty and older than the restore, so only the copysets' allocation tables can tell."""
+
+    async def scenario(script: Script, cluster: Cluster) -> None:
+        attacker, _, own = await create(cluster, "/attacker")
+        victim, _, _ = await create(cluster, "/victim")
+        pairs = restore.records(script.world.etcd.backup())
+        await victim.write(GiB, SECRET)
+        await victim.discard(GiB, CHUNK_SIZE)
+        foreign, invented = victim._segments.get(1)[0][1], chunk_ids.first_chunk(chunk_ids.serial_of(own) - 1, 1)
+
+        async def is_refused(first_chunk: int) -> bool:
+            try:
+                await cluster.mds.namespace.ClaimVolume(claim_of(attacker, 1, first_chunk), timeout=5)
+            except Fenced:
+                return True
+            return False
+
+        await patiently(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
+        for _ in ("during the restore", "after the restore"):
+            for first_chunk in (invented, foreign):
+                assert await patiently(partial(is_refused, first_chunk))
+            await metadata_backup.restored(cluster.mds, lambda _: None)
+        await victim.write(GiB, SECRET)
+        assert bytes(await victim.read(GiB, BLOCK_SIZE)) == SECRET
+
+    run(scenario, level=2)
+
+
+def test_unclaimed_volume_can_write_all_its_chunks_after_a_restore() -> None:
+    """The backup is older than the feature level, and the restore moves unwritten chunks to other copysets."""
+
+    async def scenario(script: Script, cluster: Cluster) -> None:
+        pairs = restore.records(script.world.etcd.backup())
+        await raise_level(script, cluster)
+        volume, _, _ = await create(cluster, "/unclaimed")
+        await volume.close()
+        await patiently(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
+        await metadata_backup.restored(cluster.mds, lambda _: None)
+        found = await BlockVolume.open(cluster, volume_id=volume.volume_id, patience=30.0)
+        assert bytes(await found.read(0, BLOCK_SIZE)) == SECRET
+        for number in range(1, 4):
+            await found.write(number * CHUNK_SIZE, SECRET)
+
+    run(scenario, copysets=3)
+
+
+CHECKS: dict[str, Callable[[], None]] = {
+    "race": partial(test_request_that_races_with_a_first_write_destroys_nothing, MessageType.CHUNK_DELETE),
+    "allocation": test_token_reaches_only_chunks_that_are_allocated_to_its_volume,
+    "claim": test_claim_names_only_segments_that_were_allocated_to_its_volume,
+    "counter": test_invented_ids_neither_exhaust_the_counter_nor_can_be_claimed_after_a_restore,
+}
+"""The scenarios that must detect the mutations in mutations_of_clusters.py, by the mutation's focus."""

@@ -1,0 +1,33 @@
+"""A chunkserver that sends no heartbeats is replaced, whatever else it does."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from curve_storage.replica_server.daemon import Daemon
+from tests.simulation.cluster.scripted import scripted
+
+
+def test_one_that_registers_and_dies_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(4) as script:
+        world, lost = script.world, min(script.members())
+        machine = script.machine(lost)
+        monkeypatch.setattr(Daemon, "replay", lambda *_: asyncio.Event().wait())
+        for _ in range(5):
+            world.kill(machine.process, power=False)
+            machine.process.start()
+            script.within(5, lambda: lost not in script.members())
+        assert lost not in script.members()
+        assert script.goes_on()
+
+
+def test_a_leader_that_only_its_members_and_clients_reach() -> None:
+    with scripted(4) as script:
+        world = script.world
+        leader = world.term().core.monitor.leaders[1, 1].leader
+        links = {(script.machine(leader).process.name, mds.process.name) for mds in world.mds}
+        world.network.set_cut(links | {(far, near) for near, far in links})
+        assert script.within(40, lambda: leader not in script.members() and world.copysets().healthy)
+        assert script.goes_on()

@@ -1,0 +1,106 @@
+"""One disk hangs for long, and its process goes on talking."""
+
+from __future__ import annotations
+
+import pytest
+
+from curve_storage.consensus.host.peers import REMEMBERED
+from curve_storage.mds.schedulers import copyset_balance
+from curve_storage.mds.view.model import Group, Node, View
+from curve_storage.replica_server.disk import metadata_version
+from curve_storage.replica_server.heartbeat import sender
+from tests.simulation.cluster.scripted import Script, drain, scripted
+from tests.simulation.cluster.world import StorageMachine
+
+
+def a_follower(script: Script) -> int:
+    return min(script.members() - {script.world.term().core.monitor.leaders[1, 1].leader})
+
+
+def test_a_full_disk_that_hangs_holds_new_chunks_up_no_longer_than_a_dead_one() -> None:
+    with scripted(3) as script:
+        machine = script.machine(a_follower(script))
+        pool = machine.server.pool
+        machine.process.hang(True)
+        pool._reserve = pool.free  # only the reserve is left
+        assert not script.goes_on()
+        writes = script.writes
+        assert script.within(REMEMBERED, lambda: script.writes > writes)
+        assert script.goes_on()
+
+
+def test_a_disk_that_hangs_while_its_log_is_full_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(4) as script:
+        node = a_follower(script)
+        machine = script.machine(node)
+        machine.process.hang(True)
+        assert script.goes_on(50), "more than its log takes"
+        machine.process.hang(False)
+        assert script.within(10, lambda: machine.host.engine.log.stalled and not machine.host.syncing)
+        machine.process.hang(True)
+        monkeypatch.setattr(sender, "HUNG_AFTER", 5.0)
+        assert script.within(40, lambda: node not in script.members())
+        assert script.goes_on()
+
+
+def test_a_disk_that_hangs_while_it_installs_a_copy_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(4) as script:
+        node = a_follower(script)
+        machine = script.machine(node)
+        script.world.kill(machine.process, power=False)
+        with monkeypatch.context() as haste:
+            haste.setattr("scripted_cluster.PAUSE", 0.02)
+            assert script.goes_on(60), "more than the logs keep"
+        run = machine.process.on_disk
+
+        def on_disk(action, delay=None) -> None:
+            """The copy takes seconds to be synced, in which the log comes to rest."""
+            run(action, 10.0 if syncs_the_copy() and not machine.host.syncing else delay)
+
+        def syncs_the_copy() -> bool:
+            groups = machine.host.engine.groups.values() if machine.serving else ()
+            return any(group.installing and group.machine.exchange.locked() for group in groups)
+
+        monkeypatch.setattr(machine.process, "on_disk", on_disk)
+        machine.process.start()
+        assert script.within(10, syncs_the_copy)
+        assert not script.within(5, lambda: not syncs_the_copy())
+        machine.process.hang(True)
+        monkeypatch.setattr(sender, "HUNG_AFTER", 5.0)
+        monkeypatch.setattr(metadata_version, "_KEEP_TIME_EVERY", 5000)
+        assert script.within(40, lambda: node not in script.members())
+        assert script.goes_on()
+
+
+def test_a_full_disk_that_hangs_when_all_writes_wait_for_it_is_left_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(3) as script:
+        machine = script.machine(a_follower(script))
+        machine.server.pool._reserve = 1000
+        assert not script.goes_on()
+        machine.process.hang(True)
+        monkeypatch.setattr(metadata_version, "_KEEP_TIME_EVERY", 5000)
+        writes = script.writes
+        assert script.within(3 * REMEMBERED, lambda: script.writes > writes + 32)
+
+
+def test_the_only_new_disk_replaces_one_that_hangs_not_one_that_is_drained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "HUNG_AFTER", 5.0)
+    with scripted(3) as script:
+        world = script.world
+        drained, _, hung = world.term().core.tables.copysets[1, 1].members
+        drain(script, drained)
+        script.machine(hung).process.hang(True)
+        assert script.goes_on(), "until it counts as failed"
+        world.chunkservers.append(StorageMachine(world, 4))
+        world.chunkservers[-1].process.start()
+        assert script.within(60, lambda: hung not in script.members()), script.members()
+        assert script.goes_on()
+
+
+@pytest.mark.parametrize(("tried", "first"), [({}, 4), ({(1, 2): {5: 1}}, 3)])
+def test_a_drain_waits_for_the_copysets_of_a_failed_disk_unless_they_get_nowhere(tried: dict, first: int) -> None:
+    nodes = {n: Node(n, f"zone{n}", draining=n in (3, 4), failed=n == 4) for n in range(1, 6)}
+    groups = [Group((1, 1), (1, 2, 3), 1), Group((1, 2), (1, 2, 4), 1)]
+    view = View(nodes, {group.key: group for group in groups}, per_node=1)
+    view.tried = tried
+    assert [step.old for step in copyset_balance.drain(view)] == [first]

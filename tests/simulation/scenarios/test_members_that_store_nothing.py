@@ -1,0 +1,94 @@
+"""A member whose heartbeats go on while it stores nothing is named, and can be got rid of."""
+
+from __future__ import annotations
+
+import copy
+from unittest import mock
+
+import pytest
+
+from curve_storage.mds import health
+from curve_storage.replica_server.heartbeat import sender
+from tests.simulation.cluster.scripted import Script, drain, scripted
+from tests.simulation.cluster.world import StorageMachine
+
+
+def leader_and_follower(script: Script) -> tuple[int, int]:
+    leader = script.world.term().core.monitor.leaders[1, 1].leader
+    return leader, min(script.members() - {leader})
+
+
+def named(script: Script) -> list[str]:
+    return [reason.message for reason in health.judge(script.world.term().core) if reason.code == "replica_behind"]
+
+
+@pytest.mark.parametrize("fault", ["hung disk", "broken link"])
+def test_its_copyset_is_not_healthy_until_it_stores_again(fault: str) -> None:
+    with scripted(3) as script:
+        world, (leader, follower) = script.world, leader_and_follower(script)
+        process = script.machine(follower).process
+        if fault == "hung disk":
+            process.hang(True)
+        else:
+            world.network.set_cut({(script.machine(leader).process.name, process.name)})
+        assert script.within(20, lambda: not world.copysets().healthy)
+        (message,) = named(script)
+        assert message.startswith(f"chunkserver {follower} ")
+        process.hang(False)
+        world.network.set_cut(set())
+        assert script.within(10, lambda: world.copysets().healthy) and not named(script)
+
+
+def test_a_disk_that_goes_on_hanging_is_replaced_and_may_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "HUNG_AFTER", 20.0)
+    with scripted(4) as script:
+        core, (_, follower) = script.world.term().core, leader_and_follower(script)
+        script.machine(follower).process.hang(True)
+        assert not script.within(19, lambda: follower not in script.members())
+        assert script.within(20, lambda: follower not in script.members())
+        assert any("has not returned" in reason.message for reason in health.judge(core))
+        script.machine(follower).process.hang(False)
+        assert script.goes_on()
+        assert "disk_error" not in {reason.code for reason in health.judge(core)}
+
+
+def test_a_leader_that_is_drained_hands_over_to_the_other_one() -> None:
+    with scripted(4) as script:
+        leader, follower = leader_and_follower(script)
+        script.machine(follower).process.hang(True)
+        drain(script, leader)
+        assert script.within(60, lambda: leader not in script.members())
+        assert script.goes_on()
+
+
+def test_a_disk_whose_clone_has_run_for_a_moment() -> None:
+    """The others do not listen to it any more: it lacks what the clone has acknowledged."""
+    with scripted(4) as script:
+        world, (_, follower) = script.world, leader_and_follower(script)
+        clone = StorageMachine(world, 9)
+        clone.disk.root = copy.deepcopy(script.machine(follower).disk.root)
+        world.chunkservers.append(clone)
+        clone.process.start()
+        assert script.goes_on(10)
+        world.kill(clone.process, power=False)
+        assert script.within(20, lambda: named(script))
+        drain(script, follower)
+        assert script.within(30, lambda: follower not in script.members())
+        assert script.goes_on()
+
+
+def test_one_that_has_forgotten_entries_is_not_flooded_with_those_after_them() -> None:
+    with scripted(3) as script:
+        world, (_, follower) = script.world, leader_and_follower(script)
+        machine = script.machine(follower)
+        world.kill(machine.process, power=True)
+        older = copy.deepcopy(machine.disk.root)
+        machine.process.start()
+        assert script.goes_on(4)
+        world.kill(machine.process, power=True)
+        machine.disk.root = older
+        machine.process.start()
+        with mock.patch.object(world.network, "delay", wraps=world.network.delay) as packets:
+            assert script.goes_on(4)
+        assert packets.call_count < 600
+        assert script.goes_on()

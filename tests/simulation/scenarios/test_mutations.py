@@ -1,0 +1,128 @@
+"""The checkers must be able to fail: known mistakes are planted one at a time, and each must be found."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.simulation.cluster import simulation
+from tests.simulation.crash import crash_sweep
+from tests.simulation.fs import simulation as files_simulation
+from tests.simulation.mutations.registry import (
+    CLUSTERS,
+    COPYSET,
+    FILES,
+    FULL,
+    GROUPS,
+    HOSTILE,
+    LASTING,
+    LOG,
+    OBJECTS,
+    Mutation,
+    all_mutations,
+)
+from tests.simulation.raft import cluster
+from tests.simulation.scenarios import (
+    test_full_file_system,
+    test_hostile_client,
+    test_log_crash_sweep,
+    test_object_servers,
+    test_persistent_faults,
+)
+
+LIVES = 600
+CLUSTER_LIVES = 16
+CLUSTER_EVENTS = 300
+FILE_LIVES = 16
+MUTATION_LIVES = 48
+"""Seeds of clusters and file systems that a mutation gets. The first detection ends the test, so the later seeds cost
+time only when a change of the code has altered the course of the earlier ones."""
+LOG_SEEDS = (2, 5, 6)
+COPYSET_SEEDS = (1, 2, 3, 4)
+STEPS = 40
+EVERY = 7
+UNFIT = ("TypeError", "AttributeError", "NameError")
+"""What a plant raises by itself when the product has changed: such a failure is nothing that a check has found."""
+
+
+def check(kind: str, focus: str = "", lives: int = 0) -> None:
+    """Raises when something is wrong. `lives` overrides the number of seeds of clusters and file systems."""
+    if kind == GROUPS:
+        for seed in range(1, 1 + LIVES):
+            cluster.run(seed)
+    elif kind == LOG:
+        for seed in LOG_SEEDS:
+            test_log_crash_sweep.sweep(seed, 25)
+    elif kind == CLUSTERS:
+        for seed in range(1, 1 + (lives or CLUSTER_LIVES)):
+            simulation.run(seed, CLUSTER_EVENTS, focus)
+    elif kind == FILES:
+        for seed in range(1, 1 + (lives or FILE_LIVES)):
+            files_simulation.run(seed, focus=focus)
+    elif kind == LASTING:
+        test_persistent_faults.test_io_goes_on_soon(focus)  # runs without a mistake, too, as a test of its own
+    elif kind == OBJECTS:
+        test_object_servers.check(focus)  # each scenario is also a test of its own
+    elif kind == HOSTILE:
+        test_hostile_client.CHECKS[focus]()
+    elif kind == FULL:
+        test_full_file_system.test_the_log_keeps_what_no_checkpoint_could_take()
+    else:
+        assert kind == COPYSET
+        for seed in COPYSET_SEEDS:
+            assert crash_sweep.sweep(seed, STEPS, EVERY) > 50
+
+
+def in_turn(planted: Mutation) -> Any:
+    """A change of the code that it replaces runs it. One that does not fit the product any more always runs: it fails,
+    and says so."""
+    try:
+        marks = [pytest.mark.turns(4, *planted.files())]
+    except AttributeError:
+        marks = []
+    return pytest.param(planted, marks=marks, id=planted.name)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("planted", [in_turn(planted) for planted in all_mutations()])
+def test_a_planted_mistake_is_found(planted: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
+    planted.plant(monkeypatch)
+    try:
+        check(planted.check, planted.focus, MUTATION_LIVES)
+    except Exception as found:
+        said = f"{type(found).__name__}: {found}"
+        print(f"{planted.name}: {said[:300]}")
+        assert not any(f"{name}: " in said for name in UNFIT), f"the mistake does not fit the product any more: {said}"
+        return
+    raise AssertionError(f"{planted.check} did not notice: {planted.what}")
+
+
+@pytest.mark.turns(4)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, CLUSTERS, FILES])
+def test_without_a_mistake_nothing_is_found(kind: str) -> None:
+    check(kind)
+
+
+@pytest.mark.turns(4)
+def test_crowded_locks_alone_are_no_mistake() -> None:
+    for seed in range(1, 5):
+        files_simulation.run(seed, focus="locks")
+
+
+def test_a_mistake_names_the_code_that_it_replaces() -> None:
+    """By it a change of that code runs the mistake out of turn."""
+    files = {planted.name: planted.files() for planted in all_mutations()}
+    assert files["reads_are_served_without_a_round"] == ["storage_daemon/curve_storage/consensus/raft/reads.py"]
+    assert all(files.values())
+
+
+def test_a_mistake_that_no_longer_fits_runs_every_time() -> None:
+    gone = Mutation("", GROUPS, lambda patch: patch.setattr(pytest, "never_there", None))
+    assert not in_turn(gone).marks
+
+
+def test_the_list_is_long_enough_and_its_names_differ() -> None:
+    names = [planted.name for planted in all_mutations()]
+    assert len(names) == len(set(names)) >= 18

@@ -1,0 +1,233 @@
+"""Rebuilds end under steady writes, whoever does not answer."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset import change_index
+from curve_storage.consensus.multiraft.group import Group
+from curve_storage.errors import Aborted
+from curve_storage.mds import health
+from curve_storage.mds.view.model import View
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.units import KiB, MiB
+from tests.simulation.cluster.scripted import Script, drain, scripted
+from tests.simulation.cluster.world import StorageMachine
+
+
+def impatient(script: Script) -> None:
+    """New members have 2 seconds to answer and 20 to store something."""
+    for each in script.world.chunkservers:
+        object.__setattr__(each.host.config.raft, "change_timeout", 2.0)
+
+
+def lose_a_follower(script: Script) -> tuple[StorageMachine, int]:
+    """The leader, and who is lost."""
+    leader = script.world.term().core.monitor.leaders[1, 1].leader
+    lost = min(script.members() - {leader})
+    script.world.kill(script.machine(lost).process, power=True)
+    return script.machine(leader), lost
+
+
+def test_a_rebuild_whose_target_dies_goes_to_another_one() -> None:
+    with scripted(5) as script:
+        world, lost = script.world, min(script.members())
+        world.kill(script.machine(lost).process, power=True)
+
+        def learners() -> list[int]:
+            statuses = [status for each in world.chunkservers if each.serving for status in each.host.statuses()]
+            return [node for status in statuses for node in status.membership.learners]
+
+        assert script.within(30, learners)
+        world.kill(script.machine(learners()[0]).process, power=True)
+        assert script.within(120, lambda: lost not in script.members())
+        assert script.goes_on()
+
+
+def test_copies_for_a_dead_member_do_not_hold_up_those_that_replace_it() -> None:
+    with scripted(3, copysets=16) as script:
+        world, lost = script.world, min(script.members())
+        world.kill(script.machine(lost).process, power=True)
+        assert script.goes_on(60), "until the log lacks what it needs"
+        world.chunkservers.append(StorageMachine(world, 4))
+        world.chunkservers[-1].process.start()
+        assert script.within(80, lambda: lost not in script.members())
+        assert script.goes_on()
+
+
+def test_a_whole_copy_is_not_thrown_away_while_the_rest_waits_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(change_index, "_FORGOTTEN", 1)
+    with scripted(4) as script:
+        impatient(script)
+        leader, lost = lose_a_follower(script)
+        host = leader.host
+        slots = host._sender._slots = asyncio.Semaphore(1)
+        object.__setattr__(host.config, "snapshot_bytes_per_second", 32 * KiB)
+        assert script.within(30, slots.locked)
+        (new,) = host.statuses()[0].membership.learners
+
+        async def another_copy() -> None:
+            async with slots:
+                object.__setattr__(host.config, "snapshot_bytes_per_second", 200 * MiB)
+                await asyncio.sleep(30)
+
+        leader.server.daemon.start(another_copy())
+        assert script.within(60, lambda: host.statuses()[0].match[new])
+        assert not script.within(25, lambda: new not in host.statuses()[0].membership.learners)
+        (copyset,) = leader.server.copysets.by_group.values()
+        assert copyset.changes.recent is not None, "or every chunk that was written to is sent whole again"
+        assert script.within(15, lambda: lost not in script.members())
+
+
+def test_a_target_that_the_leader_does_not_reach_is_not_chosen_again_and_again() -> None:
+    with scripted(5) as script:
+        impatient(script)
+        first = script.machine(min({1, 2, 3, 4, 5} - script.members()))
+        leader, lost = lose_a_follower(script)
+        script.world.network.set_cut({(leader.process.name, first.process.name)})
+        assert script.within(90, lambda: lost not in script.members())
+
+
+def add_disk(script: Script, files: int) -> StorageMachine:
+    world = script.world
+    world.pool_files, world.spare_files = files, (0,)
+    machine = StorageMachine(world, len(world.chunkservers) + 1)
+    world.chunkservers.append(machine)
+    machine.process.start()
+    assert script.goes_on(4)
+    return machine
+
+
+def test_a_rebuild_goes_where_it_fits() -> None:
+    with scripted(3) as script:
+        add_disk(script, 8)
+        add_disk(script, 40)
+        _, lost = lose_a_follower(script)
+        assert script.within(20, lambda: lost not in script.members())
+
+
+def test_a_small_disk_is_not_filled_to_even_out_the_copysets() -> None:
+    with scripted(3, copysets=2) as script:
+        small = add_disk(script, 6)
+        assert not script.within(15, lambda: small.server.copysets.by_group)
+        large = add_disk(script, 40)
+        assert script.within(15, lambda: large.host.node_id in script.members())
+
+
+@pytest.mark.parametrize(("drained", "reason"), [(False, "recovery_stuck"), (True, "drain_stuck")])
+def test_writes_go_on_when_the_only_spare_disk_is_too_small(drained: bool, reason: str) -> None:
+    with scripted(3) as script:
+        core = script.world.term().core
+        add_disk(script, 8)
+        if drained:
+            drain(script, min(script.members() - {core.monitor.leaders[1, 1].leader}))
+        else:
+            lose_a_follower(script)
+        assert script.goes_on(60)
+        assert reason in {each.code for each in health.judge(core)}
+        large = add_disk(script, 40)
+        assert script.within(20, lambda: large.host.node_id in script.members())
+
+
+@pytest.mark.parametrize("lost", [False, True])
+def test_a_copyset_above_the_average_does_not_fill_a_small_disk(lost: bool) -> None:
+    with scripted(3) as script:
+        empty = pb.CreatePoolRequest(name="empty", replicas=3, copysets=5)
+        script.orders.append(lambda cluster: cluster.mds.topology.CreatePool(empty, timeout=10))
+        assert script.goes_on(8)
+        if lost:
+            lose_a_follower(script)
+        add_disk(script, 8)
+        assert script.goes_on(60)
+
+
+def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(View, "_too_small", lambda *_: False)  # sizes of replicas are estimates
+    with scripted(3) as script:
+        world = script.world
+        small = add_disk(script, 8)
+        impatient(script)
+        world.term().core.operators.change_timeout = 1800.0
+        leader, lost = lose_a_follower(script)
+        object.__setattr__(leader.host.config, "snapshot_timeout", 3.0)
+        assert script.within(20, lambda: small.server.copysets.by_group)
+        add_disk(script, 40)
+        assert script.within(90, lambda: lost not in script.members())
+        assert script.goes_on()
+
+
+def test_a_lost_member_without_a_successor_does_not_hold_up_another_one() -> None:
+    with scripted(5, replicas=5) as script:
+        first, second, *_ = script.world.term().core.tables.copysets[1, 1].members
+        gone, replaced = script.machine(first), script.machine(second)
+        for machine in (gone, replaced):
+            script.world.kill(machine.process, power=True)
+        assert script.goes_on(), "until both count as lost"
+        replaced.format()
+        replaced.process.start()
+        assert script.within(40, lambda: second not in script.members())
+
+
+def test_a_drain_without_a_successor_does_not_hold_up_another_one() -> None:
+    with scripted(3) as script:
+        new = StorageMachine(script.world, 4)
+        new._settings["zone"] = script.machine(2)._settings["zone"]
+        script.world.chunkservers.append(new)
+        new.process.start()
+        drain(script, 1)
+        drain(script, 2)
+        assert script.within(40, lambda: 2 not in script.members())
+
+
+def test_a_rebuild_waits_for_the_disk_with_room_while_that_is_busy() -> None:
+    with scripted(3, copysets=2) as script:
+        script.world.term().scheduling.enabled = lambda name: name == "recover"
+        small = add_disk(script, 4)
+        add_disk(script, 40)
+        _, lost = lose_a_follower(script)
+        assert script.within(30, lambda: lost not in script.members())
+        assert not small.server.copysets.by_group
+
+
+def test_copies_that_have_failed_for_hours_still_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(4) as script:
+        leader, _ = lose_a_follower(script)
+        sender, attempts = leader.host._sender, []
+
+        async def failing(group: Group, node: int) -> int:
+            sender._failures[group.id, node] = 2000
+            attempts.append(node)
+            raise Aborted("it does not fit")
+
+        monkeypatch.setattr(sender, "_transfer", failing)
+        assert script.within(30, lambda: attempts)
+        assert not script.within(2, lambda: len(attempts) > 1)
+
+
+def test_a_rebuild_ends_beside_more_writes_than_the_rate_of_copies_lets_through() -> None:
+    with scripted(4) as script:
+        script.world.term().core.operators.change_timeout = 1800.0
+        for each in script.world.chunkservers:
+            object.__setattr__(each.host.config, "snapshot_bytes_per_second", 32 * KiB)
+        _, lost = lose_a_follower(script)
+        assert script.within(150, lambda: lost not in script.members())
+        assert script.goes_on()
+
+
+def test_rebuilds_that_fail_again_and_again_let_the_others_have_their_turn() -> None:
+    with scripted(3, copysets=8) as script:
+        world, core = script.world, script.world.term().core
+        impatient(script)
+        core.operators.change_timeout = 1800.0
+        leader, lost = lose_a_follower(script)
+        assert script.goes_on()
+        world.network.set_cut({(leader.process.name, "cs4")})
+        add_disk(script, 40)
+
+        def waiting() -> set[tuple[int, int]]:
+            return core.tables.copysets_of.get(lost, set()) - core.monitor.servers[leader.host.node_id].leads
+
+        assert waiting()
+        assert script.within(120, lambda: not waiting())

@@ -1,0 +1,166 @@
+"""A Kubernetes without nodes: etcd, API server and controllers on loopback, and kubelets that only say so."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+import pytest
+import yaml
+
+from curve_operator import names
+from curve_operator.kube.client import Kube
+from curve_operator.model.observed import component_of, ready_since
+from curve_storage.errors import NotFound
+from e2e.testcluster.kubernetes import control_plane, pki
+from tests.support.etcd_cluster import EtcdCluster
+from tests.support.ports import free_ports
+from tests.support.waiting import WaitTimeout
+
+START = 120.0
+CONTROLLERS = ",".join(
+    f"{name}-controller"
+    for name in (
+        "garbage-collector",
+        "statefulset",
+        "deployment",
+        "replicaset",
+        "serviceaccount",
+        "namespace",
+        "disruption",
+    )
+)
+UNTHROTTLED = ("--kube-api-qps=1000", "--kube-api-burst=1000")
+
+
+def program(name: str) -> Path:
+    """$CURVE_<NAME>, the cache of `make tools`, PATH; without it the test is skipped."""
+    cache = Path(os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve")
+    for candidate in (os.environ.get(f"CURVE_{name.upper().replace('-', '_')}"), cache / "bin" / name):
+        if candidate and Path(candidate).exists():
+            return Path(candidate)
+    found = shutil.which(name)
+    if found:
+        return Path(found)
+    pytest.skip(f"{name} is not built: `make tools`")
+
+
+class ControlPlane:
+    """Use as a context manager. `kubeconfig` is the administrator's."""
+
+    def __init__(self, folder: Path, *, flags: Sequence[str] = ()) -> None:
+        """flags: more for the API server."""
+        self._flags = flags
+        self.kubeconfig = folder / "kubeconfig"
+        self._folder = folder
+        program("etcd")
+        self._etcd = EtcdCluster(folder / "etcd")
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+
+    def __enter__(self) -> ControlPlane:
+        server, manager = program("kube-apiserver"), program("kube-controller-manager")
+        (port,) = free_ports(1)
+        url = f"https://127.0.0.1:{port}"
+        credentials = self._folder / "credentials"
+        authority, admin = control_plane.write_credentials(credentials, url)
+        pki.write_secret(self.kubeconfig, pki.kubeconfig(url, authority.certificate, admin))
+        self._etcd.directory.mkdir()
+        self._etcd.__enter__()
+        try:
+            etcd = f"http://{self._etcd.endpoints[0]}"
+            command = control_plane.apiserver(server, credentials, etcd=etcd, address="127.0.0.1", port=port)
+            # nobody looks for this API server, and no controller takes the taint off a new node
+            extra = ["--endpoint-reconciler-type=none", "--disable-admission-plugins=TaintNodesByCondition"]
+            self._start("kube-apiserver", [*command, "--bind-address=127.0.0.1", *extra, *self._flags])
+            self._wait(lambda: self.kubectl("get", "--raw", "/readyz").returncode == 0)
+            command = control_plane.manager(manager, credentials)
+            controllers = f"--controllers={CONTROLLERS},clusterrole-aggregation-controller"
+            self._start("kube-controller-manager", [*command, "--secure-port=0", controllers, *UNTHROTTLED])
+            self._wait(lambda: self.kubectl("get", "serviceaccount", "default").returncode == 0)
+        except BaseException:
+            self.__exit__(None, None, None)
+            raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        for process in self._processes.values():  # all of it is thrown away, and an API server ends slowly
+            process.kill()
+        for process in self._processes.values():
+            process.wait()
+        self._etcd.stop()
+
+    def kubectl(self, *arguments: str, text: str | None = None) -> subprocess.CompletedProcess[str]:
+        """text: standard input."""
+        command = [program("kubectl"), f"--kubeconfig={self.kubeconfig}", *arguments]
+        return subprocess.run(command, input=text, capture_output=True, text=True, timeout=90, check=False)
+
+    def make(self, *documents: Mapping[str, Any] | str) -> None:
+        """Applies objects, given as such or as YAML."""
+        text = "\n---\n".join(each if isinstance(each, str) else json.dumps(each) for each in documents)
+        done = self.kubectl("apply", "--server-side", "-f", "-", text=text)
+        assert done.returncode == 0, done.stderr
+
+    def _start(self, name: str, command: list[str]) -> None:
+        with (self._folder / f"{name}.log").open("wb") as log:
+            self._processes[name] = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def _wait(self, done: Any) -> None:
+        deadline = time.monotonic() + START
+        while not done():
+            for name, process in self._processes.items():
+                log = (self._folder / f"{name}.log").read_text(errors="replace")[-2000:]
+                assert process.poll() is None, f"{name} has ended: {log}"
+                if time.monotonic() >= deadline:
+                    raise WaitTimeout(f"{name}: {log}")
+            time.sleep(0.2)
+
+
+@asynccontextmanager
+async def kubelets(kube: Kube) -> AsyncIterator[None]:
+    """Every pod runs and is ready at once, but for an MDS, which nobody could ask anything, and images named bad."""
+
+    async def pretend() -> None:
+        while True:
+            for pod in await kube.list("v1", "Pod", "", f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"):
+                image = pod["spec"]["containers"][0]["image"]
+                if ready_since(pod) is None and "bad" not in image and component_of(pod) != "mds":
+                    await start(pod["metadata"])
+            await asyncio.sleep(0.1)
+
+    async def start(metadata: Mapping[str, Any]) -> None:
+        stamp = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        ready = {"type": "Ready", "status": "True", "lastTransitionTime": stamp}
+        status = {"status": {"phase": "Running", "conditions": [ready]}}
+        with suppress(NotFound):  # deleted meanwhile
+            await kube.patch("v1", "Pod", metadata["name"], metadata["namespace"], status, subresource="status")
+
+    task = asyncio.create_task(pretend())
+    try:
+        yield
+    finally:
+        assert not task.done(), task.exception()
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+
+
+def resource(name: str, spec: Any, kind: str = "CurveCluster") -> str:
+    document = {
+        "apiVersion": "operator.curve.io/v1",
+        "kind": kind,
+        "metadata": {"name": name, "namespace": "default"},
+        "spec": yaml.safe_load(spec) if isinstance(spec, str) else spec,
+    }
+    return json.dumps(document)

@@ -1,0 +1,288 @@
+"""A whole cluster on the control plane without nodes: pods that only say they run, and an MDS that only answers.
+
+The operator is the real one, in this process or as its program, and speaks gRPC with TLS to that MDS."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import os
+import random
+import signal
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from curve_operator import names
+from curve_operator.kube.client import Kube
+from curve_operator.model.observed import component_of
+from curve_storage.config import TlsFiles
+from curve_storage.errors import Aborted, NotFound
+from curve_storage.feature_level import LEVEL
+from curve_storage.proto import filesystems_pb2, filesystems_pb2_grpc, mds_pb2_grpc
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc.server import listen, make_server
+from tests.support.control_plane import ControlPlane
+from tests.support.ports import free_ports
+from tests.support.waiting import WaitTimeout
+
+LONG_AGO = "2020-01-01T00:00:00Z"
+"""Since when pods are ready, so that nobody waits for them to catch up."""
+COPYSETS = 24
+PROGRAM = """
+import sys
+from curve_operator import main, settings
+host = sys.argv.pop(1)
+settings.Settings.mds_host = lambda self, index: host
+main.main()
+"""
+"""The operator of any release, with the MDS's address in the place of the cluster's DNS."""
+
+
+class PretendedMds:
+    """whole False: a copyset lacks a copy. What is drained is empty, and retired, at once."""
+
+    def __init__(self) -> None:
+        self.whole = True
+        self.level = LEVEL
+        self.daemons: dict[str, pb.ChunkServer] = {}
+        """By the uid of their StatefulSet: a new one has an empty disk."""
+        self._pools: dict[str, pb.Pool] = {}
+
+    def register(self, uid: str, address: str, config: Mapping[str, Any], *, meta: bool) -> None:
+        self.daemons[uid] = pb.ChunkServer(
+            id=self.daemons[uid].id if uid in self.daemons else len(self.daemons) + 1,
+            admin=self.daemons[uid].admin if uid in self.daemons else pb.ADMIN_STATE_READWRITE,
+            address=address,
+            server=config["server"],
+            zone=config["zone"],
+            physical_pool=config["physical_pool"],
+            kind=pb.POOL_KIND_META if meta else pb.POOL_KIND_BLOCK,
+            online=pb.ONLINE_STATE_ONLINE,
+            last_heartbeat_ms=1,
+            capacity=1 << 40,
+            copysets=COPYSETS,
+            format_percent=100,
+        )
+
+    async def GetStatus(self, request: Any, context: Any) -> pb.StatusReply:
+        for pool in self._pools.values():
+            pool.copysets_healthy = pool.copysets - (not self.whole)
+        pools = list(self._pools.values())
+        return pb.StatusReply(
+            cluster_id="c-1",
+            health="healthy" if self.whole else "degraded",
+            pools=pools,
+            copysets=sum(pool.copysets for pool in pools),
+            copysets_available=sum(pool.copysets for pool in pools),
+            copysets_healthy=sum(pool.copysets_healthy for pool in pools),
+            feature_level=pb.FeatureLevel(level=self.level),
+        )
+
+    async def ListChunkServers(self, request: Any, context: Any) -> pb.ListChunkServersReply:
+        return pb.ListChunkServersReply(chunkservers=self.daemons.values())
+
+    async def CreatePool(self, request: pb.CreatePoolRequest, context: Any) -> pb.PoolReply:
+        pool = pb.Pool(name=request.name, replicas=request.replicas, kind=request.kind, copysets_crowded=0)
+        pool.copysets = COPYSETS
+        return pb.PoolReply(pool=self._pools.setdefault(pool.name, pool))
+
+    async def SetChunkServerState(self, request: pb.SetChunkServerStateRequest, context: Any) -> pb.Empty:
+        daemon = next(each for each in self.daemons.values() if each.id == request.chunkserver_id)
+        if request.admin != pb.ADMIN_STATE_READWRITE:
+            daemon.admin, daemon.copysets = pb.ADMIN_STATE_RETIRED, 0
+        return pb.Empty()
+
+    async def List(self, request: Any, context: Any) -> filesystems_pb2.ListReply:
+        return filesystems_pb2.ListReply()
+
+    async def ListDirectory(self, request: Any, context: Any) -> pb.ListDirectoryReply:
+        return pb.ListDirectoryReply()
+
+    def __getattr__(self, method: str) -> Callable[[Any, Any], Awaitable[None]]:
+        async def unknown(request: Any, context: Any) -> None:
+            raise NotImplementedError(method)
+
+        return unknown
+
+
+class PretendedCluster:
+    """The CurveCluster `curve` of a namespace. host: where its MDS listens.
+
+    restarts: (role, node or pod) of the pods that were away together, each time. may_start: pods of this role do."""
+
+    def __init__(self, kube: Kube, namespace: str, folder: Path) -> None:
+        self.kube, self.namespace, self.folder = kube, namespace, folder
+        self.host = f"127.{random.randrange(100, 250)}.{random.randrange(250)}.1"
+        self.mds = PretendedMds()
+        self.restarts: list[set[tuple[str, str]]] = []
+        self.may_start: Callable[[str], bool] = lambda role: True
+        self.away: set[tuple[str, str]] = set()
+        self._ran: dict[tuple[str, str], tuple[str, str]] = {}
+        self._started = 0
+
+    async def apply(self, spec: Mapping[str, Any]) -> None:
+        metadata = {"name": "curve", "namespace": self.namespace}
+        await self.kube.apply({"apiVersion": names.API, "kind": names.KIND, "metadata": metadata, "spec": spec}, "test")
+
+    async def resource(self) -> dict[str, Any]:
+        found = await self.kube.get(names.API, names.KIND, "curve", self.namespace)
+        assert found is not None
+        return found
+
+    async def until(
+        self, done: Callable[[Any], Any], step: Callable[[], Awaitable[Any]] | None = None, seconds: float = 120
+    ) -> Any:
+        """The status, once it is of the present spec and so. step: what to do in the place of waiting."""
+        deadline = time.monotonic() + seconds
+        while True:
+            await (step() if step else asyncio.sleep(0.3))
+            found = await self.resource()
+            status = found.get("status") or {}
+            if status.get("observedGeneration") == found["metadata"]["generation"] and done(status):
+                return status
+            shown = {key: status.get(key) for key in ("phase", "health", "ready", "message", "waitingFor")}
+            if time.monotonic() >= deadline:
+                raise WaitTimeout(shown)
+
+    async def forget_gone(self) -> None:
+        """A pod that comes after fewer were wanted is no restart, though it has the same name."""
+        there = {_identity(pod) for pod in await self.kube.list("v1", "Pod", self.namespace)}
+        self._ran = {each: domain for each, domain in self._ran.items() if each in there}
+
+    async def kubelets(self) -> None:
+        """A pod starts when it is seen for the second time: so those are seen together that went together."""
+        seen: set[str] = set()
+        while True:
+            await asyncio.sleep(0.05)
+            pods = await self.kube.list("v1", "Pod", self.namespace, fields="status.phase=Pending")
+            self.away = {_domain(pod) for pod in pods if _identity(pod) in self._ran}
+            due = [pod for pod in pods if pod["metadata"]["uid"] in seen and self.may_start(component_of(pod))]
+            if any(_identity(pod) in self._ran for pod in due):
+                if (missing := await self._missing()) is None:
+                    continue
+                self.restarts.append(self.away | missing)
+            for pod in due:
+                with suppress(NotFound, Aborted):  # deleted meanwhile
+                    await self._start(pod)
+            seen = {pod["metadata"]["uid"] for pod in pods}
+
+    async def _missing(self) -> set[tuple[str, str]] | None:
+        """Those that have run, are wanted and do not run, also if they are not made anew yet. None: Kubernetes has
+        yet to act on a StatefulSet, which may take more away."""
+        before = await self.kube.list("apps/v1", "StatefulSet", self.namespace)
+        pods = await self.kube.list("v1", "Pod", self.namespace, fields="status.phase=Running")
+        after = await self.kube.list("apps/v1", "StatefulSet", self.namespace)
+        acted = {each["metadata"]["uid"]: each["status"].get("observedGeneration") for each in before}
+        if any(acted.get(each["metadata"]["uid"]) != each["metadata"]["generation"] for each in after):
+            return None
+        wanted = {
+            (each["metadata"]["uid"], f"{each['metadata']['name']}-{index}")
+            for each in after
+            for index in range(each["spec"]["replicas"])
+        }
+        return {self._ran[each] for each in (wanted & self._ran.keys()) - set(map(_identity, pods))}
+
+    async def _start(self, pod: Mapping[str, Any]) -> None:
+        metadata, role = pod["metadata"], component_of(pod)
+        self._started += 1
+        address = f"127.99.{self._started >> 8}.{self._started & 255}"  # where nobody listens
+        if role in ("chunkserver", "metaserver"):
+            files = await self.kube.get("v1", "ConfigMap", metadata["labels"][names.LABEL_DAEMON], self.namespace)
+            if files is None:
+                return
+            config = yaml.load(files["data"][f"{role}.yaml"], Loader=yaml.CSafeLoader)
+            self.mds.register(_identity(pod)[0], f"{address}:8200", config, meta=role == "metaserver")
+        ready = [
+            {"type": each, "status": "True", "lastTransitionTime": LONG_AGO} for each in ("ContainersReady", "Ready")
+        ]
+        body = {
+            "metadata": {"uid": metadata["uid"]},
+            "status": {"phase": "Running", "podIP": address, "conditions": ready},
+        }
+        await self.kube.patch("v1", "Pod", metadata["name"], self.namespace, body, subresource="status")
+        self._ran[_identity(pod)] = _domain(pod)
+
+    async def serve(self) -> None:
+        """With the certificate that the operator has made."""
+        while not (secret := await self.kube.get("v1", "Secret", "curve-mds-tls", self.namespace)):
+            await asyncio.sleep(0.1)
+        for name, text in secret["data"].items():
+            (self.folder / name).write_bytes(base64.b64decode(text))
+        server = make_server()
+        mds: Any = self.mds
+        mds_pb2_grpc.add_AdminServicer_to_server(mds, server)
+        mds_pb2_grpc.add_NamespaceServicer_to_server(mds, server)
+        mds_pb2_grpc.add_TopologyServicer_to_server(mds, server)
+        filesystems_pb2_grpc.add_FilesystemsServicer_to_server(mds, server)
+        files = TlsFiles(ca=self.folder / "ca.crt", cert=self.folder / "tls.crt", key=self.folder / "tls.key")
+        listen(server, f"{self.host}:6700", files)
+        await server.start()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await server.stop(None)
+
+    @asynccontextmanager
+    async def operator(self, identity: str, image: str, source: Path | None = None) -> AsyncIterator[Operator]:
+        """The program, for this namespace. source: of another release."""
+        (port,) = free_ports(1)
+        options = {"image": image, "identity": identity, "http": f"127.0.0.1:{port}"}
+        options |= {"namespace": self.namespace, "lease-namespace": self.namespace}
+        command = [sys.executable, "-c", PROGRAM, self.host, *(f"--{key}={text}" for key, text in options.items())]
+        environment = {**os.environ, **({"PYTHONPATH": str(source)} if source else {})}
+        with (self.folder / f"{identity}.log").open("ab") as log:
+            process = await asyncio.create_subprocess_exec(*command, env=environment, stdout=log, stderr=log)
+        try:
+            yield Operator(process, port)
+        finally:
+            with suppress(ProcessLookupError):
+                process.send_signal(signal.SIGTERM)  # it gives its Lease back
+            await process.wait()
+
+
+class Operator:
+    def __init__(self, process: asyncio.subprocess.Process, port: int) -> None:
+        self.process, self.port = process, port
+
+    async def goes_on(self) -> None:
+        """For two more seconds."""
+        await asyncio.sleep(2)
+        assert self.process.returncode is None, "the operator has ended"
+
+
+def _identity(pod: Mapping[str, Any]) -> tuple[str, str]:
+    return pod["metadata"]["ownerReferences"][0]["uid"], pod["metadata"]["name"]
+
+
+def _domain(pod: Mapping[str, Any]) -> tuple[str, str]:
+    role = component_of(pod)
+    if role in ("etcd", "mds"):
+        return role, pod["metadata"]["name"]
+    required = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    return role, required["nodeSelectorTerms"][0]["matchFields"][0]["values"][0]
+
+
+def settled(status: Any) -> bool:
+    """Healthy, with every daemon as it is wanted."""
+    running, _, wanted = status["ready"].partition("/")
+    conditions = {item["type"]: item for item in status["conditions"]}
+    busy = conditions["Progressing"]["status"] == "True" and not status["waitingFor"]
+    return (status["phase"], status["health"], running) == ("Ready", "Healthy", wanted) and not busy
+
+
+@asynccontextmanager
+async def pretended(plane: ControlPlane, kube: Kube, folder: Path) -> AsyncIterator[PretendedCluster]:
+    """In a namespace of its own."""
+    cluster = PretendedCluster(kube, f"pretended-{names.short_hash(str(folder))}", folder)
+    plane.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": cluster.namespace}})
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(cluster.kubelets()), group.create_task(cluster.serve())]
+        yield cluster
+        for task in tasks:
+            task.cancel()

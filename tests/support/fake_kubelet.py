@@ -1,0 +1,183 @@
+"""A kubelet without containers: the operator's pods as real processes on loopback, with the files that it gave them.
+
+Paths of a pod lead into folders of the test, and each pod has an address of its own in 127.0.0.0/8."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import os
+import random
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from curve_operator import names
+from curve_operator.kube.client import Kube
+from curve_operator.model.observed import component_of, ready_since
+from curve_storage.errors import NotFound
+from curve_storage.playground.layout import DAEMON_MODULES
+from tests.support.etcd_cluster import find_etcd
+
+
+class RunningPods:
+    """Of one namespace. Call `sync` as often as a kubelet would look, and `close` at the end."""
+
+    def __init__(self, kube: Kube, namespace: str, folder: Path) -> None:
+        self.folder = folder
+        self._kube = kube
+        self._namespace = namespace
+        self._network = f"127.{random.randrange(100, 250)}.{random.randrange(250)}"
+        self._addresses: dict[str, str] = {}
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._serving: list[str] = []
+        self.dead: set[str] = set()
+        """Members of etcd whose node is gone."""
+
+    def address(self, pod: str) -> str:
+        return self._addresses.setdefault(pod, f"{self._network}.{len(self._addresses) + 1}")
+
+    def behind(self, service: str) -> str:
+        """The address of a pod of the Deployment of this name, else of the first of such a StatefulSet."""
+        return self.address(next((name for name in self._serving if name.startswith(f"{service}-")), f"{service}-0"))
+
+    async def sync(self) -> None:
+        selector = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
+        pods = {pod["metadata"]["uid"]: pod for pod in await self._kube.list("v1", "Pod", self._namespace, selector)}
+        for uid in self._processes.keys() - pods.keys():
+            self._end(uid)
+        self._serving = [pod["metadata"]["name"] for pod in pods.values() if ready_since(pod)]
+        for uid, pod in pods.items():
+            name = pod["metadata"]["name"]
+            with suppress(NotFound):  # it was deleted meanwhile, or its files are not there yet
+                if component_of(pod) == "etcd":
+                    await self._member(pod)
+                    continue
+                if uid not in self._processes:
+                    self._processes[uid] = await self._start(pod)
+                elif component_of(pod) == "mds":
+                    await self._project(pod)
+                assert self._processes[uid].poll() is None, (self.folder / f"{name}.log").read_text()[-3000:]
+                if ready_since(pod) is None and await self._ready(pod):
+                    await self._tell(pod, ready=True)
+                    self._serving.append(name)
+
+    def empty(self, member: str) -> None:
+        """As when the node of a member of etcd is installed anew."""
+        for uid, process in list(self._processes.items()):
+            if f"--name={member}" in str(process.args).replace("'", " ").split():
+                self._end(uid)
+        shutil.rmtree(self.folder / f"{member}-0-data")
+
+    async def _member(self, pod: Mapping[str, Any]) -> None:
+        """etcd may end, and is started again at the next look."""
+        uid, name = pod["metadata"]["uid"], pod["metadata"]["name"]
+        process, dead = self._processes.get(uid), name.removesuffix("-0") in self.dead
+        if process is None and not dead:
+            self._processes[uid] = await self._start_etcd(pod)
+            await self._tell(pod, ready=False, state={"running": {}})
+        elif process is not None and (dead or process.poll() is not None):
+            self._end(uid)
+            log = (self.folder / f"{name}.log").read_text()[-2048:]
+            await self._tell(pod, ready=False, state={"terminated": {"exitCode": 1, "message": log}})
+        elif not dead and (ready := await self._ready(pod)) != bool(ready_since(pod)):
+            await self._tell(pod, ready=ready)
+
+    async def _tell(self, pod: Mapping[str, Any], *, ready: bool, state: Any = None) -> None:
+        name, stamp = pod["metadata"]["name"], datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        condition = {"type": "Ready", "status": str(ready), "lastTransitionTime": stamp}
+        status = {"phase": "Running", "podIP": self.address(name), "conditions": [condition]}
+        if state is not None:
+            status["containerStatuses"] = [{"name": pod["spec"]["containers"][0]["name"], "state": state}]
+        await self._kube.patch("v1", "Pod", name, self._namespace, {"status": status}, subresource="status")
+
+    def close(self) -> None:
+        for uid in list(self._processes):
+            self._end(uid)
+
+    def _end(self, uid: str) -> None:
+        process = self._processes.pop(uid)
+        process.kill()
+        process.wait()
+
+    def _local(self, pod: Mapping[str, Any], text: str) -> str:
+        name = pod["metadata"]["name"]
+        volumes = {volume["name"]: volume for volume in pod["spec"]["volumes"]}
+        data = self.folder / volumes.get("data", {}).get("persistentVolumeClaim", {}).get("claimName", f"{name}-data")
+        data.mkdir(exist_ok=True)
+        text = re.sub(r"(?m)^data: /data", f"data: {data}", text).replace("/var/lib/etcd", str(data))
+        return text.replace("/etc/curve", str(self.folder / name)).replace("0.0.0.0", self.address(name))
+
+    async def _data(self, kind: str, name: str) -> dict[str, str]:
+        found = await self._kube.get("v1", kind, name, self._namespace)
+        if found is None:
+            raise NotFound("not there yet", where=name)
+        return {
+            key: base64.b64decode(text).decode() if kind == "Secret" else text for key, text in found["data"].items()
+        }
+
+    async def _project(self, pod: Mapping[str, Any]) -> None:
+        """Its Secrets and ConfigMaps, as they are now."""
+        mounts = {each["name"]: each["mountPath"] for each in pod["spec"]["containers"][0]["volumeMounts"]}
+        for volume in pod["spec"]["volumes"]:
+            whole = [{"secret": {"name": volume["secret"]["secretName"]}}] if "secret" in volume else []
+            for source in volume.get("projected", {}).get("sources", whole):
+                ((kind, wanted),) = source.items()
+                found = await self._data(kind[0].upper() + kind[1:], wanted["name"])
+                for item in wanted.get("items") or [{"key": key, "path": key} for key in found]:
+                    path, text = Path(self._local(pod, mounts[volume["name"]]), item["path"]), found[item["key"]]
+                    text = text if kind == "secret" else self._local(pod, text)
+                    if not path.exists() or path.read_text() != text:
+                        path.parent.mkdir(parents=True, exist_ok=True)
+                        path.with_name("new").write_text(text)
+                        path.with_name("new").replace(path)
+
+    async def _start(self, pod: Mapping[str, Any]) -> subprocess.Popen[bytes]:
+        name, (container,) = pod["metadata"]["name"], pod["spec"]["containers"]
+        own = {"CURVE_ADVERTISE": f"{self.address(name)}:{container['ports'][0]['containerPort']}", "CURVE_NAME": name}
+        own |= {
+            each["name"]: self._local(pod, each["value"]) for each in container.get("env", ()) if "__" in each["name"]
+        }
+        own["CURVE_REQUIRE_ROLE"] = "true"
+        environment = {each["name"]: own[each["name"]] for each in container.get("env", ()) if each["name"] in own}
+        program, *arguments = container["command"]
+        module = DAEMON_MODULES[program.removeprefix("curve-")]
+        return await self._run(pod, [sys.executable, "-m", module], arguments, environment)
+
+    async def _start_etcd(self, pod: Mapping[str, Any]) -> subprocess.Popen[bytes]:
+        (container,) = pod["spec"]["containers"]
+        arguments = container["command"][1:]
+        for each in container["env"]:
+            source = each["valueFrom"]["configMapKeyRef"]
+            value = (await self._data("ConfigMap", source["name"])).get(source["key"])
+            if value is None:
+                raise NotFound("no such key", where=source["key"])
+            arguments = [argument.replace(f"$({each['name']})", value) for argument in arguments]
+        return await self._run(pod, [find_etcd(), "--unsafe-no-fsync"], arguments, {})
+
+    async def _run(
+        self, pod: Mapping[str, Any], program: list[str], arguments: list[str], environment: dict[str, str]
+    ) -> subprocess.Popen[bytes]:
+        await self._project(pod)
+        command = [*program, *(self._local(pod, each) for each in arguments)]
+        with (self.folder / f"{pod['metadata']['name']}.log").open("ab") as log:
+            return await asyncio.to_thread(
+                subprocess.Popen, command, env={**os.environ, **environment}, stdout=log, stderr=log
+            )
+
+    async def _ready(self, pod: Mapping[str, Any]) -> bool:
+        probe = pod["spec"]["containers"][0]["readinessProbe"]["httpGet"]
+        url = f"http://{self.address(pod['metadata']['name'])}:{probe['port']}{probe['path']}"
+        try:
+            async with aiohttp.request("GET", url, timeout=aiohttp.ClientTimeout(total=5)) as answer:
+                return answer.status == 200
+        except (aiohttp.ClientError, TimeoutError):
+            return False

@@ -1,0 +1,81 @@
+"""Rounds of a CurveFilesystem without a Kubernetes: what a plan asks of that is there in the next."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+
+from curve_operator import names
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.filesystem.actions import FilesystemPlan
+from curve_operator.controllers.filesystem.observed import Answers, Record, Seen
+from curve_operator.controllers.filesystem.plan import make_plan
+from curve_operator.controllers.filesystem.settings import read
+from curve_operator.controllers.filesystem.status import make_status
+from curve_operator.model.actions import Apply, Delete, MarkClaim, SetFinalizers
+from curve_operator.model.daemon_config import merge
+from curve_operator.model.placement import Node
+from curve_storage.fs.protocol.model import Usage
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+CLAIM = ("PersistentVolumeClaim", "curve-objects-shared")
+POD = ("StatefulSet", "shared-objects")
+RECORD = Record("shared", 5, "curve://shared-objects.curve.svc:6900")
+EMPTY = Answers(cluster_id="c-1", record=RECORD, usage=Usage(files=1))
+ON_CLAIM = {"objectServer": {"storageClassName": "curve-block"}}
+
+
+class Place:
+    """One file system in a cluster that serves."""
+
+    def __init__(self, given: dict[str, Any] = ON_CLAIM) -> None:
+        """given: what its spec always has."""
+        self.now = START
+        self.resource: dict[str, Any] = {"metadata": {"name": "shared", "namespace": "curve"}, "spec": {}}
+        self.given = given
+        self.cluster: Any = {
+            "metadata": {"name": "curve", "namespace": "curve", "uid": "u", "generation": 1},
+            "spec": {"metaserver": {}},
+            "status": {"phase": "Ready", "observedGeneration": 1, "poolCreated": True},
+        }
+        self.answers = Answers(cluster_id="c-1")
+        self.objects: dict[tuple[str, str], Any] = {}
+        self.volumes: tuple[str, ...] = ()
+        self.pods: tuple[Any, ...] = ()
+        self.nodes: tuple[Node, ...] = ()
+
+    def step(self) -> FilesystemPlan:
+        self.resource["spec"] = merge(self.given, self.resource["spec"])
+        cluster = self.cluster and interpret(self.cluster, default_image="curve:1")
+        seen = Seen(self.resource, self.cluster, cluster, self.answers, self.objects, persistent_volumes=self.volumes)
+        seen, wanted = replace(seen, pods=self.pods, nodes=self.nodes), read(self.resource)
+        plan = make_plan(wanted, seen, self.now)
+        self.status = make_status(wanted, seen, plan, self.now)
+        self.resource["status"] = self.status.model_dump(by_alias=True)
+        for action in plan.actions:
+            match action:
+                case Apply(manifest=manifest):
+                    key = manifest["kind"], manifest["metadata"]["name"]
+                    self.objects[key] = merge(self.objects.get(key, {}), dict(manifest))
+                case MarkClaim(filesystem=filesystem):
+                    self.objects[CLAIM]["metadata"]["annotations"][names.ANNOTATION_FILESYSTEM_ID] = filesystem
+                case Delete(kind=kind, name=name):
+                    del self.objects[kind, name]
+                case SetFinalizers(finalizers=finalizers):
+                    self.resource["metadata"]["finalizers"] = list(finalizers)
+        return plan
+
+    def run(self) -> None:
+        self.objects[CLAIM]["status"] = {"phase": "Bound"}
+        self.objects[POD]["status"] = {"readyReplicas": 1, "updatedReplicas": 1}
+
+    def delete(self, *, confirmed: bool = False) -> None:
+        self.resource["metadata"]["deletionTimestamp"] = self.now.isoformat()
+        if confirmed:
+            self.resource["metadata"]["annotations"] = {names.ANNOTATION_CONFIRM: "shared"}
+
+    def released(self) -> bool:
+        self.step()
+        self.step()
+        return not self.resource["metadata"]["finalizers"]

@@ -1,0 +1,95 @@
+"""A mount that writes behind, on a network to the metaserver's real rules that a test holds up or cuts."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import stat
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+from curve_storage.errors import CurveError
+from curve_storage.fs.client.write_behind.client import WriteBehind
+from curve_storage.fs.client.write_behind.lease_policy import BUSY
+from curve_storage.fs.metadata import queries
+from curve_storage.fs.metaserver.lease_recall import Recalls
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT, Record
+
+FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
+
+
+class Link:
+    """In the place of a GroupCaller. up: nothing passes while it is not set. commands: those that have arrived."""
+
+    def __init__(self, world: Any, recalls: Recalls, generation: int) -> None:
+        self.dead: CurveError | None = None
+        self.up = asyncio.Event()
+        self.up.set()
+        self.commands: list[tuple[r.Head, r.Command]] = []
+        self.next_key = itertools.count(1).__next__
+        self._world, self._recalls, self._generation = world, recalls, generation
+
+    def start(self) -> None: ...
+
+    def deadline(self) -> None: ...
+
+    def die(self, error: CurveError) -> None:
+        self.dead = error
+
+    async def pause(self, key: int, delay: float, *_: Any) -> None:
+        await asyncio.sleep(delay)
+
+    async def call(self, kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
+        await asyncio.sleep(0)
+        await self.up.wait()
+        head = r.Head._make(r.HEAD.unpack(pack(self._generation, None)))
+        if kind == r.META_OP:
+            self.commands.append((head, r.decode_command(payload)))
+            result = self._world.apply(*self.commands[-1])
+        else:
+            result = r.encode(await self._answer(head, r.decode_query(payload)))
+        await asyncio.sleep(0)
+        return SimpleNamespace(payload=result)
+
+    async def _answer(self, head: r.Head, query: r.Query) -> r.Reply:
+        if isinstance(query, r.Recall):
+            self._recalls.want((1, 0, query.lease), query.node)
+        if not isinstance(query, r.Watch):
+            return queries.answer(self._world.engine, head, query)
+        told: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
+        self._recalls.watch((1, 0, query.lease), lambda node: told.done() or told.set_result(node))
+        node = await told
+        await self.up.wait()
+        return r.Reply(more=node is not None, number=node or 0)
+
+
+class Client:
+    def __init__(self, behind: WriteBehind, world: Any) -> None:
+        self.behind, self.link, self._numbers = behind, behind.calls, world.numbers
+
+    async def do(self, node: int, command: r.Command, unique: int = 0) -> r.Reply:
+        return await asyncio.create_task(self.behind.change(node, command, unique or next(self._numbers)))
+
+    async def make(self, parent: int, name: bytes, mode: int = FILE) -> int:
+        return (await self.do(parent, r.Make(parent, name, mode, 0, 0, 0, 1))).inode.node
+
+    async def write(self, node: int, data: bytes) -> r.Reply:
+        return await self.do(node, r.Write(node, [Record(0, len(data), data=data)], 1))
+
+    async def names(self, node: int) -> list[bytes]:
+        return sorted(each.name for each in (await self.behind.ask(node, r.List(node, 0, r.PAGE))).entries)
+
+    async def busy_in(self, name: bytes, parent: int = ROOT) -> int:
+        """A new directory under its lease; `parent` is under none. All is sent."""
+        for number in range(BUSY - 2):
+            await self.make(parent, b"%s%d" % (name, number))
+        outer = await self.make(parent, name, DIRECTORY)
+        node = await self.make(outer, b"work", DIRECTORY)
+        await self.behind.sync(node)
+        assert (await self.behind.ask(node, r.GetInode(node))).inode.lease
+        return node
+
+
+Mount = Callable[..., Any]

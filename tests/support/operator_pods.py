@@ -1,0 +1,95 @@
+"""One pod of every kind that the operator makes, without a Kubernetes: for tests of what pods may do."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import curve_operator
+from curve_operator import names
+from curve_operator.controllers.cluster import deletion
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.plan import make_plan
+from curve_operator.controllers.filesystem import objectserver_ha, objectserver_on_pvc
+from curve_operator.controllers.filesystem.actions import FilesystemPlan
+from curve_operator.controllers.filesystem.observed import Answers, Seen, Volume
+from curve_operator.controllers.filesystem.settings import read
+from curve_operator.model.actions import Apply
+from curve_operator.model.observed import MdsView, Observed
+from curve_operator.model.placement import Node
+from curve_operator.model.settings import Settings
+from curve_storage.feature_level import LEVEL
+
+Manifest = dict[str, Any]
+NODES = [Node(f"n{index}", {}) for index in range(3)]
+MDS = MdsView(cluster_id="c-1", health="healthy", level=LEVEL)
+TEMPLATES = {"backup", "etcd", "mds", "objectserver", "replicas"}
+"""Those with pods that `workloads` leads to."""
+
+
+def _cluster(spec: Manifest, namespace: str) -> tuple[Manifest, Settings]:
+    metadata = {"name": "curve", "namespace": namespace, "uid": "u", "finalizers": [names.FINALIZER]}
+    resource = {"metadata": metadata, "spec": spec}
+    settings = interpret(resource, default_image="curve:test")
+    assert not settings.problems
+    return resource, settings
+
+
+def _by_name(items: list[Manifest]) -> dict[tuple[str, str], Manifest]:
+    return {(item["kind"], item["metadata"]["name"]): item for item in items}
+
+
+def cluster_objects(spec: Manifest, namespace: str, rounds: int = 3) -> list[Manifest]:
+    """What so many rounds make for a cluster on NODES, when all that is made runs at once."""
+    resource, settings = _cluster(spec, namespace)
+    made: list[Manifest] = []
+    for _ in range(rounds):
+        observed = Observed(resource, _by_name(made), nodes=NODES, mds_view=MDS)
+        plan, _ = make_plan(settings, observed, datetime.now(UTC))
+        made += [{**each.manifest, "status": {"readyReplicas": 1}} for each in plan.actions if isinstance(each, Apply)]
+    return list(_by_name(made).values())
+
+
+def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
+    """Of a cluster, of its backups, of a file system on a volume and one on a claim, and of its deletion."""
+    folder = Path(curve_operator.__file__).with_name("templates")
+    with_pods = {path.name.split(".")[0] for path in folder.iterdir() if "containers:" in path.read_text()}
+    assert with_pods == TEMPLATES, "make the pods of a new template here, too"
+    spec = {**spec, "etcd": {"backup": {"volumeClaim": "safe"}, **spec.get("etcd", {})}}
+    resource, settings = _cluster(spec, namespace)
+    made = cluster_objects(spec, namespace)
+    filesystem = {"metadata": {**resource["metadata"], "name": "shared"}, "spec": {}}
+    plan = FilesystemPlan()
+    answers = Answers(volume=Volume(1, "", 1 << 40, "shared"))
+    seen = Seen(filesystem, resource, settings, answers)
+    objectserver_ha.plan_pair(read(filesystem), settings, seen, datetime.now(UTC), plan)
+    filesystem = {
+        "metadata": {**resource["metadata"], "name": "far"},
+        "spec": {"objectServer": {"storageClassName": "c"}},
+    }
+    objectserver_on_pvc.plan_store(read(filesystem), settings, Seen(filesystem, resource, settings, Answers()), plan)
+    found = [
+        *made,
+        *({**item, "spec": item["spec"]["jobTemplate"]["spec"]} for item in made if item["kind"] == "CronJob"),
+        *(dict(action.manifest) for action in plan.actions if isinstance(action, Apply)),
+        *deletion.wipe_jobs(settings, Observed(resource, _by_name(made), nodes=NODES)),
+    ]
+    return [item for item in found if "template" in item.get("spec", {})]
+
+
+def pod_of(workload: Manifest) -> Manifest:
+    """As its controller would make it."""
+    template, name = workload["spec"]["template"], workload["metadata"]["name"]
+    claims = [
+        {"name": each["metadata"]["name"], "persistentVolumeClaim": {"claimName": name}}
+        for each in workload["spec"].get("volumeClaimTemplates", ())
+    ]
+    metadata = {**template["metadata"], "name": name, "namespace": workload["metadata"]["namespace"]}
+    spec = {**template["spec"], "volumes": [*claims, *template["spec"].get("volumes", ())]}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
+
+
+def role_of(pod: Manifest) -> str:
+    labels = pod["metadata"]["labels"]
+    return str(labels.get(names.LABEL_COMPONENT) or labels[names.LABEL_NAME])

@@ -1,0 +1,93 @@
+"""A small store on a volume in memory, and checks of its books."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+
+from curve_storage.errors import (
+    NoSpace,
+)
+from curve_storage.fs.objectserver.volume_backend import extents
+from curve_storage.fs.objectserver.volume_backend.layout import Layout
+from curve_storage.fs.objectserver.volume_backend.store import VolumeObjects
+from curve_storage.objectstore.api import ObjectStore
+from curve_storage.units import BLOCK_SIZE
+from tests.support.memory_blocks import MemoryBlocks
+
+B = BLOCK_SIZE
+SMALL = Layout(stripe=256, index=24, head=64, lap=24, chunk=8)
+STRIPE = SMALL.stripe * B
+
+
+async def opened(blocks: MemoryBlocks, layout: Layout = SMALL) -> tuple[VolumeObjects, ObjectStore]:
+    store = await VolumeObjects.open(blocks, "/volume", layout)
+    return store, store.folder(1)
+
+
+async def made(size: int = STRIPE, layout: Layout = SMALL) -> tuple[MemoryBlocks, VolumeObjects, ObjectStore]:
+    blocks = MemoryBlocks(size)
+    store, folder = await opened(blocks, layout)
+    await folder.prepare()
+    return blocks, store, folder
+
+
+async def content(folder: ObjectStore) -> dict[str, bytes]:
+    found: dict[str, bytes] = {}
+    while page := await folder.listing(max(found, default="")):
+        for name, size in page:
+            found[name] = await folder.get(name, 0, size + 1)
+            assert len(found[name]) == size
+    return found
+
+
+async def fill(folder: ObjectStore, prefix: str = "", data: bytes = b"x") -> list[str]:
+    names: list[str] = []
+    with pytest.raises(NoSpace):
+        while True:
+            await folder.put(name := f"{prefix}{len(names):05}", data)
+            names.append(name)
+    return names
+
+
+def check_space(store: VolumeObjects) -> None:
+    """Each block for data has one owner, free runs are joined, and the total is right."""
+    sql, layout = store._database.sql, store._layout
+    assert sql.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+    free = sql.execute("SELECT start, count FROM free ORDER BY start").fetchall()
+    used = [extent for (data,) in sql.execute("SELECT extents FROM objects") for extent in extents.decode(data)]
+    owned = sorted(block for start, count in free + used for block in range(start, start + count))
+    assert owned == [block for block in range(store._end) if block >= layout.data(block // layout.stripe)]
+    assert all(sum(one) < other[0] for one, other in pairwise(free))
+    total, left = store.space()
+    assert total - left == B * sum(count for _, count in used)
+
+
+async def audit(store: VolumeObjects) -> None:
+    for number in range(store._pages.count):
+        if store._pages.get(number) is None:
+            await store._pages.load(number)
+    check_space(store)
+
+
+class Gate:
+    """Keeps the first operation that fits in flight, until it is opened."""
+
+    def __init__(self, blocks: MemoryBlocks, kind: str, *, data: bool, error: Exception | None = None) -> None:
+        self.reached, self.open = asyncio.Event(), asyncio.Event()
+
+        async def before(what: str, offset: int, length: int) -> None:
+            if what == kind and (offset >= SMALL.data(0) * B) == data and not self.reached.is_set():
+                self.reached.set()
+                if error is not None:
+                    raise error
+                await self.open.wait()
+
+        blocks.before = before
+
+
+async def a_while() -> None:
+    for _ in range(50):
+        await asyncio.sleep(0)

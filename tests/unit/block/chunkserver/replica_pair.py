@@ -1,0 +1,28 @@
+"""Two replicas: commands for both, and a copy from one to the other."""
+
+from __future__ import annotations
+
+from curve_storage.consensus.api import Piece
+from tests.unit.block.chunkserver.single_replica import Replica
+
+
+async def copied(source: Replica, target: Replica) -> list[Piece]:
+    """The receiver's machine is asked what it has; returns what was sent."""
+    taken = await source.machine.snapshot()
+    sink = await target.machine.restore()
+    taken.leave_out(sink.held)
+    pieces = [Piece(p.name, p.offset, bytes(p.data)) async for p in taken.pieces()]
+    for piece in pieces:
+        await sink.piece(piece)
+    await sink.commit(taken.index)
+    target.seq = source.seq
+    return pieces
+
+
+def both(source: Replica, target: Replica, command: tuple[bytes, bytes]) -> None:
+    source.apply(command)
+    target.apply(command)
+
+
+def written(source: Replica, target: Replica, chunk: int, number: int, value: int) -> None:
+    target.apply(source.write(chunk, number, value))

@@ -1,0 +1,137 @@
+"""On a full disk chunks of a copy take the place of the old ones before the rest has come."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset import raft_snapshot
+from curve_storage.consensus.api import Piece
+from curve_storage.errors import Aborted
+from tests.unit.block.chunkserver.replica_pair import copied, written
+from tests.unit.block.chunkserver.single_replica import Replica, block
+
+
+async def test_the_event_loop_does_not_sync_for_chunks_that_are_exchanged(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There may be thousands, and all copysets of the process wait for it."""
+    source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
+    for chunk in range(1, 7):
+        written(source, target, chunk, 0, chunk)
+    await target.machine.checkpoint()
+    for chunk in range(1, 7):
+        source.write(chunk, 1, chunk)
+    synced, real = list[str](), raft_snapshot.fsync_directory
+
+    def sync(path: Path) -> None:
+        synced.append(threading.current_thread().name)
+        real(path)
+
+    monkeypatch.setattr(raft_snapshot, "fsync_directory", sync)
+    target.machine.around.io = ThreadPoolExecutor(1, "io")
+    target.disk.pool.start()
+    taken, sink = await source.machine.snapshot(), await target.machine.restore()
+    async for piece in taken.pieces():
+        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+    assert sink._ahead and synced and all(name.startswith("io") for name in synced)
+    await sink.commit(taken.index)
+    target.disk.pool.stop()
+    target.machine.around.io.shutdown()
+    assert [target.content(chunk, 2) for chunk in range(1, 7)] == [block(chunk) * 2 for chunk in range(1, 7)]
+
+
+async def test_older_writes_applied_during_a_copy_do_not_get_into_what_has_arrived(
+    tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    """A full disk holds its log's commands back, and the leader's log has gone on without it meanwhile."""
+    source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
+    for chunk in range(1, 7):
+        written(source, target, chunk, 0, chunk)
+    held_back = [source.write(chunk, 1, 10 * chunk) for chunk in range(1, 7)]
+    for chunk in range(1, 7):
+        source.write(chunk, 1, 100 * chunk)
+
+    async def clean() -> None:
+        while True:
+            target.disk.settle()
+            await asyncio.sleep(0.01)
+
+    worker = asyncio.create_task(clean())
+    taken, sink = await source.machine.snapshot(), await target.machine.restore()
+    async for piece in taken.pieces():
+        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+    for command in held_back:
+        target.apply(command)
+    with pytest.raises(Aborted, match="written to"):
+        await sink.commit(taken.index)
+    sink.abort()
+    target.disk.settle()
+    await copied(source, target)
+    worker.cancel()
+    for chunk in range(1, 7):
+        assert target.content(chunk, 2) == source.content(chunk, 2) == block(chunk) + block(100 * chunk)
+
+
+async def test_a_copy_that_was_given_up_while_it_waited_for_space_leaves_the_next_one_alone(
+    tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    """Another leader sends one, into the same directory."""
+    source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
+    for chunk in range(1, 7):
+        written(source, target, chunk, 0, chunk)
+    taken, sink = await source.machine.snapshot(), await target.machine.restore()
+
+    async def receive() -> None:
+        async for piece in taken.pieces():
+            await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+
+    waiting = asyncio.create_task(receive())
+    while len(sink._ahead) < 2:
+        await asyncio.sleep(0)
+    sink.abort()
+    source.write(3, 1, 33)
+    target.disk.settle()
+    later, following = await source.machine.snapshot(), await target.machine.restore()
+    later.leave_out(following.held)
+    async for piece in later.pieces():
+        await following.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+    with pytest.raises(Aborted, match="given up"):
+        await waiting
+    with pytest.raises(Aborted, match="given up"):
+        await sink.commit(taken.index)
+    sink.abort()
+    await following.commit(later.index)
+    assert not target.machine.chunks.hollow
+    assert target.content(3, 2) == source.content(3, 2) == block(3) + block(33)
+
+
+async def test_a_copy_that_the_log_has_overtaken_does_not_set_chunks_back(
+    tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    """The leader hands over during the copy, and the next one's log still has what the receiver lacks. A full disk
+    exchanges chunks ahead, and compares blocks that are to stay."""
+    source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
+    for chunk in range(1, 7):
+        written(source, target, chunk, 0, chunk)
+    log = [source.write(chunk, 1, 10 * chunk) for chunk in range(1, 7)]
+    for partly in (False, True):
+        taken, sink = await source.machine.snapshot(), await target.machine.restore()
+        if partly:
+            taken.leave_out(sink.held)
+        pieces = [Piece(p.name, p.offset, bytes(p.data)) async for p in taken.pieces()]
+        log += [source.write(chunk, number, 100 * chunk + number) for chunk in range(1, 7) for number in (0, 1, 2)]
+        for command in log:
+            target.apply(command)
+        with pytest.raises(Aborted, match="overtaken"):
+            for piece in pieces:
+                await sink.piece(piece)
+        sink.abort()
+        for chunk in range(1, 7):
+            assert target.content(chunk, 3) == source.content(chunk, 3)
+        log = [source.write(chunk, 2, 7) for chunk in range(1, 7)]

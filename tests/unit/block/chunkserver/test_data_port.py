@@ -1,0 +1,374 @@
+"""The data port over real connections: rights, leadership, fencing, limits, reads that must wait."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+
+from curve_storage.block.chunkserver.disk import chunk_file
+from curve_storage.block.chunkserver.integrity.repair import Repairer
+from curve_storage.block.chunkserver.integrity.verified_read import read as read_any
+from curve_storage.consensus.api import Membership
+from curve_storage.errors import (
+    ChunkNotExist,
+    Corruption,
+    DiskFailed,
+    Fenced,
+    InvalidArgument,
+    NoSpace,
+    NotFound,
+    NotLeader,
+    Overloaded,
+    PermissionDenied,
+    StoreReadOnly,
+    Unavailable,
+)
+from curve_storage.proto import mds_pb2
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
+from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
+from curve_storage.wire.token import Keyring, volume_scope
+from tests.unit.block.chunkserver.data_port_node import (
+    VOLUME,
+    Node,
+    block,
+    call,
+    packed,
+    read,
+    running_node,
+    vector,
+    write,
+)
+
+__all__ = ["running_node"]
+
+
+async def test_write_read_discard_delete(node: Node) -> None:
+    channel = node.client()
+    big = b"".join(map(block, range(1, 257)))
+    await write(node, channel, 1, 0, big)
+    assert await read(node, channel, 1, 0, len(big)) == big
+    await write(node, channel, 1, CHUNK_SIZE - BLOCK_SIZE, block(9))
+    assert await read(node, channel, 1, CHUNK_SIZE - BLOCK_SIZE, BLOCK_SIZE) == block(9)
+    await call(channel, MessageType.CHUNK_DISCARD, node.meta(1, BLOCK_SIZE, BLOCK_SIZE))
+    assert await read(node, channel, 1, 0, 3 * BLOCK_SIZE) == block(1) + bytes(BLOCK_SIZE) + block(3)
+    with pytest.raises(ChunkNotExist):
+        await read(node, channel, 2, 0, BLOCK_SIZE)
+    reply = await channel.call(MessageType.CHUNK_INFO, packed(group=node.parts.GROUP, chunk=1), timeout=30)
+    assert msgspec.msgpack.decode(reply.meta) == {"exists": True, "sn": 0, "length": CHUNK_SIZE, "blocks": 256}
+    table = await call(channel, MessageType.CHUNK_CHECKSUMS, packed(group=node.parts.GROUP, chunk=1))
+    assert len(table) == 16384
+    assert table[4:8] == bytes(4) != table[0:4]
+    await call(channel, MessageType.CHUNK_DELETE, node.meta(1, 0, 0))
+    with pytest.raises(ChunkNotExist):
+        await read(node, channel, 1, 0, BLOCK_SIZE)
+    await write(node, channel, 1, 0, block(1))
+    assert await read(node, channel, 1, 0, 2 * BLOCK_SIZE) == block(1) + bytes(BLOCK_SIZE)
+    assert (node.statistics.writes, node.statistics.reads) == (3, 4)
+
+
+async def test_many_at_once_arrive_in_order(node: Node) -> None:
+    channel = node.client()
+    async with asyncio.TaskGroup() as group:
+        for number in range(300):
+            group.create_task(write(node, channel, number % 3 + 1, (number // 3 % 20) * BLOCK_SIZE, block(number)))
+    for number in range(240, 300):
+        assert await read(node, channel, number % 3 + 1, (number // 3 % 20) * BLOCK_SIZE, BLOCK_SIZE) == block(number)
+
+
+@pytest.mark.parametrize(
+    ("offset", "length"), [(1, 4096), (0, 100), (0, 0), (CHUNK_SIZE, 4096), (CHUNK_SIZE - 4096, 8192), (512, 4096)]
+)
+async def test_ranges_that_cannot_be(node: Node, offset: int, length: int) -> None:
+    channel = node.client()
+    with pytest.raises(InvalidArgument):
+        await call(channel, MessageType.CHUNK_WRITE, node.meta(1, offset, length), bytes(length))
+    with pytest.raises(InvalidArgument):
+        await read(node, channel, 1, offset, length)
+    if length:
+        with pytest.raises(InvalidArgument):
+            await call(channel, MessageType.CHUNK_DISCARD, node.meta(1, offset, length))
+
+
+@pytest.mark.parametrize("reopened", [False, True])
+async def test_a_chunk_is_only_for_the_volume_that_wrote_it(node: Node, reopened: bool) -> None:
+    """Whatever the token is good for: it says nothing about chunks."""
+    group, owner, other = node.parts.GROUP, node.client(), node.client(volume_scope(6))
+    await write(node, owner, 1, 0, block(1))
+    vector = VECTOR.pack(group, 6, 1, 1, 0, 1) + EXTENT.pack(1, 1, 0, BLOCK_SIZE)
+    for kind, meta, payload in (
+        (MessageType.CHUNK_READ, node.meta(1, 0, BLOCK_SIZE, volume=6), b""),
+        (MessageType.CHUNK_WRITE, node.meta(1, 0, BLOCK_SIZE, volume=6), block(2)),
+        (MessageType.CHUNK_DISCARD, node.meta(1, 0, BLOCK_SIZE, volume=6), b""),
+        (MessageType.CHUNK_DELETE, node.meta(1, 0, 0, volume=6), b""),
+        (MessageType.CHUNK_READV, vector, b""),
+        (MessageType.CHUNK_WRITEV, vector, block(2)),
+    ):
+        if reopened:  # known from the file's header alone, as after a restart
+            await node.machine.checkpoint()
+            node.machine.load()
+        with pytest.raises(PermissionDenied, match="belongs to volume 5"):
+            await call(other, kind, meta, payload)
+    assert await read(node, owner, 1, 0, BLOCK_SIZE) == block(1)
+    await write(node, other, 2, 0, block(3), volume=6)
+
+
+@pytest.mark.parametrize("kind", [MessageType.CHUNK_READ, MessageType.CHUNK_READV, MessageType.CHUNK_DISCARD])
+async def test_whose_a_chunk_is_does_not_take_the_disk_on_the_event_loop(
+    node: Node, monkeypatch: pytest.MonkeyPatch, kind: MessageType
+) -> None:
+    channel = node.client()
+    await write(node, channel, 1, 0, block(1))
+    await node.machine.checkpoint()
+    node.machine.load()
+    heads = 0
+    really_preadv, really_pread = os.preadv, os.pread
+
+    def preadv(descriptor: int, buffers: list[Any], offset: int, flags: int = 0) -> int:
+        if flags and not offset and not heads:
+            raise BlockingIOError
+        return really_preadv(descriptor, buffers, offset, flags)
+
+    def pread(descriptor: int, length: int, offset: int) -> bytes:
+        nonlocal heads
+        heads += not offset
+        return really_pread(descriptor, length, offset)
+
+    monkeypatch.setattr(os, "preadv", preadv)
+    monkeypatch.setattr(os, "pread", pread)
+    if kind is MessageType.CHUNK_READV:
+        meta = VECTOR.pack(node.parts.GROUP, 5, 1, 1, 0, 1) + EXTENT.pack(1, 0, 0, BLOCK_SIZE)
+        assert bytes(await call(channel, kind, meta)) == block(1)
+    elif kind is MessageType.CHUNK_DISCARD:
+        await call(channel, kind, node.meta(1, 0, CHUNK_SIZE))
+        assert not node.machine.chunks.exists(1)
+    else:
+        assert await read(node, channel, 1, 0, BLOCK_SIZE) == block(1)
+    assert heads == 2, "a thread brings it into the cache first"
+
+
+async def test_what_waits_for_space_is_shown_to_those_who_read_it(node: Node) -> None:
+    """And to nobody who would let its own copy go for it."""
+    node.disk.file_system_full = True
+    machine, seq = node.machine, 100
+    for chunk in range(1, 10):  # there are eight files
+        for number in (0, 2):
+            seq += 1
+            header, data = node.parts.write(chunk, number * BLOCK_SIZE, block(chunk + number), seq)
+            machine.apply(machine.applied + 1, 1, header, memoryview(data))
+        machine.settle()
+    assert machine.deferred.chunks() == [9]
+    own = node.parts.Disk(node.disk.root / "other", files=2).create()
+    own.on_membership(Membership(voters=(1, 2)))
+    own.chunks.hollow.add(9)
+    node.addresses[1] = node.address
+    repairer = Repairer(2, node.repairer._replicas)
+    assert bytes(await read_any(own, 9, 0, 3 * BLOCK_SIZE, repairer)) == block(9) + bytes(BLOCK_SIZE) + block(11)
+    entries, _ = await repairer.fetch(own, 9, 0, 3)
+    assert [entry > 0 for entry in entries] == [True, False, True]
+    assert not await repairer.others_have(own, 9, {0}, 1)
+
+
+async def test_malformed_requests(node: Node) -> None:
+    channel = node.client()
+    with pytest.raises(InvalidArgument):
+        await call(channel, MessageType.CHUNK_WRITE, node.meta(1, 0, 8192), bytes(4096))
+    with pytest.raises(InvalidArgument):
+        await call(channel, MessageType.CHUNK_WRITE, b"short", bytes(4096))
+    with pytest.raises(InvalidArgument):
+        await call(channel, MessageType.GET_LEADER, b"\xc1")
+    with pytest.raises(InvalidArgument):
+        await write(node, channel, 1, 0, block(1), seq=0)
+    with pytest.raises(Overloaded):
+        await write(node, channel, 1, 0, block(1), seq=1 << 20, low=1)
+    assert node.machine.chunks.ids() == []
+
+
+async def test_a_token_covers_its_volume_epoch_and_rights_only(node: Node) -> None:
+    await write(node, node.client(), 1, 0, block(1))
+    other = node.client(volume_scope(6))
+    with pytest.raises(PermissionDenied):
+        await read(node, other, 1, 0, BLOCK_SIZE)
+    with pytest.raises(PermissionDenied):
+        await write(node, other, 1, 0, block(2))
+    with pytest.raises(PermissionDenied):
+        await call(other, MessageType.CHUNK_CHECKSUMS, packed(group=node.parts.GROUP, chunk=1))
+    reader = node.client(rights="r")
+    assert await read(node, reader, 1, 0, BLOCK_SIZE) == block(1)
+    for kind in (MessageType.CHUNK_DISCARD, MessageType.CHUNK_DELETE):
+        with pytest.raises(PermissionDenied):
+            await call(reader, kind, node.meta(1, 0, BLOCK_SIZE))
+    with pytest.raises(PermissionDenied):
+        await write(node, reader, 1, 0, block(2))
+    with pytest.raises(PermissionDenied):
+        await write(node, node.client(epoch=1), 1, 0, block(2), epoch=2)
+    with pytest.raises(PermissionDenied):
+        await call(reader, MessageType.FENCE, packed(group=node.parts.GROUP, volume=VOLUME, epoch=9))
+    assert await read(node, reader, 1, 0, BLOCK_SIZE) == block(1)
+
+
+async def test_a_fence_refuses_the_old_epoch_reads_too(node: Node) -> None:
+    old, new = node.client(), node.client(epoch=2)
+    await write(node, old, 1, 0, block(1))
+    cluster = node.client("cluster")
+    await call(cluster, MessageType.FENCE, packed(group=node.parts.GROUP, volume=VOLUME, epoch=2))
+    with pytest.raises(Fenced):
+        await write(node, old, 1, 0, block(2))
+    with pytest.raises(Fenced):
+        await read(node, old, 1, 0, BLOCK_SIZE)
+    assert await read(node, new, 1, 0, BLOCK_SIZE, epoch=2) == block(1)
+    await write(node, new, 1, 0, block(3), epoch=2)
+    await call(cluster, MessageType.DELETE_VOLUME, packed(group=node.parts.GROUP, volume=VOLUME, chunks=[1, 2]))
+    with pytest.raises(Fenced):
+        await write(node, new, 1, 0, block(4), epoch=2)
+    assert node.machine.chunks.ids() == []
+
+
+async def test_only_the_leader_answers(node: Node) -> None:
+    channel = node.client()
+    await write(node, channel, 1, 0, block(1))
+    node.host.leading, node.host.leader_elsewhere = False, 3
+    node.machine.on_role(False, 2)
+    for attempt in (write(node, channel, 1, 0, block(2)), read(node, channel, 1, 0, BLOCK_SIZE)):
+        with pytest.raises(NotLeader) as caught:
+            await attempt
+        assert caught.value.leader == "3"
+    reply = await channel.call(MessageType.GET_LEADER, packed(group=node.parts.GROUP), timeout=30)
+    assert msgspec.msgpack.decode(reply.meta) == {"leader": 3, "term": 1}
+    with pytest.raises(NotFound):
+        await call(channel, MessageType.GET_LEADER, packed(group=12345))
+    node.service.loading = True
+    with pytest.raises(Unavailable):
+        await call(channel, MessageType.GET_LEADER, packed(group=12345))
+
+
+async def test_without_a_lease_a_read_waits_for_the_barrier(node: Node) -> None:
+    channel = node.client()
+    await write(node, channel, 1, 0, block(1))
+    node.host.leased = False
+    assert await read(node, channel, 1, 0, BLOCK_SIZE) == block(1)
+
+
+async def test_a_full_pool_refuses_new_chunks_only_and_recovers(tmp_path: Path, parts: SimpleNamespace) -> None:
+    node = Node(tmp_path / "data", parts, 1, Keyring.generate(), files=3)
+    await node.start()
+    try:
+        channel = node.client()
+        for chunk in (1, 2, 3):
+            await write(node, channel, chunk, 0, block(chunk))
+        with pytest.raises(NoSpace, match="used up"):
+            await write(node, channel, 4, 0, block(4))
+        assert node.disk.monitor.state()[1].startswith("the chunk pool is used up")
+        await write(node, channel, 1, 0, block(11))
+        assert await read(node, channel, 2, 0, BLOCK_SIZE) == block(2)
+        await call(channel, MessageType.CHUNK_DELETE, node.meta(2, 0, 0))
+        node.disk.settle()
+        await write(node, channel, 4, 0, block(4))
+        assert await read(node, channel, 4, 0, BLOCK_SIZE) == block(4)
+        node.disk.monitor.exhausted("the meta file cannot be written")
+        with pytest.raises(StoreReadOnly):
+            await write(node, channel, 1, 0, block(1))
+        assert await read(node, channel, 1, 0, BLOCK_SIZE) == block(11)
+        node.disk.monitor.look_again()
+        await write(node, channel, 1, 0, block(1))
+    finally:
+        await node.stop()
+
+
+async def test_new_chunks_are_admitted_only_while_each_has_a_file(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """However many arrive before the first is applied, alone and as vectors; what fails gives its file back."""
+    node = Node(tmp_path / "data", parts, 1, Keyring.generate(), files=5)
+    node.disk.file_system_full = True
+    await node.start()
+    try:
+        channel = node.client()
+        with pytest.raises(NoSpace):
+            await call(
+                channel, MessageType.CHUNK_WRITEV, vector(node, [(c, 0, 4096) for c in range(1, 7)]), bytes(24576)
+            )
+        node.host.leading = False
+        for _ in range(3):
+            with pytest.raises(NotLeader):
+                await call(channel, MessageType.CHUNK_WRITEV, vector(node, [(c, 0, 4096) for c in (1, 2)]), bytes(8192))
+        node.host.leading = True
+        commits = list[Callable[[], None]]()
+        submit = node.host.submit
+
+        def later(*arguments: Any) -> None:
+            commits.append(lambda: submit(*arguments))
+
+        node.host.submit = later
+        writes = [asyncio.ensure_future(write(node, channel, chunk, 0, block(chunk))) for chunk in range(1, 10)]
+        done, _ = await asyncio.wait(writes, timeout=30, return_when=asyncio.FIRST_COMPLETED)
+        while len(commits) + len(done) < len(writes):
+            await asyncio.sleep(0.01)
+            done = {task for task in writes if task.done()}
+        assert len(commits) == 5
+        for commit in commits:
+            commit()
+        results = await asyncio.gather(*writes, return_exceptions=True)
+        assert [type(result) for result in results] == [type(None)] * 5 + [NoSpace] * 4
+        assert not node.machine.crowded and node.machine.chunks.ids() == [1, 2, 3, 4, 5]
+    finally:
+        await node.stop()
+
+
+async def test_a_bad_block_is_repaired_over_the_wire(tmp_path: Path, parts: SimpleNamespace) -> None:
+    keyring = Keyring.generate()
+    nodes = [Node(tmp_path / str(number), parts, number, keyring) for number in (1, 2)]
+    try:
+        for node in nodes:
+            await node.start()
+            await write(node, node.client(), 1, 0, b"".join(map(block, range(1, 301))))
+        first, second = nodes
+        first.machine.on_membership(Membership(voters=(1, 2)))
+        first.addresses[2] = second.address
+        path = first.machine.path / f"chunk_{1:016x}"
+        with open(path, "r+b") as file:
+            for number in (3, 4, 299):
+                file.seek(20480 + number * BLOCK_SIZE)
+                file.write(b"rotten")
+        channel = first.client()
+        expected = b"".join(map(block, range(1, 301)))
+        assert await read(first, channel, 1, 0, len(expected)) == expected
+        await second.stop()
+        assert await read(first, channel, 1, 0, len(expected)) == expected
+        assert path.read_bytes()[20480:][: len(expected)] == expected
+        with open(path, "r+b") as file:
+            file.seek(20480)
+            file.write(b"rotten")
+        first.machine.on_membership(Membership(voters=(1,)))
+        with pytest.raises(Corruption, match="chunk 1 block 0"):
+            await read(first, channel, 1, 0, BLOCK_SIZE)
+    finally:
+        for node in nodes:
+            await node.stop()
+
+
+async def test_a_disk_that_fails_to_read_is_reported_and_given_up(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Node(tmp_path / "data", parts, 1, Keyring.generate())
+    await node.start()
+    try:
+        channel = node.client()
+        await write(node, channel, 1, 0, block(1))
+
+        def broken(*arguments: Any) -> int:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+        monkeypatch.setattr(chunk_file.os, "preadv", broken)
+        with pytest.raises(DiskFailed, match="Input/output error"):
+            await read(node, channel, 1, 0, BLOCK_SIZE)
+        monkeypatch.undo()
+        assert [failure.code for failure in node.disk.failures] == ["disk_failed"]
+        assert node.disk.monitor.state()[0] == mds_pb2.DISK_STATE_ERROR
+    finally:
+        await node.stop()

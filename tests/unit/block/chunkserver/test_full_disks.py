@@ -1,0 +1,414 @@
+"""Space runs out under a copyset: clients are refused in time, and what was acknowledged all the same is kept."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import random
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.config import PoolConfig
+from curve_storage.block.chunkserver.copyset.deferred_writes import Change, Deferred
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk import chunk_file
+from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
+from curve_storage.block.chunkserver.disk.file_pool import ChunkPool, PoolStatus
+from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
+from curve_storage.block.chunkserver.integrity.verified_read import read, read_into, read_now
+from curve_storage.block.chunkserver.space.admission import NewChunks
+from curve_storage.block.chunkserver.space.deferred_drain import Relief
+from curve_storage.block.chunkserver.space.peer_chunks import PlacedChunks
+from curve_storage.block.chunkserver.space.peer_space import PLENTY, AbsentMembers, SpaceNotices
+from curve_storage.clock import ManualClock
+from curve_storage.consensus.api import Buffer, Membership
+from curve_storage.errors import ChunkNotExist, StoreReadOnly, Unavailable
+from curve_storage.proto import mds_pb2
+from curve_storage.units import BLOCK_SIZE, MiB
+
+SPAN = 6
+
+
+def block(number: int) -> bytes:
+    return number.to_bytes(4, "little") * (BLOCK_SIZE // 4)
+
+
+def apply(machine: Copyset, command: tuple[bytes, bytes]) -> None:
+    assert machine.apply(machine.applied + 1, 1, command[0], memoryview(command[1])) is None
+    machine.settle()
+
+
+class Nobody:
+    """No other replica answers: everything must come from this one."""
+
+    async def fetch(self, node: int, request: FetchRequest) -> tuple[Buffer, Buffer]:
+        raise Unavailable("nobody is there")
+
+
+async def instantly(_: float) -> None: ...
+
+
+async def content(machine: Copyset, chunk: int) -> bytes:
+    """Of the first blocks, as a client sees it."""
+    target = bytearray(SPAN * BLOCK_SIZE)
+    if read_into(machine, chunk, 0, memoryview(target)):
+        return bytes(target)
+    try:
+        return bytes(await read(machine, chunk, 0, len(target), Repairer(1, Nobody(), sleep=instantly)))
+    except ChunkNotExist:
+        return bytes(len(target))
+
+
+# --- who is let in ---------------------------------------------------------------------------------------------------
+
+
+def test_what_is_admitted_counts_as_taken_until_it_has_ended(tmp_path: Path, parts: SimpleNamespace) -> None:
+    disk = parts.Disk(tmp_path, files=6, reserve=2)
+    new = NewChunks(disk.pool)
+    assert not new.admit(1, range(5), PLENTY) and len(new) == 0, "all or none"
+    assert not new.admit(1, {1, 2, 3}, 2), "another member has less"
+    assert new.admit(1, {1, 2, 3}, 3)
+    assert new.admit(2, {1}, PLENTY), "another copyset's chunk"
+    assert not new.admit(1, {4}, PLENTY)
+    assert new.admit(1, {3, 1}, 0), "the same chunks once more take nothing"
+    new.release(1, {1, 2, 3})
+    assert len(new) == 3 and new.admit(1, {5}, PLENTY) and not new.admit(1, {6}, PLENTY)
+    for group, chunks in ((1, {3, 1}), (2, {1}), (1, {5})):
+        new.release(group, chunks)
+    assert len(new) == 0
+
+
+def test_a_member_that_is_away_has_no_more_room_than_it_said(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """What is created without it counts, what is deleted too."""
+    disk = parts.Disk(tmp_path, files=8)
+    machine = disk.create()
+    machine.on_membership(Membership(voters=(1, 2, 3)))
+    notices, last = {2: 1 + 5}, {3: 1 + 2}
+    placed = PlacedChunks(Repairer(1, Nobody(), sleep=instantly).has_file)
+    space = SpaceNotices(disk.pool, notices, set(), placed, AbsentMembers(last, {parts.GROUP: machine}))
+    rooms = [space.room(machine)]
+    for chunk in (1, 2, 3):
+        apply(machine, parts.write(chunk, 0, block(chunk), chunk))
+        rooms.append(space.room(machine))
+    apply(machine, parts.delete(1, 4))
+    apply(machine, parts.delete(2, 5))
+    assert [*rooms, space.room(machine)] == [2, 1, 0, 0, 1]
+    last[3] = 1 + 4  # it was back, and is away again
+    assert space.room(machine) == 4
+    last.clear()
+    assert space.room(machine) == 5
+    apply(machine, parts.delete(3, 6))
+    last[3] = 1 + 4  # away for the third time, with the same word as before
+    assert space.room(machine) == 4
+    apply(machine, parts.write(9, 0, block(9), 7))
+    assert space.room(machine) == 3
+    last[3] = 1 << 15
+    assert space.room(machine) == 0, "it took no writes at all"
+
+
+def test_a_pool_that_is_still_being_made_is_not_taken_for_a_small_one(tmp_path: Path, parts: SimpleNamespace) -> None:
+    disk = parts.Disk(tmp_path / "data", files=20)
+    young = ChunkPool(
+        tmp_path / "young", PoolConfig(size=20 * FILE_SIZE, first_batch=3, reserve=0), disk.failures.append
+    )
+    young.step()
+    placed = PlacedChunks(Repairer(1, Nobody(), sleep=instantly).has_file)
+    said = SpaceNotices(young, {}, set(), placed, AbsentMembers({}, {})).own()
+    copyset: Any = SimpleNamespace(membership=Membership(voters=(1, 2)))
+    assert SpaceNotices(disk.pool, {2: said}, set(), placed, AbsentMembers({}, {})).room(copyset) == 3
+    assert SpaceNotices(disk.pool, {}, set(), placed, AbsentMembers({2: said}, {})).room(copyset) == PLENTY
+
+
+# --- beyond the pool -------------------------------------------------------------------------------------------------
+
+
+def test_a_committed_chunk_gets_a_file_beyond_the_pool_which_goes_again(tmp_path: Path, parts: SimpleNamespace) -> None:
+    disk = parts.Disk(tmp_path / "data", files=2)
+    machine = disk.create()
+    for chunk in (1, 2, 3):
+        apply(machine, parts.write(chunk, 0, block(chunk), chunk))
+    assert not machine.crowded and disk.pool.status().total == 3
+    chunk = machine.chunks.get(3)
+    assert chunk is not None and os.fstat(chunk.fd).st_blocks * 512 >= FILE_SIZE
+    apply(machine, parts.delete(1, 4))
+    disk.settle()
+    assert disk.pool.status().total == 2 and disk.pool.free == 0
+
+
+def test_clients_are_promised_what_they_can_fill(tmp_path: Path, parts: SimpleNamespace) -> None:
+    assert parts.Disk(tmp_path / "data", files=6, reserve=2).pool.status().usable == 4
+    assert PoolStatus(3, 3, 5000, 16, 0, "the file system is full").usable == 0, "less than the reserve"
+
+
+def test_a_file_that_finds_no_name_is_not_left_behind(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = parts.Disk(tmp_path / "data", files=2)
+    machine = disk.create()
+    for chunk in (1, 2):
+        apply(machine, parts.write(chunk, 0, block(chunk), chunk))
+
+    def refuse(*_: Any) -> None:
+        raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+    monkeypatch.setattr(os, "rename", refuse)
+    apply(machine, parts.write(3, 0, block(3), 3))
+    assert machine.crowded and os.listdir(disk.root / "pool" / "new") == []
+
+
+async def test_a_discard_that_waited_frees_the_chunk(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = parts.Disk(tmp_path / "data", files=2)
+    machine = disk.create()
+    with monkeypatch.context() as patch:
+        patch.setattr(chunk_file.ChunkFile, "write", lambda *_: False)
+        apply(machine, parts.write(1, 0, block(1), 1))
+        apply(machine, parts.discard(1, 0, BLOCK_SIZE, 2))
+    assert machine.retry()
+    await machine.checkpoint()
+    assert machine.chunks.ids() == []
+
+
+# --- without any space -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("checkpointed", [True, False])
+async def test_acknowledged_data_without_space_are_kept_and_find_their_place(
+    checkpointed: bool, tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    disk = parts.Disk(tmp_path / "data", files=2)
+    disk.file_system_full = True
+    machine = disk.create()
+    commands = [parts.write(chunk, 0, block(chunk), chunk) for chunk in (1, 2, 3)]
+    for command in commands:
+        apply(machine, command)
+    assert machine.crowded and machine.chunks.hollow == set()
+    assert read_now(machine, 3, 0, BLOCK_SIZE) is None
+    assert (await content(machine, 3))[:BLOCK_SIZE] == block(3)
+    if checkpointed:
+        assert await machine.checkpoint() == 3
+    disk.open()  # the process starts again, and the log is replayed
+    machine = disk.load()
+    for command in commands[machine.applied :]:
+        apply(machine, command)
+    assert machine.crowded
+    assert (await content(machine, 3))[:BLOCK_SIZE] == block(3)
+    apply(machine, parts.delete(1, 4))
+    disk.settle()
+    assert machine.retry() and not machine.crowded
+    assert await machine.checkpoint() == 4
+    assert (await content(machine, 3))[:BLOCK_SIZE] == block(3)
+
+
+async def test_members_without_space_are_spared(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """New chunks while a member has files for them, writes until too much waits or the log cannot be released; what
+    frees space is applied in any case."""
+    disk = parts.Disk(tmp_path / "data", files=6, reserve=4)
+    disk.file_system_full = True
+    machine = disk.create()
+    notices: dict[int, int] = {}
+    placed = PlacedChunks(Repairer(2, Nobody(), sleep=instantly).has_file)
+    here = SpaceNotices(disk.pool, {}, disk.around.crowded, placed, AbsentMembers({}, {}))
+    other = parts.Disk(tmp_path / "other", files=2)
+    there = SpaceNotices(other.pool, notices, set(), placed, AbsentMembers({}, {}))
+    leader = SimpleNamespace(membership=Membership(voters=(1, 2)), path=tmp_path, group=parts.GROUP, applied=0)
+
+    def told() -> SpaceNotices:
+        notices[1] = here.own()
+        return there
+
+    assert there.room(leader) == PLENTY  # type: ignore[arg-type]
+    big, rooms = bytes(MiB), []
+    for chunk in range(1, 12):
+        told().check(leader, [chunk])  # type: ignore[arg-type]
+        rooms.append(there.room(leader))  # type: ignore[arg-type]
+        apply(machine, parts.write(chunk, 0, big, chunk))
+    assert rooms == [2, 1] + [0] * 9 and machine.deferred.size == 5 * MiB
+    for refusing, copyset in ((told(), leader), (here, machine)):
+        with pytest.raises(StoreReadOnly, match="no more are taken"):
+            refusing.check(copyset, [11])  # type: ignore[arg-type]
+    for chunk in range(1, 7):
+        apply(machine, parts.delete(chunk, 11 + chunk))
+    disk.settle()
+    assert machine.retry()
+    told().check(leader, [11])  # type: ignore[arg-type]
+    await placed.stop()
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_what_is_read_never_depends_on_space(
+    seed: int, tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Writes, discards and deletions while chunk files run out and the file system refuses even overwrites, as those
+    that copy on write do."""
+    rng = random.Random(seed)
+    disk = parts.Disk(tmp_path / "data", files=2)
+    disk.file_system_full = True
+    machine = disk.create()
+    expected: dict[int, list[int]] = {}
+    refusing = False
+    pwrite = os.pwrite
+
+    def write(descriptor: int, data: Any, offset: int) -> int:
+        if refusing and len(data) < 5 * MiB and offset >= chunk_file.DATA_START:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return pwrite(descriptor, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", write)
+    crowded = 0
+    for seq in range(1, 120):
+        refusing = rng.random() < 0.4
+        chunk, first, action = rng.randint(1, 4), rng.randrange(SPAN), rng.random()
+        count = rng.randint(1, SPAN - first)
+        blocks = expected.setdefault(chunk, [0] * SPAN)
+        if action < 0.75:
+            blocks[first : first + count] = range(seq * 10, seq * 10 + count)
+            data = b"".join(map(block, blocks[first : first + count]))
+            apply(machine, parts.write(chunk, first * BLOCK_SIZE, data, seq))
+        elif action < 0.9:
+            blocks[first : first + count] = [0] * count
+            apply(machine, parts.discard(chunk, first * BLOCK_SIZE, count * BLOCK_SIZE, seq))
+        else:
+            expected[chunk] = [0] * SPAN
+            apply(machine, parts.delete(chunk, seq))
+        disk.settle()
+        crowded += machine.crowded
+        if seq % 10 == 0:
+            await machine.checkpoint()
+            if rng.random() < 0.5:
+                disk.open()
+                machine = disk.load()
+        for number, wanted in expected.items():
+            assert await content(machine, number) == b"".join(map(block, wanted)), (seq, number)
+    assert crowded > 10
+    refusing = disk.file_system_full = False
+    assert machine.retry() and not machine.crowded and machine.deferred.size == 0
+    await machine.checkpoint()
+    disk.open()
+    machine = disk.load()
+    for number, wanted in expected.items():
+        assert await content(machine, number) == b"".join(map(block, wanted))
+    assert not disk.failures
+
+
+def test_discards_that_wait_take_memory_too() -> None:
+    deferred = Deferred()
+    for _ in range(1000):
+        deferred.add(7, Change(5, 0, 0, BLOCK_SIZE, None))
+    assert deferred.size > 100_000
+    deferred.drop(7)
+    assert deferred.size == 0
+
+
+def test_changes_are_dropped_from_the_front() -> None:
+    deferred = Deferred()
+    for number in (1, 2, 3):
+        deferred.add(7, Change(5, 0, 0, BLOCK_SIZE, block(number)))
+    deferred.drop(7, 2)
+    assert [change.data for change in deferred.of(7)] == [block(3)] and deferred.size == BLOCK_SIZE
+    deferred.drop(7)
+    assert 7 not in deferred and deferred.size == 0
+
+
+async def test_the_mds_hears_of_writes_that_wait(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also when chunk files are left: a file system that copies on write refuses overwrites."""
+    disk = parts.Disk(tmp_path / "data", files=4)
+    machine = disk.create()
+
+    def refuse(*_: Any) -> int:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwrite", refuse)
+        apply(machine, parts.write(1, 0, block(1), 1))
+
+        async def once(_: float) -> None:
+            raise asyncio.CancelledError
+
+        copysets: Any = SimpleNamespace(by_group={parts.GROUP: machine})
+        relief = Relief(copysets, Repairer(1, Nobody(), sleep=instantly), disk.monitor, ManualClock(), sleep=once)
+        with pytest.raises(asyncio.CancelledError):
+            await relief.run()
+        assert disk.monitor.state() == (
+            mds_pb2.DISK_STATE_FULL,
+            "acknowledged writes of 1 copysets wait for space",
+        )
+    with pytest.raises(asyncio.CancelledError):
+        await relief.run()
+    assert disk.monitor.state()[0] == mds_pb2.DISK_STATE_NORMAL and not machine.crowded
+
+
+async def test_a_fuller_disk_leaves_data_only_to_replicas_that_show_them(
+    tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    disk = parts.Disk(tmp_path / "data", files=2)
+    disk.file_system_full = True
+    machine = disk.create()
+    for chunk in (1, 2, 3):
+        apply(machine, parts.write(chunk, 0, block(chunk), chunk))
+    good = (chunk_file.crc32c(block(3)).to_bytes(4, "little"), block(3))
+    answers: dict[int, Any] = {2: good, 3: Unavailable("no space here either")}
+
+    class Others:
+        async def fetch(self, node: int, request: FetchRequest) -> tuple[Buffer, Buffer]:
+            assert request.applied == machine.applied
+            if isinstance(answers[node], Exception):
+                raise answers[node]
+            return answers[node]  # type: ignore[no-any-return]
+
+    repairer = Repairer(1, Others(), sleep=instantly)
+    machine.membership = Membership(voters=(1,))  # type: ignore[assignment]
+    assert not await repairer.others_have(machine, 3, [0], machine.applied), "there are no others"
+    machine.membership = Membership(voters=(1, 2))  # type: ignore[assignment]
+    assert not await repairer.others_have(machine, 3, [0], machine.applied), "one copy would be left"
+    machine.membership = Membership(voters=(1, 2, 3))  # type: ignore[assignment]
+    assert not await repairer.others_have(machine, 3, [0], machine.applied)
+    answers[3] = good
+    assert await repairer.others_have(machine, 3, [0], machine.applied)
+    old = machine.deferred.of(3)
+    machine.forgo(3, old, machine.applied)
+    assert machine.chunks.hollow == {3} and not machine.crowded
+    await asyncio.wait_for(machine.checkpoint(), 10)
+    machine.forgo(3, old, machine.applied)
+    assert machine.chunks.hollow == {3}
+
+
+async def test_a_replica_that_does_not_answer_keeps_no_group_from_going_on(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("curve_storage.block.chunkserver.space.deferred_drain._LONGEST", 0.01)
+    disk = parts.Disk(tmp_path / "data", files=2)
+    disk.file_system_full = True
+    machine = disk.create()
+    machine.membership = Membership(voters=(1, 2))  # type: ignore[assignment]
+    went_on, paused = asyncio.Event(), []
+
+    class Silent:
+        async def fetch(self, node: int, request: FetchRequest) -> tuple[Buffer, Buffer]:
+            await asyncio.Event().wait()
+            raise AssertionError
+
+    def pause(group: int, holds: bool) -> None:
+        paused.append(holds)
+        if not holds:
+            went_on.set()
+
+    copysets: Any = SimpleNamespace(by_group={parts.GROUP: machine})
+    relief = Relief(copysets, Repairer(1, Silent()), disk.monitor, ManualClock(), pause=pause)
+    monkeypatch.setattr(relief, "_most", 0)
+    disk.around.deferring = relief.deferring
+    for chunk in (1, 2, 3):
+        apply(machine, parts.write(chunk, 0, block(chunk), chunk))
+    running = asyncio.create_task(relief.run())
+    await asyncio.wait_for(went_on.wait(), 5)
+    assert paused == [True, False] and machine.deferred.chunks() == [3]
+    running.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await running

@@ -1,0 +1,127 @@
+"""A replica with a rotten block is copied: neither the receiver's good block nor the last good one is lost by it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset import raft_snapshot
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.consensus.api import Membership, Piece
+from curve_storage.errors import Unavailable
+from curve_storage.units import BLOCK_SIZE
+from tests.unit.block.chunkserver.replica_group import Group, block
+
+
+async def copied(source: Copyset, target: Copyset) -> None:
+    taken, sink = await source.snapshot(), await target.restore()
+    taken.leave_out(sink.held)
+    async for piece in taken.pieces():
+        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+    taken.close()
+    await sink.commit(taken.index)
+
+
+@pytest.fixture
+def group(tmp_path: Path, parts: SimpleNamespace) -> Group:
+    found = Group(tmp_path, parts)
+    found.mine.around.others = found.repairer
+    return found
+
+
+async def test_a_rotten_block_does_not_spread_while_disks_are_replaced(
+    group: Group, tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    """One after the other, each time from the same leader, on whose disk nobody has read that block for long."""
+    group.write(1, 0, *range(1, 9))
+    await group.mine.checkpoint()
+    group.rot(1, 3)
+    for old, new in ((2, 4), (3, 5)):
+        group.disks[new] = parts.Disk(tmp_path / str(new), files=6)
+        group.machines[new] = group.replicas.machines[new] = group.disks[new].create()
+        group.mine.on_membership(Membership(voters=(1, *({2, 3, 4} - {new, 2 if new == 5 else 0})), learners=(new,)))
+        await copied(group.mine, group.machines[new])
+        group.replicas.down.add(old)
+    group.mine.on_membership(Membership(voters=(1, 4, 5)))
+    assert bytes(await group.read(1, 0, 8)) == b"".join(map(block, range(1, 9)))
+
+
+async def test_a_member_that_was_away_keeps_its_good_block_when_the_copy_has_a_rotten_one(group: Group) -> None:
+    group.write(1, 0, *range(1, 9))
+    group.write(1, 6, 77, nodes=(1, 3))
+    await group.mine.checkpoint()
+    group.rot(1, 3)
+    group.replicas.down = {3}
+    await copied(group.mine, group.machines[2])
+    assert bytes(await group.read(1, 0, 8)) == b"".join(map(block, (1, 2, 3, 4, 5, 6, 77, 8)))
+
+
+async def test_a_copy_does_not_wait_for_who_never_answers(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The receiver may be needed for a majority."""
+    for chunk in (1, 2):
+        group.write(chunk, 0, *range(1, 9))
+        group.write(chunk, 6, 77, nodes=(1, 3))
+        group.rot(chunk, 3)
+    monkeypatch.setattr(raft_snapshot, "_ASKING", 0.05)
+    asked = 0
+
+    async def silence(*_: object, **__: object) -> None:
+        nonlocal asked
+        asked += 1
+        await asyncio.sleep(3600)
+
+    monkeypatch.setattr(group.repairer, "repair", silence)
+    await copied(group.mine, group.machines[2])
+    assert asked == 1, "and not again for the next block"
+
+
+@pytest.mark.parametrize("lost", [False, True])
+async def test_a_rotten_block_elsewhere_does_not_end_the_copy_of_what_has_no_file_here(
+    tmp_path: Path, parts: SimpleNamespace, lost: bool
+) -> None:
+    """One that is lost costs itself, not the new replica."""
+    group = Group(tmp_path, parts, files=2)
+    group.mine.around.others = group.repairer
+    await group.run_out_of_space()
+    group.rot(3, 0, node=2)
+    group.rot(3, 0 if lost else 1, node=3)
+    if not lost:
+        assert bytes(await group.read(3, 0, 2)) == block(3) + block(13)
+    new = parts.Disk(tmp_path / "4", files=6).create()
+    await copied(group.mine, new)
+    received = new.chunks.get(3)
+    assert received is not None
+    data = received.read_blocking(0, 3 * BLOCK_SIZE)
+    assert received.check(0, data) == ([0] if lost else [])
+    assert bytes(data[BLOCK_SIZE:]) == block(13) + bytes(BLOCK_SIZE)
+
+
+@pytest.mark.parametrize("has_file", [False, True])
+async def test_a_rotten_block_does_not_keep_a_dead_member_from_being_replaced(
+    tmp_path: Path, parts: SimpleNamespace, has_file: bool
+) -> None:
+    """The dead one is a member until its successor has everything; and the successor is one that is asked, too."""
+    group = Group(tmp_path, parts, files=2)
+    group.mine.around.others = group.repairer
+    await group.run_out_of_space()
+    if has_file:
+        group.seq += 1
+        group.apply(parts.delete(1, group.seq))
+        group.disks[1].settle()
+        assert group.mine.chunks.materialize(3)
+    group.rot(3, 0, node=2)
+    new = group.machines[4] = group.replicas.machines[4] = parts.Disk(tmp_path / "4", files=6).create()
+    group.mine.on_membership(Membership(voters=(1, 2, 3), learners=(4,)))
+    group.replicas.down = {2, 3}
+    with pytest.raises(Unavailable):
+        await copied(group.mine, new)  # whoever has the chunk may come back
+    group.replicas.down = {3}
+    await copied(group.mine, new)
+    received = new.chunks.get(3)
+    assert received is not None
+    data = received.read_blocking(0, 3 * BLOCK_SIZE)
+    assert received.check(0, data) == [0]
+    assert bytes(data[BLOCK_SIZE:]) == block(13) + bytes(BLOCK_SIZE)

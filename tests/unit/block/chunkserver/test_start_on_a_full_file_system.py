@@ -1,0 +1,87 @@
+"""A chunkserver starts where not a block is left: ext4 and xfs then refuse small files, and names in a directory that
+has to grow."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
+from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
+from curve_storage.replica_server.disk import identity
+from curve_storage.replica_server.snapshot_install import INCOMING, UNCHANGED, make_ready
+from tests.unit.block.chunkserver.single_replica import Replica, block
+
+
+def fill(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Until a chunk file is deleted."""
+    real = os.unlink
+
+    def rename(source: Path, target: Path) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def unlink(path: Path, **keys: Any) -> None:
+        if os.stat(path, **keys).st_size == FILE_SIZE:
+            monkeypatch.undo()
+        real(path, **keys)
+
+    monkeypatch.setattr(os, "rename", rename)
+    monkeypatch.setattr(os, "unlink", unlink)
+
+
+def test_with_staged_files_in_the_pool(disk: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    fill(monkeypatch)
+    disk.file_system_full = True
+    disk.open()
+    assert disk.pool.free == disk.pool.status().total == 7
+
+
+def test_with_a_rotten_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = identity.load(tmp_path)
+    (tmp_path / identity.FILE).write_bytes(b"rotten")
+    fill(monkeypatch)
+    assert identity.load(tmp_path) == first
+
+
+async def test_with_a_damaged_replica(disk: Any, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch) -> None:
+    host = parts.FakeHost()
+    for group in (1, 2):
+        host.add_group(group, disk.create(group))
+    (disk.path(1) / "meta").write_bytes(b"rotten")
+    fill(monkeypatch)
+    await disk.copysets.load(host)
+    assert list(disk.copysets.by_group) == [2] and (disk.path(1) / "damaged").exists()
+    assert disk.pool.free == disk.pool.status().total == 7
+
+
+async def test_with_a_damaged_replica_and_no_file_to_give_up(
+    disk: Any, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = parts.FakeHost()
+    for group in (1, 2):
+        host.add_group(group, disk.create(group))
+    (disk.path(1) / "meta").write_bytes(b"rotten")
+    while disk.pool.free:
+        disk.pool.give_up_one()
+    fill(monkeypatch)
+    await disk.copysets.load(host)
+    assert list(disk.copysets.by_group) == [2] and list(disk.copysets.damaged) == [1]
+
+
+async def test_with_a_copy_that_counts(tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch) -> None:
+    replica, host = Replica(parts, tmp_path, files=3), parts.FakeHost()
+    host.add_group(parts.GROUP, replica.machine)
+    replica.write(1, 0, 11)
+    await replica.machine.checkpoint()
+    path = replica.machine.path
+    path.with_name(path.name + INCOMING).mkdir()
+    make_ready(path, [], {"meta": (path / "meta").read_bytes(), UNCHANGED: chunk_file_name(1).encode()})
+    fill(monkeypatch)
+    await replica.disk.copysets.load(host)
+    replica.machine = replica.disk.copysets.by_group[parts.GROUP]
+    assert replica.content(1, 1) == block(11)

@@ -1,0 +1,17 @@
+"""The fake cluster lies beside the tests and is imported by name."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest_asyncio
+
+from tests.unit.block.client.fake_cluster import FakeCluster
+
+
+@pytest_asyncio.fixture
+async def fake() -> AsyncIterator[FakeCluster]:
+    cluster = FakeCluster()
+    await cluster.start()
+    yield cluster
+    await cluster.stop()

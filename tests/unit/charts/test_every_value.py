@@ -1,0 +1,203 @@
+"""Every value of every chart with another than its default: what no test switches on, only users find out about.
+
+That a real API server takes the results: tests/integration/operator/test_least_privilege.py."""
+
+from __future__ import annotations
+
+import copy
+import json
+import re
+import subprocess
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+
+import pytest
+import yaml
+
+from curve_csi import options
+from curve_csi.block import parameters as block_parameters
+from curve_csi.fs import parameters as fs_parameters
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.filesystem import objectserver_ha, objectserver_on_pvc
+from curve_operator.controllers.filesystem.settings import read
+from curve_operator.main import _parser
+from curve_storage.block.chunkserver.config import ChunkServerConfig
+from curve_storage.config import parse
+from curve_storage.fs.metaserver.config import MetaServerConfig
+from curve_storage.fs.objectserver.config import ObjectServerConfig
+from curve_storage.mds.config import MdsConfig
+from curve_storage.volumehost.config import VolumeHostConfig
+from tests.support.chart_objects import CHARTS, rendered
+from tests.support.chart_values import NAMES, cases, objects, render_each, written
+from tests.support.control_plane import program
+from tests.support.operator_pods import cluster_objects
+
+pytestmark = pytest.mark.timeout(300)
+Leaf = tuple[str, ...]
+"""Keys; "[]" stands for each item of a list."""
+
+WITHOUT_EFFECT = {
+    ("global",),  # of curve-cluster: Helm gives it to every chart below another
+    ("filesystem", "spec", "clusterName"),  # can only be what `name` is
+}
+FILES: dict[str, Any] = {
+    "mds.yaml": MdsConfig,
+    "chunkserver.yaml": ChunkServerConfig,
+    "metaserver.yaml": MetaServerConfig,
+    "volumehost.yaml": VolumeHostConfig,
+}
+NEEDED = {"--enable-capacity": {"POD_NAME", "NAMESPACE"}}
+"""What a sidecar looks for in its environment once it has an option, and ends without."""
+
+
+def described(node: Any, path: Leaf = ()) -> Iterator[tuple[Leaf, Any, bool]]:
+    """Leaves of a schema, with their default there and whether they must be given."""
+    for key, child in node["properties"].items():
+        if "properties" in child:
+            yield from described(child, (*path, key))
+        elif "properties" in child.get("items", {}):
+            yield from described(child["items"], (*path, key, "[]"))
+        else:
+            yield (*path, key), child.get("default"), key in node.get("required", ())
+
+
+def inner(node: Any, path: Leaf = ()) -> Iterator[Leaf]:
+    if isinstance(node, dict) and node:
+        for key, value in node.items():
+            yield from inner(value, (*path, key))
+    elif not (isinstance(node, list) and node and isinstance(node[0], dict)):
+        yield path
+
+
+def holders(node: Any, leaf: Leaf) -> list[dict[str, Any]]:
+    """The mappings in which it is given."""
+    found = [node]
+    for key in leaf[:-1]:
+        found = [each for one in found for each in (one or () if key == "[]" else [(one or {}).get(key)])]
+    return [each for each in found if each and leaf[-1] in each]
+
+
+@cache
+def leaves(chart: str) -> dict[Leaf, tuple[list[Any], bool]]:
+    """Of schema and values.yaml → its defaults, and whether it must be given."""
+    defaults = yaml.safe_load((CHARTS / chart / "values.yaml").read_text())
+    schema = json.loads((CHARTS / chart / "values.schema.json").read_text())
+    found = {leaf: (None, False) for leaf in inner(defaults)} | {leaf: (*rest,) for leaf, *rest in described(schema)}
+    return {
+        leaf: ([each[leaf[-1]] for each in holders(defaults, leaf)] or [default], required)
+        for leaf, (default, required) in found.items()
+        if leaf not in WITHOUT_EFFECT
+    }
+
+
+def changes(chart: str, case: Any, leaf: Leaf) -> bool:
+    return any(each[leaf[-1]] not in leaves(chart)[leaf][0] for each in holders(case, leaf))
+
+
+@cache
+def results(chart: str) -> list[tuple[Any, list[dict[str, Any]]]]:
+    """Each case and the defaults, with their objects."""
+    given = [{}, *cases(chart)]
+    return list(zip(given, map(objects, render_each(chart, given)), strict=True))
+
+
+def containers(chart: str) -> list[dict[str, Any]]:
+    workloads = [item for _, items in results(chart) for item in items if "template" in item.get("spec", {})]
+    found = [each for item in workloads for each in item["spec"]["template"]["spec"]["containers"]]
+    return list({json.dumps(each): each for each in found}.values())
+
+
+@pytest.mark.parametrize("chart", NAMES)
+def test_every_value_has_a_case(chart: str) -> None:
+    given = cases(chart)
+    missing = [".".join(leaf) for leaf in leaves(chart) if not any(changes(chart, case, leaf) for case in given)]
+    assert not missing, f"give these something other than their default in every_value/{chart}.yaml"
+
+
+@pytest.mark.parametrize("chart", NAMES)
+def test_every_value_has_an_effect(chart: str) -> None:
+    """Taken out of its case alone, the manifests are others. A cluster's spec is handed on whole."""
+    given = written(chart)
+    tried: list[tuple[Leaf, int, Any]] = []
+    for leaf, (_, required) in leaves(chart).items():
+        for number, case in enumerate(given):
+            if leaf[0] != "spec" and changes(chart, case, leaf):
+                other = copy.deepcopy(case)
+                for each in holders(other, leaf):
+                    each.update({leaf[-1]: f"{each[leaf[-1]]}x"}) if required else each.pop(leaf[-1])
+                tried.append((leaf, number, other))
+    texts = render_each(chart, [*given, *(other for _, _, other in tried)])
+    felt = {leaf for (leaf, number, _), text in zip(tried, texts[len(given) :], strict=True) if text != texts[number]}
+    assert not [".".join(leaf) for leaf in leaves(chart) if leaf[0] != "spec" and leaf not in felt]
+
+
+def test_every_field_of_spec_reaches_the_resource() -> None:
+    for case, items in results("curve-cluster"):
+        (cluster,) = [item for item in items if item["kind"] == "CurveCluster"]
+        for leaf in leaves("curve-cluster"):
+            if leaf[0] == "spec" and (given := holders(case, leaf)):
+                assert [each[leaf[-1]] for each in holders(cluster, leaf)] == [each[leaf[-1]] for each in given]
+
+
+def test_a_file_system_cannot_be_given_to_another_cluster() -> None:
+    with pytest.raises(AssertionError, match="the file system lies in this chart's cluster, curve"):
+        rendered("curve-cluster", "curve", {"filesystem": {"spec": {"clusterName": "other"}}})
+
+
+def read_files(items: list[dict[str, Any]]) -> set[str]:
+    """Names of the configuration files among them, each read as its daemon does."""
+    data = [item["data"] for item in items if item["kind"] == "ConfigMap"]
+    files = {(name, text) for each in data for name, text in each.items() if name in FILES}
+    for name, text in files:
+        own = {} if name == "volumehost.yaml" else {"name": "from-the-pod", "advertise": "10.0.0.1:1"}
+        parse(FILES[name], {**own, **yaml.load(text, yaml.CSafeLoader)}, where=name)
+    return {name for name, _ in files}
+
+
+def test_operator_daemons_and_drivers_accept_what_a_cluster_is_given() -> None:
+    made = []
+    for _, items in results("curve-cluster"):
+        for item in items:
+            item["metadata"]["uid"] = "u"
+        (cluster,) = [item for item in items if item["kind"] == "CurveCluster"]
+        made += cluster_objects(cluster["spec"], "curve", rounds=1)
+        for item in items:
+            if item["kind"] == "CurveFilesystem":
+                assert read(item).problems == ()
+                wanted, of = read(item), interpret(cluster, default_image="i")
+                for text in (
+                    objectserver_on_pvc.configuration(wanted, of, {"data": "/d"}),
+                    objectserver_ha.configuration(wanted, of, 7),
+                ):
+                    parse(ObjectServerConfig, yaml.safe_load(text), where="the object server's file")
+            elif item["kind"] == "StorageClass":
+                driver = fs_parameters if item["provisioner"].startswith("fs.") else block_parameters
+                driver.parse(item.get("parameters", {}))
+    assert read_files(made) == FILES.keys() - {"volumehost.yaml"}
+
+
+@pytest.mark.parametrize("chart", ["curve-operator", "curve-csi"])
+def test_containers_are_told_what_they_understand(chart: str) -> None:
+    assert bool(read_files([item for _, items in results(chart) for item in items])) == (chart == "curve-csi")
+    for container in containers(chart):
+        command, arguments = container.get("command", [""]), container.get("args", [])
+        known = {variable["name"] for variable in container.get("env", [])}
+        asked = set(re.findall(r"\$\((\w+)\)", " ".join([*command, *arguments])))
+        assert asked <= known, f"{container['name']}: nothing replaces {asked - known}"
+        for option, variables in NEEDED.items():
+            assert option not in arguments or variables <= known, f"{option} needs {variables}"
+        if command[0] == "curve-csi":
+            options.parse([*command[1:], *arguments])
+        elif command[0] == "curve-operator":
+            _parser().parse_args(arguments)
+
+
+def test_sidecars_know_their_options() -> None:
+    """Asked for their version, they read the options first and end with an error for an unknown one."""
+    commands = {(each["name"], *each["args"]) for each in containers("curve-csi") if "command" not in each}
+    assert commands
+    for name, *arguments in commands:
+        command = [program(f"csi-{name}"), *arguments, "--version"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        assert done.returncode == 0, f"{name}: {done.stderr[:500]}"

@@ -1,0 +1,435 @@
+"""The charts: values fit their schemas, schemas refuse typos; with Helm at hand, variants render to sound objects."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import jsonschema
+import pytest
+import yaml
+
+ROOT = Path(__file__).resolve().parents[3]
+CHARTS = ROOT / "charts"
+NAMES = ("curve-operator", "curve-cluster", "curve-csi")
+
+
+PROGRAMS = Path(os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve") / "bin"
+
+
+def helm() -> str:
+    for candidate in (os.environ.get("CURVE_HELM", ""), str(PROGRAMS / "helm"), shutil.which("helm") or ""):
+        if candidate and Path(candidate).exists():
+            return candidate
+    pytest.skip("helm is not built: `python -m e2e.testcluster tools`")
+
+
+def values(chart: str) -> Any:
+    return yaml.safe_load((CHARTS / chart / "values.yaml").read_text())
+
+
+def schema(chart: str) -> Any:
+    return json.loads((CHARTS / chart / "values.schema.json").read_text())
+
+
+def manifests(chart: str, *settings: str, given: Any = None, flags: tuple[str, ...] = ()) -> str:
+    """given: values as a file has them."""
+    command = [helm(), "template", "release", str(CHARTS / chart), "--namespace", "curve", "--values", "-", *flags]
+    for setting in settings:
+        command += ["--set", setting]
+    done = subprocess.run(
+        command, input=json.dumps(given or {}), capture_output=True, text=True, timeout=60, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def render(chart: str, *settings: str, given: Any = None, flags: tuple[str, ...] = ()) -> list[dict[str, Any]]:
+    text = manifests(chart, *settings, given=given, flags=flags)
+    return [document for document in yaml.safe_load_all(text) if document]
+
+
+def pods(documents: list[dict[str, Any]]) -> list[tuple[str, dict[str, Any]]]:
+    return [
+        (document["metadata"]["name"], document["spec"]["template"]["spec"])
+        for document in documents
+        if document["kind"] in ("Deployment", "DaemonSet", "StatefulSet")
+    ]
+
+
+@pytest.mark.parametrize("chart", NAMES)
+def test_values_fit_their_schema(chart: str) -> None:
+    jsonschema.Draft7Validator.check_schema(schema(chart))
+    jsonschema.validate(values(chart), schema(chart))
+
+
+@pytest.mark.parametrize("chart", NAMES)
+def test_every_value_is_described_by_the_schema(chart: str) -> None:
+    def check(node: Any, described: Any, path: str) -> None:
+        if not isinstance(node, dict) or not described.get("properties"):
+            return
+        for key, value in node.items():
+            assert key in described["properties"], f"{path}.{key} is missing in values.schema.json"
+            check(value, described["properties"][key], f"{path}.{key}")
+
+    check(values(chart), schema(chart), chart)
+
+
+@pytest.mark.parametrize(
+    ("chart", "wrong"),
+    [
+        ("curve-operator", {"replica": 1}),
+        ("curve-operator", {"replicas": 0}),
+        ("curve-operator", {"image": {"repo": "x"}}),
+        ("curve-cluster", {"spec": {"storge": {}}}),
+        ("curve-cluster", {"spec": {"storage": {"pool": {"replicas": "three"}}}}),
+        ("curve-cluster", {"storageClasses": [{"name": "x", "reclaimPolicy": "Keep"}]}),
+        ("curve-csi", {"kubeletDir": "relative"}),
+        ("curve-csi", {"keeper": {"updateStrategy": {"type": "RollingUpdate"}}}),
+        ("curve-csi", {"csiDriver": {"fsGroupPolicy": "Always"}}),
+    ],
+)
+def test_typos_are_refused(chart: str, wrong: dict[str, Any]) -> None:
+    with pytest.raises(jsonschema.ValidationError):
+        jsonschema.validate({**values(chart), **wrong}, schema(chart))
+
+
+@pytest.mark.parametrize("chart", NAMES)
+def test_lint(chart: str) -> None:
+    done = subprocess.run(
+        [helm(), "lint", "--strict", str(CHARTS / chart)], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.parametrize("chart", NAMES)
+def test_values_of_the_release_before_still_render(chart: str, tmp_path: Path) -> None:
+    """`helm upgrade --reuse-values` takes the old chart's defaults for the new one's: whatever is new is missing."""
+    before = Path(__file__).with_name("values_of_0.1.0") / f"{chart}.yaml"
+    reused = tmp_path / chart
+    shutil.copytree(CHARTS / chart, reused)
+    shutil.copyfile(before, reused / "values.yaml")
+    assert manifests(str(reused)) == manifests(chart, given=yaml.safe_load(before.read_text()))
+
+
+@pytest.mark.parametrize("chart", NAMES)
+def test_images_can_come_from_another_registry(chart: str) -> None:
+    for _, spec in pods(render(chart, "global.imageRegistry=registry.local:5000")):
+        for container in spec["containers"]:
+            assert container["image"].startswith("registry.local:5000/"), container["image"]
+            assert container["resources"]["requests"]
+            assert container["imagePullPolicy"] == "IfNotPresent"
+
+
+def test_crd_is_in_the_operator_chart_and_kept() -> None:
+    found = [item for item in render("curve-operator") if item["kind"] == "CustomResourceDefinition"]
+    assert [item["metadata"]["annotations"]["helm.sh/resource-policy"] for item in found] == ["keep"] * 3
+    assert not [
+        item for item in render("curve-operator", "crds.enabled=false") if item["kind"] == "CustomResourceDefinition"
+    ]
+
+
+def test_operator_is_restricted_and_may_do_what_it_does() -> None:
+    documents = render("curve-operator", "watchNamespaces={*}")
+    ((_, spec),) = pods(documents)
+    assert spec["securityContext"]["runAsNonRoot"]
+    assert spec["containers"][0]["securityContext"]["readOnlyRootFilesystem"]
+    rules = [rule for item in documents if item["kind"] in ("ClusterRole", "Role") for rule in item["rules"]]
+
+    def allowed(group: str, resource: str, verb: str) -> bool:
+        return any(
+            group in rule["apiGroups"] and resource in rule["resources"] and verb in rule["verbs"] for rule in rules
+        )
+
+    from curve_operator.api import kinds as resources
+    from curve_operator.controllers.cluster.observe import KINDS
+    from curve_operator.controllers.filesystem.observe import KINDS as STORE_KINDS
+    from curve_operator.kube.client import RESOURCES
+    from curve_operator.runtime.watches import OWNED
+
+    for api, kind in (*KINDS, *STORE_KINDS):
+        group = api.rpartition("/")[0]
+        for verb in ("list", "create", "patch", "delete"):
+            assert allowed(group, RESOURCES[api, kind], verb), (kind, verb)
+    for group, _, plural in OWNED:
+        assert allowed(group, plural, "watch"), plural
+    for verb in ("get", "create", "update"):
+        assert allowed("coordination.k8s.io", "leases", verb)
+    (own,) = [
+        item for item in documents if item["kind"] == "ClusterRole" and item["metadata"]["name"].endswith("operator")
+    ]
+    rules = own["rules"]
+    for each in resources.ALL:
+        assert all(allowed("operator.curve.io", each.plural, verb) for verb in ("get", "list", "watch", "patch"))
+        assert allowed("operator.curve.io", f"{each.plural}/status", "patch")
+    assert allowed("operator.curve.io", "curvefilesystems", "delete") and allowed("storage.k8s.io", "csidrivers", "get")
+    for resource in ("nodes", "persistentvolumes", "persistentvolumeclaims", "pods"):
+        assert allowed("", resource, "list")
+    for resource in ("persistentvolumeclaims", "pods"):
+        assert allowed("", resource, "delete")
+
+
+@pytest.mark.parametrize(
+    ("flags", "version"),
+    [
+        (("--kube-version=1.36.0",), "v1"),
+        (("--kube-version=1.30.5-gke.1",), "v1"),
+        (("--kube-version=1.29.0",), ""),
+        (
+            ("--kube-version=1.29.0", "--api-versions=admissionregistration.k8s.io/v1beta1/ValidatingAdmissionPolicy"),
+            "v1beta1",
+        ),
+    ],
+)
+def test_deletion_is_protected_by_what_the_api_server_offers(flags: tuple[str, ...], version: str) -> None:
+    found = [item for item in render("curve-operator", flags=flags) if "AdmissionPolicy" in item["kind"]]
+    assert [item["apiVersion"] for item in found] == [f"admissionregistration.k8s.io/{version}"] * 8 * bool(version)
+    without = render("curve-operator", "deletionProtection.enabled=false", flags=flags)
+    assert not [item for item in without if "AdmissionPolicy" in item["kind"]]
+
+
+@pytest.mark.parametrize(
+    ("given", "served"),
+    [
+        ({}, ["curve"]),
+        ({"watchNamespaces": ["a", "curve", "a"]}, ["curve", "a"]),
+        ({"watchNamespaces": ["a", "*"]}, []),
+        ({"currentNamespaceOnly": True}, ["curve"]),
+        ({"currentNamespaceOnly": False}, []),
+        ({"currentNamespaceOnly": False, "watchNamespaces": ["a"]}, ["curve", "a"]),
+    ],
+)
+def test_the_operator_has_rights_where_it_serves(given: Any, served: list[str]) -> None:
+    from curve_operator.main import _parser
+
+    documents = render("curve-operator", "crds.enabled=false", given=given)
+    ((_, spec),) = pods(documents)
+    assert _parser().parse_args(spec["containers"][0]["args"]).namespace == served
+    roles = [item for item in documents if item["kind"].endswith("Role") and "'secrets'" in str(item["rules"])]
+    assert {item["metadata"].get("namespace") for item in roles} == (set(served) or {None})
+    if served:
+        (own,) = [item for item in documents if item["kind"] == "ClusterRole" and "'nodes'" in str(item["rules"])]
+        assert {name: rule["verbs"] for rule in own["rules"] for name in rule["resources"]} == {
+            **{name: ["get", "list", "watch"] for name in ("nodes", "persistentvolumes")},
+            **{name: ["list"] for name in ("curveclusters", "curvefs")},
+            **{f"certificatesigningrequests/{part}": ["patch"] for part in ("approval", "status")},
+            "certificatesigningrequests": ["get", "watch"],
+            "signers": ["approve", "sign"],
+            "csidrivers": ["get"],
+        }, "all that it may do outside of them"
+
+
+@pytest.mark.parametrize("chart", ["curve-operator", "curve-cluster"])
+def test_a_quota_for_priority_classes_comes_by_itself_on_gke_only(chart: str) -> None:
+    def quotas(flag: str, *settings: str) -> bool:
+        return "kind: ResourceQuota" in manifests(chart, *settings, flags=(flag,))
+
+    assert quotas("--kube-version=1.33.5-gke.1") and quotas("--api-versions=networking.gke.io/v1")
+    assert not quotas("--kube-version=1.33.5") and not quotas("--kube-version=1.33.5-gke.1", "priorityClassQuota=never")
+
+
+def test_node_side() -> None:
+    documents = render("curve-csi")
+    sets = {item["metadata"]["name"]: item for item in documents if item["kind"] == "DaemonSet"}
+    assert set(sets) == {"curve-csi-node", "curve-volumehost", "curve-keeper"}
+    assert sets["curve-keeper"]["spec"]["updateStrategy"] == {"type": "OnDelete"}
+    specs = {name: item["spec"]["template"]["spec"] for name, item in sets.items()}
+    assert specs["curve-volumehost"]["hostPID"]
+    assert not any(spec.get("hostNetwork") for spec in specs.values())
+    mounts = {
+        name: {mount["mountPath"]: mount.get("mountPropagation") for mount in spec["containers"][0]["volumeMounts"]}
+        for name, spec in specs.items()
+    }
+    assert mounts["curve-csi-node"]["/var/lib/kubelet"] == "Bidirectional"
+    assert mounts["curve-volumehost"]["/var/lib/curve"] == "Bidirectional"
+    assert "/var/lib/curve/volumehost" in mounts["curve-keeper"]
+    assert not specs["curve-keeper"]["containers"][0]["securityContext"].get("privileged")
+    assert all(spec["tolerations"] == [{"operator": "Exists"}] for spec in specs.values())
+    for name in ("curve-volumehost",):
+        assert "limits" not in specs[name]["containers"][0]["resources"], "the kernel writes dirty pages through it"
+
+
+def test_controller_is_unprivileged_and_shares_one_user_for_the_socket() -> None:
+    spec = dict(pods(render("curve-csi")))["curve-csi-controller"]
+    assert spec["securityContext"]["runAsUser"] == 10001
+    assert [container["name"] for container in spec["containers"]] == ["driver", "provisioner", "attacher", "resizer"]
+    for container in spec["containers"]:
+        assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+        assert "runAsUser" not in container["securityContext"]
+
+
+def test_driver_object() -> None:
+    driver, shared = [item for item in render("curve-csi") if item["kind"] == "CSIDriver"]
+    assert driver["metadata"]["name"] == "block.csi.curve.io"
+    assert driver["spec"]["attachRequired"] is True
+    assert driver["spec"]["fsGroupPolicy"] == "File"
+    assert (shared["metadata"]["name"], shared["spec"]["attachRequired"]) == ("fs.csi.curve.io", False)
+
+
+@pytest.mark.parametrize(("off", "on", "sidecars"), [("fs", "block", 3), ("block", "fs", 2)])
+def test_each_driver_can_be_left_out(off: str, on: str, sidecars: int) -> None:
+    from curve_csi.options import parse
+
+    documents = render("curve-csi", f"drivers.{off}=false", "driverName=block.second.example")
+    name = f"{on}.second.example"
+    assert [item["metadata"]["name"] for item in documents if item["kind"] == "CSIDriver"] == [name]
+    found = [one for _, one in containers(documents)]
+    plugins = [parse([*one["command"][1:], *one["args"]]) for one in found if "curve-csi" in one.get("command", [])]
+    assert {(one.role, one.kind, one.driver) for one in plugins} == {("controller", on, name), ("node", on, name)}
+    assert sum("command" not in one for one in found) == sidecars
+    volumes = dict(pods(documents))["curve-csi-node"]["volumes"]
+    assert f"/var/lib/kubelet/plugins/{name}" in [one.get("hostPath", {}).get("path") for one in volumes]
+
+
+def test_the_command_in_a_volume_hosts_pod_finds_it_in_any_data_dir() -> None:
+    (host,) = dict(pods(render("curve-csi", "dataDir=/srv/other")))["curve-volumehost"]["containers"]
+    assert {"name": "CURVE_VOLUMEHOST", "value": "/srv/other/volumehost/host.sock"} in host["env"]
+
+
+@pytest.mark.parametrize(
+    ("driver", "directory"),
+    [("block.csi.curve.io", "/var/lib/curve"), ("block.team-a.curve.io", "/var/lib/curve-block.team-a.curve.io")],
+)
+def test_each_driver_name_has_its_own_directory_on_the_nodes(driver: str, directory: str) -> None:
+    text = manifests("curve-csi", f"driverName={driver}")
+    assert set(re.findall(r"/var/lib/curve[\w.-]*", text)) == {directory}
+
+
+def test_the_example_of_a_second_cluster_shares_no_global_name_with_the_first() -> None:
+    example = ROOT / "examples" / "second-cluster"
+    first, second = [], []
+    for chart in ("curve-cluster", "curve-csi"):
+        first += render(chart)
+        second += render(chart, given=yaml.safe_load((example / f"{chart}.yaml").read_text()))
+
+    def names(documents: list[dict[str, Any]], kind: str) -> set[str]:
+        return {each["metadata"]["name"] for each in documents if each["kind"] == kind}
+
+    for kind in ("StorageClass", "CSIDriver"):
+        assert names(second, kind) and names(first, kind).isdisjoint(names(second, kind))
+    assert {each["provisioner"] for each in second if each["kind"] == "StorageClass"} == names(second, "CSIDriver")
+
+
+def test_configuration_of_the_volume_host_is_one_it_reads() -> None:
+    from curve_storage.config import parse
+    from curve_storage.volumehost.config import VolumeHostConfig
+
+    def made(**given: Any) -> tuple[VolumeHostConfig, Any]:
+        documents = render("curve-csi", given={"volumehost": given})
+        own = {item["kind"]: item for item in documents if item["metadata"]["name"] == "curve-volumehost"}
+        text = own["ConfigMap"]["data"]["volumehost.yaml"]
+        return parse(VolumeHostConfig, yaml.safe_load(text), where="chart"), own["DaemonSet"]
+
+    read, pods_before = made(config={"watchdog": 7})
+    assert read.watchdog == 7 and not read.files_in_step
+    assert str(read.client) == "/etc/curve/client.yaml"
+    read, pods_after = made(config={"watchdog": 7}, fileCache={"size": 0, "passthrough": "never"}, filesInStep=True)
+    assert (read.file_cache.size, read.file_cache.passthrough, read.files_in_step) == (0, "never", True)
+    assert pods_after != pods_before, "the volume hosts would go on with the old one"
+
+
+@pytest.mark.parametrize(
+    ("setting", "who", "kinds", "after"),
+    [
+        ("nodeLoss=null", "controller", {"block", "fs"}, 30),
+        ("nodeLoss.enabled=false", "controller", {"block", "fs"}, 0),
+        ("drivers.block=false", "fs-controller", {"fs"}, 30),
+    ],
+)
+def test_one_controller_looks_after_lost_nodes(setting: str, who: str, kinds: set[str], after: int) -> None:
+    from curve_csi.options import parse
+
+    documents = render("curve-csi", setting)
+    found = {name: spec["containers"][0]["args"] for name, spec in pods(documents) if name.endswith("controller")}
+    options = parse(["controller", *found.pop(f"curve-csi-{who}")])
+    assert (set(options.recover), options.node_loss_after) == (kinds, after)
+    assert not any(parse(["controller", *arguments]).recover for arguments in found.values())
+    rules = [rule for document in documents for rule in document.get("rules", [])]
+    assert any("nodes" in rule["resources"] and "patch" in rule["verbs"] for rule in rules) == bool(after)
+
+
+@pytest.mark.parametrize("role", ["controller", "node"])
+def test_command_lines_are_ones_the_driver_reads(role: str) -> None:
+    from curve_csi.options import parse
+
+    spec = dict(pods(render("curve-csi")))[f"curve-csi-{role}"]
+    options = parse([role, *spec["containers"][0]["args"]])
+    assert options.driver == "block.csi.curve.io"
+    assert options.endpoint == "unix:///csi/csi.sock"
+
+
+def test_default_storage_class_and_cluster() -> None:
+    documents = render("curve-cluster", "storageClasses[0].default=true", "storageClasses[0].name=fast")
+    classes = [item for item in documents if item.get("provisioner") == "block.csi.curve.io"]
+    assert classes[0]["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] == "true"
+    assert classes[0]["allowVolumeExpansion"] is True
+    (cluster,) = [item for item in documents if item["kind"] == "CurveCluster"]
+    from curve_operator.controllers.cluster.parse_spec import interpret
+
+    cluster["metadata"]["uid"] = "u"
+    assert interpret(cluster, default_image="i").problems == ()
+
+
+def test_a_shared_file_system_comes_by_default_and_can_be_turned_off() -> None:
+    def parts(*settings: str) -> dict[str, Any]:
+        return {item.get("provisioner", item["kind"]): item for item in render("curve-cluster", *settings)}
+
+    found = parts("name=mine")
+    assert found["CurveCluster"]["spec"]["metaserver"] == {}
+    assert (found["CurveFilesystem"]["metadata"]["name"], found["CurveFilesystem"]["spec"]) == (
+        "shared",
+        {"clusterName": "mine"},
+    )
+    files = found["fs.csi.curve.io"]
+    assert (files["metadata"]["name"], files["parameters"]) == ("curve-fs", {"filesystem": "shared"})
+    assert files["allowVolumeExpansion"] is True
+    found = parts("storageClasses[0].name=fast", "spec.metaserver.count=5", "filesystem.spec.objectServer.size=1Ti")
+    assert found["CurveFilesystem"]["spec"]["objectServer"] == {"size": "1Ti"}
+    assert found["CurveCluster"]["spec"]["metaserver"] == {"count": 5}
+    assert found["fs.csi.curve.io"]["metadata"]["name"] == "fast-fs"
+    assert "fs.csi.curve.io" not in parts("filesystem.storageClass.enabled=false")
+    found = parts("filesystem.enabled=false")
+    assert set(found) == {"CurveCluster", "block.csi.curve.io"} and "metaserver" not in found["CurveCluster"]["spec"]
+
+
+@pytest.mark.parametrize("chart", NAMES)
+def test_optional_parts_render(chart: str) -> None:
+    monitor = {
+        "curve-operator": "metrics.serviceMonitor.enabled",
+        "curve-cluster": "monitoring.podMonitor.enabled",
+        "curve-csi": "metrics.podMonitor.enabled",
+    }[chart]
+    kinds = {item["kind"] for item in render(chart, "networkPolicy.enabled=true", f"{monitor}=true")}
+    assert {"NetworkPolicy", "PodMonitor"} <= kinds
+
+
+def containers(documents: list[dict[str, Any]]) -> Iterator[tuple[str, dict[str, Any]]]:
+    for name, spec in pods(documents):
+        for container in spec["containers"]:
+            yield f"{name}/{container['name']}", container
+
+
+def test_options_of_a_sidecar_may_name_its_pod() -> None:
+    """By the names of every release so far: Kubernetes leaves an unknown one as it is, and the sidecar takes that."""
+    named = {"POD_NAME": "metadata.name", "POD_NAMESPACE": "metadata.namespace", "NAMESPACE": "metadata.namespace"}
+    sidecars = [one for name, one in containers(render("curve-csi")) if name.startswith("curve-csi-controller/")][1:]
+    assert len(sidecars) == 3
+    for container in sidecars:
+        known = {entry["name"]: entry["valueFrom"]["fieldRef"]["fieldPath"] for entry in container["env"]}
+        assert known.items() >= named.items(), container["name"]
+
+
+def test_capacity_is_published_when_asked_for() -> None:
+    documents = render("curve-csi", "csiDriver.storageCapacity=true")
+    driver, _ = [item for item in documents if item["kind"] == "CSIDriver"]
+    assert driver["spec"]["storageCapacity"] is True
+    provisioner = dict(containers(documents))["curve-csi-controller/provisioner"]
+    assert "--enable-capacity" in provisioner["args"]
+    (role,) = [item for item in documents if item["kind"] == "Role"]
+    assert any("csistoragecapacities" in rule["resources"] for rule in role["rules"])

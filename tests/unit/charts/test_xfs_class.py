@@ -1,0 +1,47 @@
+"""The class with xfs that the chart curve-cluster makes beside the one with ext4."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tests.support.control_plane import program
+
+CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-cluster"
+FSTYPE = "csi.storage.k8s.io/fstype"
+
+
+def classes(**given: Any) -> list[dict[str, Any]]:
+    command = [program("helm"), "template", str(CHART), "--values", "-"]
+    text = subprocess.run(command, input=json.dumps(given), stdout=subprocess.PIPE, text=True, check=True).stdout
+    return [item for item in yaml.safe_load_all(text) if item and item.get("provisioner") == "block.csi.curve.io"]
+
+
+@pytest.mark.parametrize(
+    ("given", "made"),
+    [
+        ({}, ["curve-block", "curve-block-xfs"]),
+        ({"xfsClass": None}, ["curve-block", "curve-block-xfs"]),  # --reuse-values of an earlier release
+        ({"xfsClass": {"enabled": False}}, ["curve-block"]),
+        ({"storageClasses": []}, []),
+        ({"storageClasses": [{"name": "a"}, {"name": "curve-block"}]}, ["a", "curve-block", "curve-block-xfs"]),
+        ({"storageClasses": [{"name": "a"}, {"name": "a-xfs"}]}, ["a", "a-xfs"]),
+        ({"storageClasses": [{"name": "a", "parameters": {"fstype": "xfs"}}]}, ["a"]),
+    ],
+)
+def test_every_install_has_a_class_with_xfs_and_none_has_two(given: dict[str, Any], made: list[str]) -> None:
+    assert [item["metadata"]["name"] for item in classes(**given)] == made
+
+
+def test_it_keeps_volumes_as_its_model_does_without_the_options_of_ext4() -> None:
+    parameters = {"fsType": "ext4", "mkfsOptions": "-O fast_commit", "poolset": "ssd"}
+    fast = {"name": "fast", "default": True, "reclaimPolicy": "Retain", "mountOptions": ["data=journal"]}
+    model, twin = classes(storageClasses=[{**fast, "parameters": parameters}])
+    assert model["parameters"] == parameters and twin["parameters"] == {FSTYPE: "xfs", "poolset": "ssd"}
+    assert (twin["metadata"]["name"], twin["reclaimPolicy"]) == ("fast-xfs", "Retain")
+    assert "mountOptions" not in twin and "annotations" not in twin["metadata"]

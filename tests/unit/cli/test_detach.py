@@ -1,0 +1,75 @@
+"""Which volume `curve volume detach` means: the host knows only the path that each had when it was attached."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.cli.commands.attach import _detach
+from curve_storage.errors import InUse, NotFound, Unavailable
+from curve_storage.proto import mds_pb2, volumehost_pb2
+
+
+class Node:
+    """Volume host and MDS in one. devices: number → path at the host; paths: path → number at the MDS."""
+
+    def __init__(self, devices: dict[int, str], paths: dict[str, int]) -> None:
+        self.devices = devices
+        self.paths = paths
+        self.mounted: set[int] = set()
+        self.released: list[int] = []
+        self.silent = 0  # so many questions to the MDS find no answer
+
+    async def call(self, method: str, request: Any, timeout: float = 0) -> Any:
+        if method == "Info":
+            return SimpleNamespace(node="n1")
+        if method == "List":
+            found = [volumehost_pb2.Attachment(volume_id=number, path=path) for number, path in self.devices.items()]
+            return SimpleNamespace(attachments=found)
+        if request.volume_id in self.mounted:
+            raise InUse("the device is mounted")
+        return self.devices.pop(request.volume_id, None)
+
+    async def GetVolume(self, request: Any, timeout: float = 0) -> mds_pb2.VolumeReply:
+        if self.silent:
+            self.silent -= 1
+            raise Unavailable("no MDS answered")
+        if request.volume.path not in self.paths:
+            raise NotFound("no such volume")
+        return mds_pb2.VolumeReply(volume=mds_pb2.Volume(id=self.paths[request.volume.path], attached_node="n1"))
+
+    async def ReleaseVolume(self, request: Any) -> None:
+        self.released.append(request.volume.id)
+
+    async def detach(self, volume: str) -> None:
+        both: Any = SimpleNamespace(namespace=self, call=self.call)
+        await _detach(both, both, volume, force=False)
+
+
+@pytest.mark.parametrize("silent", [0, 1])
+async def test_a_renamed_volume_is_not_given_free_while_its_device_is_there(silent: int) -> None:
+    node = Node({1: "/db"}, {"/old": 1})
+    node.mounted.add(1)
+    node.silent = silent
+    with pytest.raises(InUse):
+        await node.detach("/old")
+    assert not node.released
+    node.mounted.clear()
+    await node.detach("/old")
+    assert (node.devices, node.released) == ({}, [1])
+
+
+async def test_a_path_means_the_volume_that_has_it_now() -> None:
+    node = Node({1: "/db", 2: "/db"}, {"/old": 1, "/db": 2})
+    await node.detach("/db")
+    assert (list(node.devices), node.released) == ([1], [2])
+
+
+@pytest.mark.parametrize("silent", [0, 9])
+async def test_what_the_mds_does_not_tell_goes_by_the_path_of_the_host(silent: int) -> None:
+    node = Node({1: "/db"}, {})
+    node.silent = silent
+    await node.detach("/db")
+    assert not node.devices

@@ -1,0 +1,35 @@
+"""A snapshot is not installed after all: its receiver goes on from the log."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.unit.consensus.engine_harness import Lab
+
+
+def test_entries_acknowledged_after_an_installation_was_given_up_survive_a_restart(tmp_path: Path) -> None:
+    lab = Lab(tmp_path)
+    leader, follower = lab.lead(1), lab.members[2]
+    lab.run(1.0)
+    reached = leader.machine.index + 2
+    assert follower.engine is not None
+    assert follower.engine.begin_install(
+        follower.group, reached, leader.status.term, lab.membership, lambda: None
+    )  # of a leader that had more
+    follower.turn()
+    follower.engine.cancel_install(follower.group)
+    for command in (b"a", b"b"):
+        leader.propose(command)
+    lab.run(1.0)
+    assert follower.machine.index == reached
+    follower.checkpoint()
+    for command in (b"c", b"d"):
+        leader.propose(command)
+    lab.run(1.0)
+    assert leader.ended == [b"a", b"b", b"c", b"d"]
+    for _ in range(2):
+        follower.restart(old=False)
+        assert follower.status.last_index == leader.status.last_index and not follower.group.log.corrupt
+        lab.run(1.0)
+        assert follower.machine.applied == [b"a", b"b", b"c", b"d"]
+        follower.checkpoint()

@@ -1,0 +1,76 @@
+"""A crash came when the state machine had installed a snapshot and the log had not noted it yet."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+from curve_storage.consensus.config import LogConfig, RaftConfig
+from curve_storage.consensus.entry import COMMAND, Entry
+from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.wal.shared_log import SharedLog
+from tests.unit.consensus.engine_harness import Machine
+from tests.unit.consensus.log_harness import MEMBERS, SEGMENT, SMALL, commit, opened
+
+REACHED = 100
+
+
+def begin(path: Path, config: LogConfig) -> SharedLog:
+    log = opened(path, config)
+    for group in (1, 2):
+        log.create_group(group, MEMBERS)
+    log.begin_restore(log.groups[1], REACHED, 1, MEMBERS, None)
+    commit(log)
+    return log
+
+
+def started(path: Path, config: LogConfig) -> Engine:
+    machine = Machine()
+    machine.index = machine.durable = REACHED
+    engine = Engine(2, opened(path, config), RaftConfig(), random.Random(1), None)  # type: ignore[arg-type]
+    group = engine.add_group(1, machine, None, 1.0)  # type: ignore[arg-type]
+    assert not group.log.corrupt
+    assert engine.status(group).last_index == REACHED
+    return engine
+
+
+def put(log: SharedLog, group: int, payload: bytes) -> None:
+    state = log.groups[group]
+    log.save(state, None, [Entry(state.last_index + 1, 1, COMMAND, b"", payload)], None)
+    commit(log)
+
+
+def test_a_full_log_does_not_make_the_replica_a_damaged_one(tmp_path: Path) -> None:
+    log = begin(tmp_path, SMALL)
+    while not log.stalled:
+        put(log, 2, b"")
+    log.close()
+
+    log = started(tmp_path, SMALL).log
+    assert log.stalled
+    log.pool.prepare(beyond_limit=True)  # as the host does
+    commit(log)
+    put(log, 1, b"next")
+    log.close()
+    assert [entry.payload for entry in started_log(tmp_path)] == [b"next"]
+
+
+def started_log(path: Path) -> list[Entry]:
+    log = opened(path)
+    assert not log.damage and not log.groups[1].corrupt
+    return log.groups[1].read(REACHED + 1, log.groups[1].last_index, 1 << 30)
+
+
+def test_entries_that_come_at_once_after_the_start_stay_in_the_log_until_a_checkpoint(tmp_path: Path) -> None:
+    config = LogConfig(segment_size=SEGMENT, max_size=8 * SEGMENT)
+    begin(tmp_path, config).close()
+
+    log = started(tmp_path, config).log  # nothing of it is durable yet
+    put(log, 1, b"acknowledged")
+    for _ in range(10):
+        put(log, 2, bytes(SEGMENT // 3))
+        log.groups[2].released = log.groups[2].last_index
+        for file in log.collect()[0]:
+            log.pool.recycle(file)
+    log.close()
+    assert [entry.payload for entry in started_log(tmp_path)] == [b"acknowledged"]

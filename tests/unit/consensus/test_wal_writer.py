@@ -1,0 +1,87 @@
+"""Who waits for the log's disk: the event loop while it is quick, a thread otherwise; always in order."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+
+from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.writer import REST, LogSync, Pace
+from curve_storage.errors import CurveError, DiskFailed
+
+
+def settled(seconds: float) -> Pace:
+    pace = Pace()
+    for _ in range(100):
+        pace.observe(seconds)
+    return pace
+
+
+def test_the_pace_follows_the_disk() -> None:
+    assert not Pace().quick, "until the disk has shown its speed"
+    assert settled(0.0001).quick
+    assert not settled(0.005).quick
+    pace = settled(0.0001)
+    pace.observe(1.0)
+    assert not pace.quick, "one long wait is enough"
+    for _ in range(REST):
+        pace.observe(0.0001)
+    assert pace.quick
+
+
+class File:
+    name = "segment"
+
+    def __init__(self) -> None:
+        self.threads: list[threading.Thread] = []
+        self.broken = False
+
+    def write_synced(self, offset: int, buffers: object) -> None:
+        if self.broken:
+            raise DiskFailed("cannot write", where="segment")
+        self.threads.append(threading.current_thread())
+
+
+def batch(file: File, data: bytes) -> Batch:
+    made = Batch()
+    made.parts.append((file, 0, [data]))  # type: ignore[arg-type]
+    made.size = len(data)
+    return made
+
+
+async def run(sync: LogSync, file: File, finished: asyncio.Queue[CurveError | None], size: int) -> CurveError | None:
+    sync.submit(batch(file, bytes(size)))
+    return await asyncio.wait_for(finished.get(), 30)
+
+
+async def test_small_batches_stay_in_the_loop_of_a_quick_disk() -> None:
+    finished: asyncio.Queue[CurveError | None] = asyncio.Queue()
+    sync, file = LogSync(lambda _batch, error, _seconds: finished.put_nowait(error)), File()
+    sync.start()
+    try:
+        await run(sync, file, finished, 100)
+        sync._pace = settled(0.0)
+        await run(sync, file, finished, 100)
+        await run(sync, file, finished, 1 << 20)
+        here = threading.current_thread()
+        assert [thread is here for thread in file.threads] == [False, True, False]
+        sync.submit(batch(file, b"x"))
+        sync.settle()
+        assert len(file.threads) == 4, "written before a stop"
+    finally:
+        await asyncio.to_thread(sync.stop)
+
+
+@pytest.mark.parametrize("quick", [True, False])
+async def test_a_failure_is_reported(quick: bool) -> None:
+    finished: asyncio.Queue[CurveError | None] = asyncio.Queue()
+    sync, file = LogSync(lambda _batch, error, _seconds: finished.put_nowait(error)), File()
+    sync.start()
+    try:
+        sync._pace = settled(0.0 if quick else 1.0)
+        file.broken = True
+        assert isinstance(await run(sync, file, finished, 100), DiskFailed)
+    finally:
+        await asyncio.to_thread(sync.stop)

@@ -1,0 +1,157 @@
+"""When a node's certificate is replaced, how it is kept, and which pods make a file system published."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from curve_csi.fs.mount_access import claims_of, filesystem_of, publications
+from curve_csi.kube import node_certificate as certificate
+from curve_csi.kube.node_certificate import NodeCertificate, due, fault
+from curve_operator.controllers.node_certificates import certify
+from curve_operator.pki import authority as tls
+from curve_storage.client import node_certificate
+from curve_storage.client.config import load_client_config
+from curve_storage.errors import PermissionDenied
+
+NOW = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+def test_a_certificate_that_the_cluster_would_refuse_is_replaced() -> None:
+    ours, another = (tls.new_authority("curve", NOW) for _ in range(2))
+    good, second = (tls.issue(ours, "node a", ["curve:node:a"], NOW) for _ in range(2))
+    bundle = another.bundle() + ours.bundle()
+    assert fault(good.cert, good.key, bundle, "a", NOW) == ""
+    assert fault(b"", b"", bundle, "a", NOW) == "there is none"
+    assert fault(good.cert[:200], good.key, bundle, "a", NOW) == "it cannot be read"
+    assert fault(good.cert, good.key[:100], bundle, "a", NOW) == "it cannot be read"
+    assert fault(good.cert, second.key, bundle, "a", NOW) == "its key is another"
+    assert fault(good.cert, good.key, bundle, "clone", NOW) == "it is another node's"
+    assert "has ended" in fault(good.cert, good.key, bundle, "a", NOW + tls.LEAF_LIFETIME)
+    assert "authority" in fault(good.cert, good.key, another.bundle(), "a", NOW), "the cluster was made anew"
+    assert [due(good.cert, ours.bundle(), NOW + timedelta(days=days)) for days in (100, 130)] == [False, True]
+
+
+class Signer:
+    """In place of API server and operator. ahead: how much later its clock is than the node's."""
+
+    def __init__(self, folder: Path) -> None:
+        self.now, self.ahead, self.asked = NOW, timedelta(0), 0
+        self._folder, self._given = folder, ""
+        self.trust(tls.new_authority("curve", NOW))
+        files = {"ca": folder / "ca.crt", "cert": folder / "tls.crt", "key": folder / "tls.key"}
+        (folder / "client.yaml").write_text(json.dumps({"mds": ["mds:1"], "tls": files}, default=str))
+        self.plugin = NodeCertificate(cast(Any, self), "a", "s", folder / "client.yaml", folder, lambda: self.now)
+
+    def trust(self, authority: tls.Authority) -> None:
+        self.authority = authority
+        (self._folder / "ca.crt").write_bytes(authority.bundle())
+
+    @property
+    def held(self) -> bytes:
+        return node_certificate.read(self._folder)[0]
+
+    async def create(self, path: str, body: Any) -> Any:
+        self.asked += 1
+        self._given = base64.b64encode(certify(body, "a", self.authority, self.now + self.ahead)).decode()
+        return {"metadata": {"name": "r"}}
+
+    async def read(self, path: str) -> Any:
+        return {"metadata": {"name": "r"}, "status": {"certificate": self._given}}
+
+
+async def test_a_node_leaves_a_stolen_authority_before_that_is_no_longer_trusted(tmp_path: Path) -> None:
+    signer = Signer(tmp_path)
+    await signer.plugin.look()
+    signer.now += timedelta(days=2)
+    signer.trust(tls.new_authority("curve", signer.now, (signer.authority.current.cert,)))
+    await signer.plugin.look()
+    assert signer.asked == 1, "the daemons may not know the new one yet"
+    signer.now += tls.CA_OVERLAP / 2
+    for _ in range(2):
+        await signer.plugin.look()
+    assert tls.signed_by(signer.held, signer.authority) and signer.asked == 2
+
+
+async def test_a_certificate_from_the_future_replaces_no_good_one_and_does_not_stay(tmp_path: Path) -> None:
+    signer = Signer(tmp_path)
+    signer.ahead = timedelta(days=200)
+    await signer.plugin.look()  # with none, it is taken: the wrong clock may be the node's
+    signer.ahead = timedelta(0)
+    await signer.plugin.look()
+    good = signer.held
+    assert tls.made(good) == NOW
+    signer.now, signer.ahead = NOW + timedelta(days=40), timedelta(days=200)
+    with pytest.raises(PermissionDenied, match="clock"):
+        await signer.plugin.look()
+    assert signer.held == good and signer.plugin.problem is None
+
+
+async def test_a_node_whose_clock_is_ahead_does_not_ask_all_the_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    signer, slept = Signer(tmp_path), 0.0
+    signer.now, signer.ahead = NOW + timedelta(days=40), timedelta(days=-40)
+
+    async def sleep(seconds: float) -> None:
+        nonlocal slept
+        if (slept := slept + seconds) > 3600:
+            raise TimeoutError
+
+    monkeypatch.setattr(certificate, "asyncio", SimpleNamespace(sleep=sleep, to_thread=asyncio.to_thread))
+    with pytest.raises(TimeoutError):
+        await signer.plugin.keep()
+    assert signer.asked < 10 and signer.plugin.problem is None
+
+
+def test_a_volume_host_uses_the_shared_certificate_until_its_node_has_one(tmp_path: Path) -> None:
+    shared, folder, client = tmp_path / "tls", tmp_path / "certificate", tmp_path / "client.yaml"
+    shared.mkdir()
+    files = {"ca": shared / "ca.crt", "cert": shared / "tls.crt", "key": shared / "tls.key"}
+    for path in files.values():
+        path.write_text("shared")
+    client.write_text(json.dumps({"mds": ["mds:1"], "tls": files}, default=str))
+
+    def start() -> Any:
+        return load_client_config(client, {node_certificate.FOLDER_VARIABLE: str(folder)}).tls
+
+    running = start()
+    assert running.key.read_text() == "shared" and node_certificate.read(folder) == (b"", b"")
+    for text in (b"first", b"second"):
+        node_certificate.store(folder, text, text + b" key")
+        assert all(
+            (each.cert.read_bytes(), each.key.read_bytes()) == (text, text + b" key") for each in (running, start())
+        )
+    assert running.ca == files["ca"] and running.key.stat().st_mode & 0o077 == 0
+    assert len(list(folder.iterdir())) == 2, "no old key stays"
+
+
+def test_a_file_system_is_published_for_bound_claims_of_pods_that_live() -> None:
+    def pod(node: str, namespace: str = "a", phase: str = "Pending", **metadata: Any) -> Any:
+        volumes = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}, {"name": "tmp", "ephemeral": {}}]
+        spec = {"nodeName": node, "volumes": [*volumes, {"name": "other", "emptyDir": {}}]}
+        metadata |= {"name": node, "namespace": namespace}
+        return claims_of({"metadata": metadata, "spec": spec, "status": {"phase": phase}})
+
+    def volume(claim: str, handle: str, driver: str = "fs", phase: str = "Bound") -> Any:
+        spec = {"csi": {"driver": driver, "volumeHandle": handle}, "claimRef": {"namespace": "a", "name": claim}}
+        return filesystem_of({"spec": spec, "status": {"phase": phase}}, "fs")
+
+    mirror = {"kubernetes.io/config.mirror": "1"}
+    pods = [pod("n0"), pod("n1"), pod("n2", "b"), pod("n3", phase="Failed"), pod("n4", annotations=mirror), pod("")]
+    volumes = [
+        volume("data", "1.c/shared/tree"),
+        volume("n1-tmp", "/whole"),
+        volume("data", "/earlier", phase="Released"),
+        volume("data", "/foreign", driver="another"),
+        volume("n0-tmp", "no handle"),
+    ]
+    found = publications(filter(None, pods), filter(None, volumes))
+    assert found == {("shared", "n0"), ("shared", "n1"), ("whole", "n1")}

@@ -1,0 +1,310 @@
+"""What may be formatted and what must be left alone, with the system's own mkfs, blkid and fsck on sparse files."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import shlex
+import subprocess
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import pytest
+from crc32c import crc32c
+
+from curve_csi.block import blank_check, filesystem, mkfs
+from curve_csi.host.commands import run
+from curve_storage.errors import (
+    AlreadyExists,
+    DeadlineExceeded,
+    FailedPrecondition,
+    Internal,
+    InvalidArgument,
+    Unavailable,
+)
+from curve_storage.units import GiB, KiB, MiB, TiB
+
+SIZE = 320 * MiB  # mkfs.xfs takes no less than 300
+
+
+@pytest.fixture(autouse=True)
+def system_tools(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:/usr/sbin:/sbin")
+
+
+@pytest.fixture
+def device(tmp_path: Path) -> Path:
+    made = tmp_path / "device"
+    with made.open("wb") as file:
+        file.truncate(SIZE)
+    return made
+
+
+def put(device: Path, offset: int, data: bytes) -> None:
+    with device.open("r+b") as file:
+        file.seek(offset)
+        file.write(data)
+
+
+def sound(device: Path, kind: str) -> bool:
+    check = {"ext4": ["e2fsck", "-f", "-n"], "xfs": ["xfs_repair", "-n", "-f"]}
+    return subprocess.run([*check[kind], device], capture_output=True).returncode == 0
+
+
+async def unfinished(device: Path, kind: str, words: Sequence[str] = (), *, written: bool = True) -> bool:
+    """Not blank, and yet a file system may be made there."""
+    if await blank_check.is_blank(str(device), everywhere=written):
+        return False
+    return await filesystem.probe(str(device), kind, words, written=written) == ""
+
+
+async def interrupted(device: Path, kind: str, words: Sequence[str] = ()) -> None:
+    """mkfs as far as its last write, the superblock."""
+    await blank_check.begin(str(device))
+    await run([*mkfs.command(kind, words), str(device)], deadline=60)
+    put(device, 0, bytes(4 * KiB))
+
+
+async def prepare(device: Path, kind: str = "ext4", options: str = "", **more: bool) -> None:
+    await filesystem.prepare(str(device), kind, options, **{"read_only": False, **more})
+
+
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+async def test_a_blank_volume_is_formatted_once(device: Path, kind: str) -> None:
+    with pytest.raises(FailedPrecondition, match="blank"):
+        await prepare(device, kind, read_only=True)
+    assert await blank_check.is_blank(str(device), everywhere=True)
+    await prepare(device, kind, "-L 'my volume'")
+    assert sound(device, kind)
+    made = (await run(["blkid", "-p", "-o", "export", str(device)], deadline=30)).out
+    assert "LABEL" in made
+    await prepare(device, kind, "-L other")
+    assert (await run(["blkid", "-p", "-o", "export", str(device)], deadline=30)).out == made
+    with pytest.raises(AlreadyExists):
+        await prepare(device, "xfs" if kind == "ext4" else "ext4")
+
+
+@pytest.mark.parametrize("offset", [0, 100 * KiB, 7 * MiB, SIZE // 2 + 5, SIZE - 3 * MiB, SIZE - 1])
+async def test_data_without_a_signature_is_left_alone_wherever_it_is(device: Path, offset: int) -> None:
+    put(device, offset, b"!")
+    with pytest.raises(FailedPrecondition, match="holds data"):
+        await prepare(device)
+    put(device, offset, b"\0")
+    assert await blank_check.is_blank(str(device), everywhere=True)
+
+
+async def test_a_volume_without_allocated_space_is_read_only_where_signatures_are(device: Path) -> None:
+    for offset, expected in ((SIZE // 2, True), (SIZE - 5 * MiB, False)):
+        put(device, offset, b"!")
+        assert await blank_check.is_blank(str(device), everywhere=False) is expected
+
+
+async def test_a_partition_table_is_left_alone(device: Path) -> None:
+    put(device, 446, bytes([0x80, 0, 2, 0, 0x83, 0, 0, 0]) + (2048).to_bytes(4, "little") * 2)  # one entry of an MBR
+    put(device, 510, b"\x55\xaa")
+    with pytest.raises(FailedPrecondition, match="dos"):
+        await prepare(device)
+
+
+async def test_less_than_was_asked_for_is_not_blank(device: Path) -> None:
+    with pytest.raises(Unavailable, match="only 4096 bytes of 8192 came"):
+        await blank_check.read(str(device), SIZE - 4 * KiB, 8 * KiB)
+
+
+def superblock(device: Path, change: Callable[[bytearray], None]) -> None:
+    """Rewrites that of xfs with its checksum."""
+    with device.open("rb") as file:
+        sector = bytearray(file.read(512))
+    change(sector)
+    sector[224:228] = bytes(4)
+    sector[224:228] = crc32c(bytes(sector)).to_bytes(4, "little")
+    put(device, 0, bytes(sector))
+
+
+async def test_xfs_that_says_itself_that_it_was_never_finished_is_made_anew(device: Path) -> None:
+    subprocess.run(["mkfs.xfs", "-q", "-K", "-L", "old", device], check=True)
+
+    def begun(sector: bytearray) -> None:
+        sector[126] = 1
+
+    superblock(device, begun)
+    await prepare(device, "xfs")
+    assert sound(device, "xfs")
+    assert "LABEL" not in (await run(["blkid", "-p", "-o", "export", str(device)], deadline=30)).out
+
+
+async def test_a_damaged_xfs_superblock_is_no_unfinished_one(device: Path) -> None:
+    subprocess.run(["mkfs.xfs", "-q", "-K", "-L", "old", device], check=True)
+    put(device, 126, b"\1")  # without its checksum
+    await prepare(device, "xfs")
+    assert "LABEL=old" in (await run(["blkid", "-p", "-o", "export", str(device)], deadline=30)).out
+
+
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+@pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 8, 20, 100, 1024, 10240])
+async def test_mkfs_leaves_the_mark_alone_and_a_volume_that_grew_is_still_known(
+    device: Path, kind: str, size: int
+) -> None:
+    os.truncate(device, size * GiB)
+    await interrupted(device, kind)
+    os.truncate(device, (size + 1) * GiB)
+    assert await unfinished(device, kind, written=False)
+
+
+async def test_what_mkfs_writes_is_known_for_volumes_larger_than_a_file_on_ext4() -> None:
+    parts = await mkfs.written("ext4", [], 17 * TiB)
+    assert parts[0][0] == 0
+    assert parts[-1][0] > 16 * TiB
+
+
+async def test_what_mkfs_writes_may_be_more_than_a_command_line_holds(device: Path) -> None:
+    os.truncate(device, GiB)
+    parts = [(start, start + 4 * KiB) for start in range(0, GiB, 8 * KiB)]
+    put(device, 600 * MiB, b"!")
+    assert await blank_check.is_blank(str(device), everywhere=True, but=parts)
+    put(device, 600 * MiB + 4 * KiB, b"!")
+    assert not await blank_check.is_blank(str(device), everywhere=True, but=parts)
+
+
+async def test_a_trial_that_fails_is_explained(device: Path) -> None:
+    await interrupted(device, "ext4")
+    with pytest.raises(Internal, match=r"a trial of mkfs.*no_such_feature"):
+        await prepare(device, options="-O no_such_feature")
+
+
+async def test_options_that_no_shell_can_read(device: Path) -> None:
+    with pytest.raises(InvalidArgument, match="mkfsOptions"):
+        await prepare(device, options="-L 'my volume")
+    assert await blank_check.is_blank(str(device), everywhere=True)
+
+
+async def test_options_that_mkfs_refuses_can_be_corrected(device: Path) -> None:
+    with pytest.raises(Internal, match="exit code 1"):
+        await prepare(device, options="-b 17")
+    await prepare(device, options="-b 4096")
+    assert sound(device, "ext4")
+
+
+async def test_only_a_tool_that_stands_still_is_ended() -> None:
+    works = "import time\nend = time.monotonic() + 2.5\nwhile time.monotonic() < end: pass\nprint('done')"
+    assert (await run(["python3", "-c", works], deadline=1, standstill=True)).out == "done\n"
+    with pytest.raises(DeadlineExceeded, match="did nothing for"):
+        await run(["sleep", "60"], deadline=0.3, standstill=True)
+    with pytest.raises(DeadlineExceeded, match="did not finish"):
+        await run(["python3", "-c", works], deadline=0.5)
+
+
+def encrypted(device: Path) -> None:
+    header = (
+        b"LUKS\xba\xbe\x00\x01" + b"aes".ljust(32, b"\0") + b"xts-plain64".ljust(32, b"\0") + b"sha256".ljust(32, b"\0")
+    )
+    put(device, 0, header + bytes(3) + b"\x10" + bytes(84) + b"6bd6f4a0-2a3c-4f1a-8a3b-000000000001")
+
+
+OTHERS: dict[str, Callable[[Path], object]] = {
+    "LUKS": encrypted,
+    "swap": lambda device: subprocess.run(["mkswap", device], check=True, capture_output=True),
+    "a database": lambda device: put(device, 0, os.urandom(8 * MiB)),
+    "a database that leaves its first block free": lambda device: put(device, 8 * KiB, os.urandom(64 * MiB)),
+    "one sector far behind": lambda device: put(device, SIZE - 20 * MiB, b"precious"),
+}
+
+
+@pytest.mark.parametrize("other", OTHERS)
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+async def test_what_came_after_an_interrupted_mkfs_is_not_overwritten(device: Path, kind: str, other: str) -> None:
+    await interrupted(device, kind)
+    assert await unfinished(device, kind)
+    OTHERS[other](device)
+    before = device.stat().st_mtime_ns
+    with pytest.raises(FailedPrecondition, match="blkdiscard"):
+        await prepare(device, kind)
+    assert device.stat().st_mtime_ns == before, "something was written"
+
+
+async def test_mkfs_that_refuses_its_options_leaves_a_blank_volume(device: Path) -> None:
+    with pytest.raises(Internal):
+        await prepare(device, options="-O no_such_feature")
+    assert await blank_check.is_blank(str(device), everywhere=True)
+    await blank_check.end(str(device))  # as before it is used as a raw block device
+    assert device.read_bytes() == bytes(SIZE)
+
+
+async def test_mkfs_that_refuses_its_options_leaves_a_volume_for_any_file_system(device: Path) -> None:
+    with pytest.raises(Internal):
+        await prepare(device, options="-O no_such_feature")
+    await prepare(device, "xfs")
+    assert sound(device, "xfs")
+
+
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+async def test_mkfs_interrupted_again_after_the_volume_has_grown(device: Path, kind: str) -> None:
+    for size in (1, 2):
+        os.truncate(device, size * GiB)
+        await interrupted(device, kind)
+    put(device, GiB + 200 * MiB, b"!")
+    with pytest.raises(FailedPrecondition, match="holds data"):
+        await prepare(device, kind)
+    put(device, GiB + 200 * MiB, b"\0")
+    await prepare(device, kind)
+    assert sound(device, kind)
+
+
+@pytest.mark.parametrize("options", ["-E stride=16,stripe-width=64", "-FEdiscard", "-L x -E nodiscard -E stride=16"])
+async def test_extended_options_of_a_class_do_not_take_the_mark_away(device: Path, options: str) -> None:
+    words = shlex.split(options)
+    await interrupted(device, "ext4", words)
+    assert await unfinished(device, "ext4", words)
+    await prepare(device, options=options)
+    told = (await run(["dumpe2fs", "-h", str(device)], deadline=60)).out
+    assert ("RAID stride:              16" in told) is ("stride" in options)
+
+
+async def test_unfinished_xfs_without_checksums_is_made_anew(device: Path) -> None:
+    await prepare(device, "xfs", "-m crc=0 -L old")
+    put(device, 126, b"\1")
+    assert await filesystem.probe(str(device), "xfs") == "xfs"
+    superblock_then = await blank_check.read(str(device), 0, 4 * KiB)
+    await blank_check.begin(str(device))
+    put(device, 0, superblock_then)
+    assert await unfinished(device, "xfs")
+    await prepare(device, "xfs", "-m crc=0")
+    assert sound(device, "xfs")
+
+
+async def test_ext4_whose_growth_was_interrupted_is_repaired_with_all_files(device: Path, tmp_path: Path) -> None:
+    """resize2fs is killed at several moments, as the node's end does it, and the claim may grow again before it is
+    staged."""
+    source, state = tmp_path / "source", tmp_path / "state"
+    source.mkdir()
+    for number in range(50):
+        (source / f"file{number}").write_bytes(os.urandom(20_000))
+    await prepare(device, options=f"-d {source}")
+    killed = 0
+    for delay, again in itertools.product((0.0, 0.01, 0.03, 0.06, 0.1, 0.2), (100, 120)):
+        subprocess.run(["cp", "--sparse=always", device, state], check=True)
+        os.truncate(state, 100 * GiB)
+        growth = asyncio.create_task(filesystem.grow_unmounted(str(state)))
+        while not growth.done() and not await filesystem.growing(str(state)):
+            await asyncio.sleep(0.002)
+        await asyncio.sleep(delay)
+        growth.cancel()
+        await asyncio.gather(growth, return_exceptions=True)
+        interrupted = await filesystem.growing(str(state))
+        killed += interrupted
+        os.truncate(state, again * GiB)
+        assert await filesystem.growing(str(state)) == interrupted
+        await prepare(state)
+        assert sound(state, "ext4")
+        listed = (await run(["debugfs", "-R", "ls -p /", str(state)], deadline=30)).out
+        assert listed.count("/file") == 50
+        assert not await filesystem.growing(str(state))
+    assert killed
+
+
+async def test_a_kind_that_only_the_attributes_name_gives_way_to_what_is_there(device: Path) -> None:
+    await prepare(device, "ext4")
+    with pytest.raises(AlreadyExists):
+        await prepare(device, "xfs")
+    assert await filesystem.prepare(str(device), "xfs", "", read_only=False, strict=False) == "ext4"

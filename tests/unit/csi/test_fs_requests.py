@@ -1,0 +1,128 @@
+"""Ids, parameters and capabilities of the file system's driver, and how it gives a volume to a group."""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from curve_csi.fs import capabilities, parameters, volume_id
+from curve_csi.fs.controller import ControllerService
+from curve_csi.fs.fs_group import command, regroup
+from curve_csi.fs.node import NodeService
+from curve_csi.proto import csi_pb2 as csi
+from curve_csi.spec import capacity, validation
+from curve_storage.errors import InvalidArgument, NotFound, OutOfRange
+from curve_storage.units import MiB
+
+Mode = csi.VolumeCapability.AccessMode
+CLUSTER = "0a1b2c3d-0a1b-0a1b-0a1b-0a1b2c3d4e5f"
+
+
+@given(name=st.text(min_size=1, max_size=128) | st.from_regex("[a-z]{40,128}", fullmatch=True), own=st.booleans())
+def test_every_name_has_an_id_that_is_read_back(name: str, own: bool) -> None:
+    made = volume_id.make(CLUSTER, "shared.1", name, dedicated=own)
+    assert volume_id.parse(str(made)) == made and made.dedicated == own
+
+
+def test_ids_written_by_hand() -> None:
+    assert volume_id.parse("/shared") == ("", "shared", "")
+    assert volume_id.parse("/shared/my data") == ("", "shared", "my data")
+
+
+@pytest.mark.parametrize("text", ["shared", "/shared/..", "/../x", "/shared/a/b", "/shared/", "1.c/shared", "1.c.p.1f"])
+def test_no_id_leads_elsewhere(text: str) -> None:
+    with pytest.raises(NotFound):
+        volume_id.parse(text)
+
+
+@pytest.mark.parametrize("key", ["subDir", "subPath", "rootPath", "readOnly"])
+async def test_a_volume_with_an_unknown_attribute_is_not_mounted(key: str, tmp_path: Path) -> None:
+    request = csi.NodePublishVolumeRequest(
+        volume_id="/shared",
+        target_path=str(tmp_path),
+        volume_capability={"mount": {}, "access_mode": {"mode": Mode.MULTI_NODE_MULTI_WRITER}},
+        volume_context={key: "team-a"},
+    )
+    with pytest.raises(InvalidArgument, match=key):
+        await NodeService(AsyncMock(), "node").NodePublishVolume(request, None)
+
+
+def test_the_attributes_that_kubernetes_and_the_driver_add_are_accepted() -> None:
+    added = ("filesystem", "csi.storage.k8s.io/pod.name", "storage.kubernetes.io/csiProvisionerIdentity")
+    validation.refuse_unknown_attributes(dict.fromkeys(added, "x"), parameters.ATTRIBUTES)
+
+
+def test_no_claim_is_made_in_the_file_system_of_another() -> None:
+    with pytest.raises(InvalidArgument, match="belongs to one claim"):
+        volume_id.make(CLUSTER, "csi.pvc-1", "data", dedicated=False)
+
+
+@pytest.mark.parametrize(
+    "raw", [{"filesystem": ""}, {"dedicated": "yes"}, {"maxFiles": "1k"}, {"poolset": "ssd"}, {"onDelete": "purge"}]
+)
+def test_bad_parameters_name_the_key(raw: dict[str, str]) -> None:
+    with pytest.raises(InvalidArgument, match=next(iter(raw))):
+        parameters.parse({"filesystem": "shared", "csi.storage.k8s.io/pvc/name": "x", **raw})
+
+
+@pytest.mark.parametrize(
+    ("word", "how"),
+    [
+        ("block device", {"block": {}}),
+        ("ext4", {"mount": {"fs_type": "ext4"}}),
+        ("'suid'", {"mount": {"mount_flags": ["noexec,suid"]}}),
+        ("wheel", {"mount": {"volume_mount_group": "wheel"}}),
+    ],
+)
+def test_what_cannot_be_served_is_named(word: str, how: dict[str, object]) -> None:
+    with pytest.raises(InvalidArgument, match=word):
+        capabilities.check([csi.VolumeCapability(access_mode={"mode": Mode.MULTI_NODE_MULTI_WRITER}, **how)])
+
+
+def test_sizes_are_whole_mebibytes() -> None:
+    assert capacity.choose(csi.CapacityRange(required_bytes=MiB + 1), "MiB") == 2 * MiB
+    with pytest.raises(OutOfRange):
+        capacity.choose(csi.CapacityRange(required_bytes=2**63 - 1), "MiB")
+
+
+def test_regrouping_follows_no_link_and_enters_no_directory_that_is_right(tmp_path: Path) -> None:
+    root, outside = tmp_path / "volume", tmp_path / "outside"
+    for file in (root / "a" / "b" / "file", root / "done" / "file", outside / "file"):
+        file.parent.mkdir(parents=True, mode=0o700)
+        file.touch(0o600)
+    (root / "done").chmod(0o2770)
+    (root / "to a directory").symlink_to(outside)
+    (root / "to a file").symlink_to(outside / "file")
+    regroup(str(root), os.getgid())
+    paths = [root / "a/b", root / "a/b/file", root / "done/file", outside, outside / "file"]
+    assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o2770, 0o660, 0o600, 0o700, 0o600]
+    assert root.stat().st_mode & 0o2770 == 0o2770
+
+
+@pytest.mark.parametrize(("whole", "mode"), [(False, 0o660), (True, 0o600)])
+def test_a_pod_with_a_whole_file_system_leaves_the_claims_in_it_alone(tmp_path: Path, whole: bool, mode: int) -> None:
+    """Such as one that makes backups, and has an fsGroup."""
+    key = tmp_path / "pvc-of-another" / "key"
+    key.parent.mkdir(mode=0o700)
+    key.touch(0o600)
+    subprocess.run(command(str(tmp_path), str(os.getgid()), root_only=whole), check=True)
+    assert stat.S_IMODE(key.stat().st_mode) == mode and tmp_path.stat().st_mode & 0o2770 == 0o2770
+
+
+async def test_a_class_of_another_cluster_gets_no_claim_here() -> None:
+    backend = AsyncMock(**{"cluster_id.return_value": CLUSTER})
+    shared = csi.VolumeCapability(
+        mount=csi.VolumeCapability.MountVolume(), access_mode=Mode(mode=Mode.MULTI_NODE_MULTI_WRITER)
+    )
+    named = {"filesystem": "shared", "clusterID": "0a" * 16}
+    request = csi.CreateVolumeRequest(name="pvc-1", volume_capabilities=[shared], parameters=named)
+    with pytest.raises(InvalidArgument, match=f"this driver serves cluster {CLUSTER}"):
+        await ControllerService(backend).CreateVolume(request, None)
+    backend.create.assert_not_called()

@@ -1,0 +1,188 @@
+"""Calls at an API server that has gone with its machine."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections import Counter
+from datetime import UTC, datetime
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from aiohttp import test_utils, web
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from curve_csi.kube import client, node_certificate
+from curve_csi.kube.credentials import Access, of_account
+from curve_csi.kube.nodes import KubernetesNodes
+from curve_csi.recovery.kube_objects import Objects
+from curve_csi.recovery.pod_policy import Pod
+from curve_operator.pki import authority
+from curve_storage.clock import SystemClock
+from curve_storage.errors import Aborted, CurveError, NotFound, PermissionDenied, Unavailable
+
+
+async def test_a_watch_does_not_wait_its_whole_time_for_a_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The Service leads there for a while yet; the next connection may reach another."""
+    monkeypatch.setattr(client, "CONNECT", 0.05)
+    (tmp_path / "ca.crt").write_bytes(authority.new_authority("kubernetes", datetime.now(UTC)).bundle())
+    (tmp_path / "token").touch()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        api = client.Api(of_account(f"https://127.0.0.1:{silent.getsockname()[1]}", tmp_path))
+        with pytest.raises(Unavailable):
+            async with asyncio.timeout(3):
+                await anext(api.watch("/api/v1/pods", {}, 60))
+
+
+async def test_a_connection_for_objects_is_kept_until_it_is_silent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "ca.crt").write_bytes(authority.new_authority("kubernetes", datetime.now(UTC)).bundle())
+    (tmp_path / "token").write_text("first")
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path == "/silent":
+            await asyncio.Event().wait()
+        assert request.transport is not None
+        seen = {"port": request.transport.get_extra_info("peername")[1], "as": request.headers["Authorization"]}
+        return web.json_response(seen, status=int(request.path[1:]))
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = client.Api(of_account(f"http://127.0.0.1:{server.port}", tmp_path))
+        first = await api.get("/200") or {}
+        (tmp_path / "token").write_text("renewed")
+        assert await api.get("/200") == {**first, "as": "Bearer renewed"}
+        assert await api.get("/404") is None
+        with pytest.raises(PermissionDenied):
+            await api.get("/403")
+        await api.close()
+        monkeypatch.setattr(client, "SILENCE", 0.05)
+        with pytest.raises(Unavailable):
+            async with asyncio.timeout(3):
+                await api.get("/silent")
+        await api.close()
+
+
+def plain(port: int | None) -> Access:
+    trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    return Access(f"http://127.0.0.1:{port}", lambda: trust, dict)
+
+
+async def test_the_connection_that_worked_last_is_used_next() -> None:
+    """Taken in turns, each of those that a burst has left to a lost API server would cost a round its five seconds."""
+    together = asyncio.Barrier(4)
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path == "/burst":
+            await together.wait()
+        assert request.transport is not None
+        return web.json_response({"port": request.transport.get_extra_info("peername")[1]})
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = client.Api(plain(server.port))
+        burst = await asyncio.gather(*(api.get("/burst") for _ in range(4)))
+        first, second = await api.get("/one"), await api.get("/one")
+        await api.close()
+    assert first == second and first in burst
+
+
+@pytest.mark.parametrize("refusals", [1, 100])
+async def test_the_end_of_a_jobs_pod_is_told_although_a_call_fails(refusals: int) -> None:
+    """Nobody looks at the pod again, and its Job would wait for it. The node's volumes do not wait for ever."""
+    told: list[str] = []
+    tried = Counter[str]()
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        for field in (await request.json()).get("status", {}):
+            tried[field] += 1
+            if tried[field] <= refusals:
+                return web.Response(status=503)
+            told.append(field)
+        return web.json_response({})
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = client.Api(plain(server.port))
+        objects = Objects(api, {"block": "block.example"}, SystemClock())
+        deleted = await objects.delete_pod(Pod("default", "batch", "uid", job=True), force=True)
+        await objects.close()
+    assert deleted and told == (["conditions", "phase"] if refusals == 1 else [])
+
+
+@pytest.mark.parametrize("size", [600_000, 5_000_000])
+async def test_a_pause_after_a_large_answer_is_no_silence(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        response = web.json_response({"text": "x" * size if request.path == "/large" else ""})
+        response.enable_compression()  # as the API server does with large ones
+        return response
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = client.Api(plain(server.port))
+        loop = asyncio.get_running_loop()
+        await api.get("/large")
+        now = loop.time
+        monkeypatch.setattr(loop, "time", lambda: now() + client.SILENCE + 1)
+        await asyncio.sleep(0.01)
+        try:
+            assert await api.get("/small") == {"text": ""}
+        finally:
+            await api.close()
+
+
+@pytest.mark.parametrize("seldom", [False, True])
+@pytest.mark.parametrize(
+    ("status", "kind"), [(403, PermissionDenied), (404, NotFound), (409, Aborted), (500, Unavailable)]
+)
+async def test_calls_and_watches_have_the_same_errors(status: int, kind: type[CurveError], *, seldom: bool) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.Response(status=status)
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = client.Api(plain(server.port), seldom=seldom)
+        for call in (api.read("/one"), api.create("/some", {}), anext(api.watch("/some", {}, 1))):
+            with pytest.raises(kind):
+                await call
+        await api.close()
+
+
+async def test_a_node_that_cannot_be_read_is_not_one_that_is_gone() -> None:
+    statuses = [503, 200, 404, 403]
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.json_response({"metadata": {"labels": {"a": "b"}}}, status=statuses.pop(0) if statuses else 503)
+
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        nodes = KubernetesNodes(client.Api(plain(server.port)))
+        assert await nodes.labels("n0") == {"a": "b"} and not await nodes.exists("n0")
+        for words in ("get on nodes", "503"):
+            with pytest.raises(Unavailable, match=words):
+                await nodes.exists("n0")
+        await nodes.close()
+
+
+@pytest.mark.parametrize(("status", "longest"), [(403, 10), (200, 25)])
+async def test_only_the_signers_refusal_makes_a_node_wait_long(
+    status: int, longest: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses: list[float] = []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        denied = {"metadata": {"name": "r"}, "status": {"conditions": [{"type": "Denied"}]}}
+        return web.json_response(denied, status=status)
+
+    async def sleep(seconds: float) -> None:
+        pauses.extend([seconds] if seconds >= 1 else [])
+        if len(pauses) == 5:
+            raise StopAsyncIteration
+
+    monkeypatch.setattr(node_certificate, "asyncio", SimpleNamespace(sleep=sleep))
+    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
+        api = client.Api(plain(server.port), seldom=True)
+        plugin = node_certificate.NodeCertificate(api, "n0", "signer", tmp_path, tmp_path)
+        monkeypatch.setattr(plugin, "look", lambda: plugin._ask(ec.generate_private_key(ec.SECP256R1())))
+        with pytest.raises(StopAsyncIteration):
+            await plugin.keep()
+    assert pauses[-1] == longest

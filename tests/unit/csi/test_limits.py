@@ -1,0 +1,29 @@
+"""How many volumes a node may have, and that the kubelet is told."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from curve_csi.block.limits import VOLUME_MEMORY, volumes_per_node
+from curve_csi.block.node import NodeService
+from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.kube.nodes import FixedNodes
+from curve_csi.proto import csi_pb2 as csi
+from curve_storage.units import GiB
+
+
+@pytest.mark.parametrize(("memory", "volumes"), [(GiB, 8), (8 * GiB, 21), (64 * GiB, 170), (1024 * GiB, 256)])
+def test_by_memory(memory: int, volumes: int) -> None:
+    assert volumes_per_node(memory) == volumes
+    assert volumes == 8 or volumes * VOLUME_MEMORY <= memory / 4, "pods need the rest"
+
+
+async def test_the_kubelet_is_told(tmp_path: Path) -> None:
+    host = VolumeHost(str(tmp_path / "host.sock"))
+    try:
+        service = NodeService(host, FixedNodes({"n1": ""}), "n1", "block.csi.curve.io", max_volumes=21)
+        assert (await service.NodeGetInfo(csi.NodeGetInfoRequest(), None)).max_volumes_per_node == 21
+    finally:
+        await host.close()

@@ -1,0 +1,136 @@
+"""The decisions of recovery: which kubelets have stopped, which pods move, which mounts are dead."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+import pytest
+
+from curve_csi.options import parse
+from curve_csi.recovery import pod_policy
+from curve_csi.recovery.kubelet_leases import Kubelets
+from curve_csi.recovery.pod_policy import Pod
+from curve_storage.errors import ConfigError
+
+DRIVERS = {"block": "block.test", "fs": "fs.test"}
+FOR_A_WHILE = {"key": pod_policy.UNREACHABLE, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300}
+
+
+def watch(kubelets: Kubelets, seconds: range, nodes: int, stopped: Collection[int]) -> None:
+    for now in seconds:
+        versions = ["0" if n in stopped else str(1 + now // 10) for n in range(nodes)]
+        kubelets.see([{"metadata": {"name": f"n{n}", "resourceVersion": v}} for n, v in enumerate(versions)], now)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "stopped", "trusted"), [(2, 1, True), (3, 1, True), (3, 2, False), (9, 3, True), (10, 5, False)]
+)
+def test_not_too_many_may_have_stopped(nodes: int, stopped: int, trusted: bool) -> None:
+    kubelets = Kubelets(calm=30)
+    watch(kubelets, range(20), nodes, range(stopped))
+    assert not kubelets.stopped("n0")
+    watch(kubelets, range(20, 21), nodes, range(stopped))
+    assert kubelets.stopped("n0") and not kubelets.stopped(f"n{nodes - 1}")
+    assert (kubelets.trusted, kubelets.crowded) == (trusted, not trusted)
+
+
+def test_a_time_without_the_api_server_is_no_silence() -> None:
+    kubelets = Kubelets(calm=30)
+    watch(kubelets, range(15), 3, {0})
+    watch(kubelets, range(100, 105), 3, {0})
+    assert not kubelets.stopped("n0") and not kubelets.trusted
+
+
+def test_the_last_to_come_back_from_a_partition_get_their_time() -> None:
+    kubelets = Kubelets(calm=30)
+    watch(kubelets, range(60), 5, range(5))
+    watch(kubelets, range(60, 88), 5, {0})
+    assert not kubelets.trusted
+    watch(kubelets, range(88, 91), 5, {0})
+    assert kubelets.trusted and kubelets.stopped("n0")
+
+
+def volume(driver: str, handle: str) -> dict[str, Any]:
+    return {"metadata": {"name": "pv"}, "spec": {"csi": {"driver": driver, "volumeHandle": handle}}}
+
+
+BLOCK, SHARED = volume("block.test", "1.c.default.a"), volume("fs.test", "1.c/shared/tree")
+
+
+def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status: Any = None, **spec: Any) -> Any:
+    metadata: dict[str, Any] = {"namespace": "default", "name": "p", "uid": "u"}
+    metadata |= {"ownerReferences": [{"kind": owner, "controller": True}]} if owner else {}
+    metadata |= {"deletionTimestamp": "then"} if ending else {}
+    spec = {"tolerations": [FOR_A_WHILE], "volumes": [{"name": "token", "projected": {}}], **spec}
+    if "inline" in spec:
+        spec["volumes"] = [spec.pop("inline")]
+    pod = {"metadata": metadata, "spec": spec, "status": status or {"phase": "Running"}}
+    return pod_policy.read(pod, volumes, DRIVERS, "c")
+
+
+@pytest.mark.parametrize(
+    ("pod", "stays"),
+    [
+        (read(BLOCK, SHARED), ""),
+        (read(BLOCK, owner="StrimziPodSet"), ""),
+        (read(BLOCK, owner=""), "no owner"),
+        (read(BLOCK, owner="", ending=True), ""),
+        (read(SHARED, owner="DaemonSet", ending=True), "belongs to this node"),
+        (read(BLOCK, tolerations=[{"operator": "Exists"}]), "for ever"),
+        (read(BLOCK, tolerations=[{"operator": "Exists"}], ending=True), ""),
+        (read(BLOCK, tolerations=[{"operator": "Exists", "effect": "NoSchedule"}, {"key": "gpu"}]), ""),
+        (read(BLOCK, volume("other", "x"), ending=True), "cannot be fenced"),
+        (read(BLOCK, volume("block.test", "1.another.default.b")), "cannot be fenced"),
+        (read(BLOCK, {"metadata": {"name": "pv"}, "spec": {"local": {}}}), "cannot be fenced"),
+        (read(BLOCK, None), "cannot be fenced"),
+        (read(BLOCK, inline={"name": "export", "nfs": {}}), "export"),
+        (read(BLOCK, inline={"name": "time", "hostPath": {}}), ""),
+    ],
+)
+def test_which_pods_move(pod: Pod, stays: str) -> None:
+    assert stays in pod.stays and bool(stays) == bool(pod.stays)
+
+
+def test_pods_that_are_none_of_our_business() -> None:
+    assert read() is read(volume("other", "x")) is read(BLOCK, status={"phase": "Succeeded"}) is None
+
+
+def test_claims_of_a_pod() -> None:
+    volumes = [{"name": "a", "persistentVolumeClaim": {"claimName": "data"}}, {"name": "b", "ephemeral": {}}]
+    assert pod_policy.claims({"metadata": {"name": "p"}, "spec": {"volumes": volumes}}) == ["data", "p-b"]
+
+
+def pod(name: str, volumes: Collection[int] = (), filesystems: Collection[str] = (), **more: Any) -> Pod:
+    return Pod("default", name, name, frozenset(volumes), frozenset(filesystems), **more)
+
+
+def test_nothing_is_fenced_that_only_staying_pods_use() -> None:
+    moving, agent = pod("db", [1], ["shared"]), pod("agent", [], ["shared"], stays="daemon")
+    bare, tied = pod("bare", [2], ["own"], owner=False, stays="bare"), pod("tied", [2, 3])
+    plan = pod_policy.plan([moving, agent, bare, tied], {1, 2, 3, 4}, {"shared", "own", "unused"})
+    assert (plan.volumes, plan.filesystems) == ({1, 4}, {"shared", "unused"})
+    assert (plan.moved, plan.renewed) == ((moving,), (agent,))
+    assert [each for each, _ in plan.left] == [agent, bare, tied]
+
+
+def test_what_cannot_be_fenced_holds_up_only_its_own_pods() -> None:
+    db, both, web = pod("db", [1]), pod("both", [2], ["shared"]), pod("web", [3], ["other"])
+    wanted = pod_policy.plan([db, both, web], {1, 2, 3}, {"shared", "other"})
+    assert pod_policy.without(wanted, [], []) == wanted
+    rest = pod_policy.without(wanted, [3], ["shared"])
+    assert (rest.moved, rest.volumes, rest.filesystems) == ((db,), {1}, set())
+
+
+def test_a_mount_is_dead_when_the_kubelet_has_it_and_the_mds_has_not() -> None:
+    dead = [pod("fenced", [1]), pod("released", [], ["gone"])]
+    others = [pod("well", [2], ["shared"]), pod("starting", [1], mounted=False), pod("ending", [1], ending=True)]
+    assert pod_policy.with_dead_mounts(dead + others, {1}, {"shared"}) == dead
+    rebooted = {"phase": "Running", "conditions": [{"type": "PodReadyToStartContainers", "status": "False"}]}
+    assert read(BLOCK).mounted and not read(BLOCK, status=rebooted).mounted
+
+
+@pytest.mark.parametrize("wrong", ["--recover=disk=x", "--recover=block", "--node-loss-after=30"])
+def test_wrong_options(wrong: str) -> None:
+    with pytest.raises(ConfigError):
+        parse(["controller", "--endpoint=unix:///s", "--client=c", wrong])

@@ -1,0 +1,230 @@
+"""The rounds of recovery between a pretended Kubernetes and a pretended MDS, for what takes minutes or two clusters."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_csi.recovery import lost_nodes, node_inventory
+from curve_csi.recovery.dead_mounts import DeadMounts
+from curve_csi.recovery.kube_objects import Objects
+from curve_csi.recovery.lost_nodes import LostNodes
+from curve_csi.recovery.orphaned_attachments import Forgotten
+from curve_storage.errors import PermissionDenied, Unavailable
+from curve_storage.proto import mds_pb2 as mds
+
+DRIVERS = {"block": "block.test", "fs": "fs.test"}
+NODES, VOLUMES, PODS = "/api/v1/nodes", "/api/v1/persistentvolumes", "/api/v1/namespaces/default/pods"
+LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
+ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
+MOUNT = mds.HeldMount(id=7, filesystem="shared", path="/mounts/shared/mount")
+
+
+class World:
+    """Kubernetes' API, the MDS and the clock in one. running: nodes that renew their Lease."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.stored: dict[str, Any] = {}
+        self.held: dict[str, mds.HoldingNode] = {}
+        self.released: list[int] = []
+        self.running = {"n1", "n2", "n3"}
+        self.read_only = False
+        self.reasons: set[tuple[str, str]] = set()
+        for name in self.running:
+            self.put(NODES, name, spec={}, status={"conditions": [{"type": "Ready", "status": "True"}]})
+            self.put(LEASES, name)
+        clock: Any = SimpleNamespace(monotonic=lambda: self.now, wall=lambda: self.now)
+        self.cluster: Any = SimpleNamespace(
+            clock=clock, mds=SimpleNamespace(admin=self, namespace=self, filesystems=self)
+        )
+        self.objects = Objects(self, DRIVERS, clock)  # type: ignore[arg-type]
+        self.lost_nodes = LostNodes(self.cluster, self.objects, 30, Path("/mounts"))
+        self.dead_mounts = DeadMounts(self.cluster, self.objects, 10)
+        self.forgotten = Forgotten(self.cluster, self.objects, DRIVERS["block"], 30)
+
+    def put(self, folder: str, name: str, **parts: Any) -> Any:
+        metadata = {"name": name, "namespace": "default", "uid": name, "resourceVersion": str(self.now)}
+        return self.stored.setdefault(f"{folder}/{name}", {"metadata": metadata, **parts})
+
+    def claim(self, kind: str) -> None:
+        """Named as its kind: of volume 1, or of the file system `shared`."""
+        handle = "1.c.default.1" if kind == "block" else "/shared"
+        self.put(VOLUMES, kind, spec={"csi": {"driver": DRIVERS[kind], "volumeHandle": handle}})
+        self.put("/api/v1/namespaces/default/persistentvolumeclaims", kind, spec={"volumeName": kind})
+
+    def pod(self, kind: str, *, owner: str = "StatefulSet", use: str = "volumeMounts", name: str = "pod") -> None:
+        """It runs on n1. A policy forbids to delete one that is named `protected`."""
+        self.claim(kind)
+        volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": kind}}]
+        spec = {"volumes": volumes, "containers": [{use: [{"name": "data"}]} if use else {}]}
+        made = self.put(PODS, name, spec=spec, status={"phase": "Running"})
+        made["metadata"]["ownerReferences"] = [{"kind": owner, "controller": True}]
+
+    @property
+    def has_pod(self) -> bool:
+        return f"{PODS}/pod" in self.stored
+
+    def hold(self, node: str, **parts: Any) -> None:
+        self.held[node] = mds.HoldingNode(name=node, **parts)
+
+    async def watch(self, rounds: DeadMounts | LostNodes, seconds: int) -> None:
+        for _ in range(seconds // 2):
+            self.now += 2
+            for name in self.running:
+                self.stored[f"{LEASES}/{name}"]["metadata"]["resourceVersion"] = str(self.now)
+            before = asyncio.all_tasks()
+            await rounds.look(await node_inventory.ask(self.cluster, 0))
+            await asyncio.gather(*asyncio.all_tasks() - before)
+
+    async def get(self, path: str) -> Any:
+        return self.stored.get(path)
+
+    async def items(self, path: str, **query: Any) -> list[Any]:
+        if path == "/api/v1/pods":
+            path = PODS if query["fieldSelector"] == "spec.nodeName=n1" else "nothing"
+        return [each for key, each in self.stored.items() if key.startswith(f"{path}/")]
+
+    async def create(self, path: str, manifest: Any) -> None:
+        self.reasons.add((manifest["involvedObject"]["name"], manifest["reason"]))
+
+    async def patch(self, path: str, seen: Any, changes: Any) -> None:
+        if self.read_only:
+            raise Unavailable("Kubernetes does not answer")
+
+    async def delete(self, path: str, uid: str, *, force: bool = False) -> None:
+        if path == f"{PODS}/protected":
+            raise PermissionDenied("an admission webhook denied the request")
+        del self.stored[path]
+
+    async def ListNodes(self, request: Any, timeout: float) -> mds.ListNodesReply:
+        return mds.ListNodesReply(cluster_id="c", nodes=self.held.values())
+
+    async def FenceNode(self, request: Any, timeout: float) -> mds.FenceNodeReply:
+        return mds.FenceNodeReply(tokens=dict.fromkeys(request.mounts, b"token"))
+
+    async def ReleaseVolume(self, request: Any, timeout: float) -> None:
+        self.released.append(request.volume.id)
+
+    async def ReleaseMount(self, request: Any, timeout: float) -> None:
+        self.released.append(request.mount_id)
+        self.held.pop("n1", None)
+
+
+@pytest.fixture
+def world(monkeypatch: pytest.MonkeyPatch) -> World:
+    monkeypatch.setattr(lost_nodes, "evict", lambda *_: asyncio.sleep(0))
+    return World()
+
+
+@pytest.mark.parametrize("kind", DRIVERS)
+@pytest.mark.parametrize("use", ["", "volumeMounts", "volumeDevices"])
+async def test_a_claim_that_no_container_uses_is_no_dead_mount(world: World, kind: str, use: str) -> None:
+    """Kubernetes attaches it, and the kubelet never stages it."""
+    world.pod(kind, use=use)
+    world.hold("n1", volumes=[mds.HeldVolume(id=1, epoch=1)])
+    await world.watch(world.dead_mounts, 30)
+    assert world.has_pod == (not use)
+
+
+@pytest.mark.parametrize(
+    ("node", "silent", "has", "released"),
+    [
+        ("n1", 0, "claim", True),
+        ("gone", 60, "claim", True),
+        ("n1", 0, "pod", False),  # Kubernetes attaches it again, which changes nothing while the node is its holder
+        ("of-another-kubernetes", 60, "", False),
+        ("n1", 0, "", False),  # which has a node of the same name
+    ],
+)
+async def test_which_volumes_are_forgotten(world: World, node: str, silent: int, has: str, released: bool) -> None:
+    if has:
+        getattr(world, has)("block")
+    world.hold(node, silent_ms=1000 * silent, volumes=[mds.HeldVolume(id=1, epoch=1, opened=True, by=DRIVERS["block"])])
+    for _ in range(2):
+        await world.forgotten.look()
+    assert world.released == [1] * released
+
+
+@pytest.mark.parametrize("filesystem", ["shared", ""])
+async def test_a_mount_that_a_restore_has_found_may_be_anybodys(world: World, filesystem: str) -> None:
+    """Until it is heard; and its file system has no name until that is adopted."""
+    world.pod("fs")
+    world.hold("n1", mounts=[MOUNT])
+    await world.watch(world.dead_mounts, 4)
+    del world.held["n1"]
+    world.hold("", mounts=[mds.HeldMount(id=MOUNT.id, filesystem=filesystem)])
+    await world.watch(world.dead_mounts, 60)
+    assert world.has_pod
+    del world.held[""]
+    await world.watch(world.dead_mounts, 120)
+    assert not world.has_pod
+
+
+async def test_the_mount_of_a_daemon_set_goes_with_its_deleted_node(world: World) -> None:
+    """As an autoscaler does it. Else each such node would keep one of the file system's mounts for ever."""
+    world.pod("fs", owner="DaemonSet")
+    world.hold("n1", silent_ms=60_000, mounts=[MOUNT])
+    world.hold("of-another-kubernetes", silent_ms=60_000, mounts=[mds.HeldMount(id=8, path=MOUNT.path)])
+    world.running.remove("n1")
+    del world.stored[f"{NODES}/n1"], world.stored[f"{LEASES}/n1"]
+    await world.watch(world.lost_nodes, 30)
+    assert not world.released
+    del world.stored[f"{PODS}/pod"]  # by Kubernetes
+    await world.watch(world.lost_nodes, 30)
+    assert world.released == [MOUNT.id]
+
+
+async def test_a_node_that_is_back_between_fence_and_release_has_dead_mounts(world: World) -> None:
+    world.pod("fs")
+    world.hold("n1", silent_ms=60_000, mounts=[MOUNT])
+    world.running.remove("n1")
+    world.read_only = True
+    await world.watch(world.lost_nodes, 30)
+    await world.watch(world.dead_mounts, 2)
+    assert world.has_pod and not world.released
+    world.hold("n1", mounts=[MOUNT])
+    world.running.add("n1")
+    await world.watch(world.lost_nodes, 4)
+    await world.watch(world.dead_mounts, 30)
+    assert not world.has_pod
+
+
+async def test_a_new_leader_of_the_mds_does_not_make_a_lost_node_come_back(world: World) -> None:
+    """Its silence begins anew. Without its mount nobody would look at the node again, and its pods would stay."""
+    world.pod("fs")
+    world.hold("n1", silent_ms=60_000, mounts=[MOUNT])
+    world.running.remove("n1")
+    world.read_only = True
+    await world.watch(world.lost_nodes, 30)
+    world.read_only = False
+    world.hold("n1", mounts=[MOUNT])
+    await world.watch(world.lost_nodes, 30)
+    assert not world.released
+    world.hold("n1", silent_ms=30_000, mounts=[MOUNT])
+    await world.watch(world.lost_nodes, 30)
+    assert not world.has_pod and world.released == [MOUNT.id]
+
+
+async def test_a_pod_that_may_not_be_deleted_keeps_no_other_volume_on_a_lost_node(world: World) -> None:
+    world.pod("fs", name="protected")
+    world.pod("block")
+    world.put(ATTACHMENTS, world.objects.attachment_name("1.c.default.1", "n1"))
+    world.hold("n1", silent_ms=60_000, mounts=[MOUNT], volumes=[mds.HeldVolume(id=1, epoch=1, opened=True)])
+    world.running.remove("n1")
+    await world.watch(world.lost_nodes, 30)
+    assert not world.has_pod and not await world.items(ATTACHMENTS)
+    assert not world.released, "by its mount the node is looked at again"
+    assert {reason for name, reason in world.reasons if name == "protected"} == {"CurvePodNotMoved"}
+
+
+async def test_a_pod_that_may_not_be_deleted_keeps_no_other_with_its_dead_mount(world: World) -> None:
+    world.pod("block", name="protected")
+    world.pod("block")
+    world.hold("n1", volumes=[mds.HeldVolume(id=1, epoch=1)])
+    await world.watch(world.dead_mounts, 30)
+    assert not world.has_pod and ("protected", "CurveMountDead") in world.reasons

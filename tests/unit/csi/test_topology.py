@@ -1,0 +1,200 @@
+"""Where volumes can be used: what nodes say with and without zones, what volumes are bound to, and how the
+external-provisioner and the kubelet take it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from curve_csi.block.node import NodeService
+from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.kube.nodes import FixedNodes
+from curve_csi.proto import csi_pb2 as csi
+from curve_csi.proto import pluginregistration_pb2 as registration
+from curve_csi.proto import pluginregistration_pb2_grpc
+from curve_csi.server.registration import Registration, complain_until_noticed, log
+from curve_csi.spec import topology
+from curve_storage.errors import Unavailable
+from curve_storage.rpc.channel import unix_channel
+
+DRIVER = "block.csi.curve.io"
+REACHABLE = f"topology.{DRIVER}/reachable"
+COPY = f"topology.{DRIVER}/zone"
+
+
+def label(node: dict[str, str]) -> dict[str, str]:
+    """The node after a registration: the kubelet makes labels of the segments and refuses another value of an existing
+    one (updateTopologyLabels in pkg/volume/csi/nodeinfomanager)."""
+    named = topology.segments(node, DRIVER)
+    assert all(node.get(key, value) == value for key, value in named.items()), "the kubelet refuses the driver"
+    return {**node, **named}
+
+
+async def registered(socket: Path) -> str:
+    """The name that the kubelet is told."""
+    channel = unix_channel(socket)
+    stub = pluginregistration_pb2_grpc.RegistrationStub(channel)
+    info = await stub.GetInfo(registration.InfoRequest(), wait_for_ready=True)
+    await channel.close()
+    return str(info.name)
+
+
+async def test_a_node_without_a_zone_names_a_segment(tmp_path: Path) -> None:
+    """Without one the external-provisioner makes no volume: `no topology key found for node`."""
+    volumes = VolumeHost(str(tmp_path / "host.sock"))
+    try:
+        service = NodeService(volumes, FixedNodes({"n1": "", "n2": "z2"}), "n1", DRIVER)
+        info = await service.NodeGetInfo(csi.NodeGetInfoRequest(), None)
+        assert dict(info.accessible_topology.segments) == {REACHABLE: "true"}
+        service = NodeService(volumes, FixedNodes({"n1": "", "n2": "z2"}), "n2", DRIVER)
+        info = await service.NodeGetInfo(csi.NodeGetInfoRequest(), None)
+        assert dict(info.accessible_topology.segments) == {REACHABLE: "true", topology.ZONE: "z2", COPY: "z2"}
+    finally:
+        await volumes.close()
+
+
+def test_a_node_is_registered_again_whatever_becomes_of_its_zone() -> None:
+    node = label({"kubernetes.io/hostname": "n1"})
+    node = label({**node, topology.ZONE: "z1"})
+    assert node[COPY] == "z1"
+    node = label({**node, topology.ZONE: "z2"})
+    assert node[COPY] == "z1", "volumes bound to it stay usable here"
+    del node[topology.ZONE]
+    label(node)
+
+
+@pytest.mark.parametrize("key", [topology.ZONE, COPY])
+def test_allowed_topologies_may_name_either_zone_key(key: str) -> None:
+    """The provisioner wants the selected node's segments to contain those that the class allows, and hands these on."""
+    allowed = {key: "z1"}
+    assert allowed.items() <= topology.segments({topology.ZONE: "z1"}, DRIVER).items()
+    assert topology.zones([allowed], DRIVER) == [allowed]
+
+
+def test_a_volume_is_bound_to_the_zones_that_are_asked_for() -> None:
+    nodes = [topology.segments({topology.ZONE: zone} if zone else {}, DRIVER) for zone in ("z2", "z1", "z2", "")]
+    assert topology.zones(nodes, DRIVER) == [{topology.ZONE: "z1"}, {topology.ZONE: "z2"}]
+    assert topology.zones(nodes[3:], DRIVER) == [], "no zone to be bound to: usable everywhere"
+
+
+async def test_the_kubelet_is_asked_again_when_the_node_gets_a_zone(tmp_path: Path) -> None:
+    labels: dict[str, str] = {}
+    reads = 0
+
+    async def facts() -> dict[str, str]:
+        nonlocal reads
+        reads += 1
+        if reads == 2:
+            raise Unavailable("Kubernetes does not answer")
+        return topology.segments(labels, DRIVER)
+
+    made = Registration(tmp_path, DRIVER, "/plugins/csi.sock")
+    await made.open()
+    socket = tmp_path / f"{DRIVER}-reg.sock"
+    first = socket.stat().st_ctime_ns
+    following = asyncio.create_task(made.follow(facts, period=0.001))
+    try:
+        async with asyncio.timeout(10):
+            while reads < 5:
+                await asyncio.sleep(0.001)
+            assert socket.stat().st_ctime_ns == first, "nothing has changed"
+            labels[topology.ZONE] = "z1"
+            while not socket.exists() or socket.stat().st_ctime_ns == first:
+                await asyncio.sleep(0.001)
+            assert await registered(socket) == DRIVER
+    finally:
+        following.cancel()
+        await made.close()
+    assert not socket.exists()
+
+
+async def test_a_node_whose_first_look_failed_is_registered_anew(tmp_path: Path) -> None:
+    """Its zone may have come between the kubelet's question and the first look that succeeds."""
+    made = Registration(tmp_path, DRIVER, "/csi/csi.sock")
+    reads = 0
+
+    async def facts() -> dict[str, str]:
+        nonlocal reads
+        reads += 1
+        if reads == 1:
+            raise Unavailable("the API server does not answer", todo="")
+        return topology.segments({topology.ZONE: "z1"}, DRIVER)
+
+    await made.open()
+    socket = tmp_path / f"{DRIVER}-reg.sock"
+    first = socket.stat().st_ctime_ns
+    following = asyncio.create_task(made.follow(facts, period=0.001))
+    try:
+        async with asyncio.timeout(10):
+            while not socket.exists() or socket.stat().st_ctime_ns == first:
+                await asyncio.sleep(0.001)
+    finally:
+        following.cancel()
+        await made.close()
+
+
+async def test_a_failed_registration_is_tried_again(tmp_path: Path) -> None:
+    """Until then the kubelet does not know the driver, so no volume can be used on the node."""
+    folder, away = tmp_path / "r", tmp_path / "a"  # a socket's path has at most 107 bytes
+    folder.mkdir()
+    made = Registration(folder, DRIVER, "/csi/csi.sock")
+    labels: dict[str, str] = {}
+    reads, reachable = 0, True
+
+    async def facts() -> dict[str, str]:
+        nonlocal reads
+        reads += 1
+        if not reachable:
+            raise Unavailable("the API server does not answer")
+        return topology.segments(labels, DRIVER)
+
+    async def looks(more: int) -> None:
+        wanted = reads + more
+        while reads < wanted:
+            assert not following.done(), "nobody tries again"
+            await asyncio.sleep(0.001)
+
+    await made.open()
+    following = asyncio.create_task(made.follow(facts, period=0.001))
+    try:
+        async with asyncio.timeout(10):
+            await looks(2)
+            folder.rename(away)
+            folder.touch()  # a file where the folder was: no socket can be made
+            labels[topology.ZONE] = "z1"
+            with pytest.raises(OSError):
+                while True:
+                    _, writer = await asyncio.open_unix_connection(away / f"{DRIVER}-reg.sock")
+                    writer.close()
+                    await asyncio.sleep(0.001)
+            reachable = False  # the kubelet has forgotten the driver: it must be told of it all the same
+            folder.unlink()
+            away.rename(folder)
+            while not (folder / f"{DRIVER}-reg.sock").exists():
+                assert not following.done(), "nobody tries again"
+                await asyncio.sleep(0.001)
+            assert await registered(folder / f"{DRIVER}-reg.sock") == DRIVER
+    finally:
+        following.cancel()
+        await made.close()
+
+
+async def test_it_is_said_when_the_kubelet_has_none_of_the_folders(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said: asyncio.Queue[str] = asyncio.Queue()
+    monkeypatch.setattr(log, "error", lambda text, todo: said.put_nowait(todo))
+    made = [Registration(tmp_path / name, "d", "/csi/csi.sock") for name in "ab"]
+    await made[1].open()
+    complaining = asyncio.create_task(complain_until_noticed(made, period=0.001))
+    try:
+        async with asyncio.timeout(10), unix_channel(tmp_path / "b" / "d-reg.sock") as channel:
+            assert "otherKubeletDirs" in await said.get()
+            status = registration.RegistrationStatus(plugin_registered=True)
+            await pluginregistration_pb2_grpc.RegistrationStub(channel).NotifyRegistrationStatus(status)
+            await complaining
+    finally:
+        complaining.cancel()
+        await made[1].close()

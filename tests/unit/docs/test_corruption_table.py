@@ -1,0 +1,103 @@
+"""The table "What rots, and what then" in docs/durability.md has every structure that a module of the product writes to
+a disk or to etcd, and for each a test that exists."""
+
+from __future__ import annotations
+
+import ast
+import re
+
+from tests.unit.docs.documents import ROOT
+
+SOURCES = ("storage_daemon/curve_storage", "operator/curve_operator", "csi/curve_csi")
+WRITES = re.compile(
+    r"write_atomic\(|write_whole\(|mirrored_file\.save\(|O_CREAT|open\([^)]*\"[wax]b?\"|\.write_text\(|\.write_bytes\(|os\.pwrite"
+    r"|_client\.(txn|put|put_operation)\(|Rdict\("
+)
+
+WRITERS: dict[str, set[str]] = {
+    "curve_storage/replica_server/disk/address_book.py": {"`addresses.json`"},
+    "curve_storage/block/chunkserver/copyset/change_index.py": {
+        "`changes` of a replica: when its chunks have last changed"
+    },
+    "curve_storage/block/chunkserver/copyset/registry.py": {"checkpoint `meta` of a replica"},
+    "curve_storage/block/chunkserver/disk/chunk_file.py": {"block of a chunk", "header and checksum table of a chunk"},
+    "curve_storage/block/chunkserver/copyset/state_machine.py": {"checkpoint `meta` of a replica"},
+    "curve_storage/replica_server/copysets.py": {"mark `damaged` of a replica"},
+    "curve_storage/replica_server/disk/identity.py": {"`identity`"},
+    "curve_storage/replica_server/disk/metadata_version.py": {"`metadata.json`"},
+    "curve_storage/replica_server/disk/failure_record.py": {"`failure.json`"},
+    "curve_storage/block/chunkserver/disk/file_pool.py": {"file of the pool"},
+    "curve_storage/replica_server/snapshot_install.py": {"replica that is being received"},
+    "curve_storage/consensus/wal/disk.py": {"log record, hard state, segment header", "free log segment"},
+    "curve_storage/consensus/host/incarnation.py": {"`incarnation`"},
+    "curve_storage/coordination/fenced_store.py": {"record of the MDS in etcd"},
+    "curve_storage/volumehost/state.py": {"`state.json` of a volume"},
+    "curve_storage/volumehost/machine_id.py": {"`machine.json`"},
+    "curve_storage/volumehost/fs/mount_state.py": {"`state.json` of a file system's mount"},
+    "curve_storage/fs/client/data/staging.py": {"staged write to a file"},
+    "curve_storage/fs/client/write_behind/journal.py": {"journal of a mount"},
+    "curve_storage/fs/admin/dump.py": {"dump of a file system"},
+    "curve_storage/fs/client/cache/cached_file.py": {
+        "cached content of a file",
+        "cached content that an earlier mount has left",
+    },
+    "curve_storage/objectstore/directory.py": {"object of a file"},
+    "curve_storage/fs/metaserver/kv_store.py": {"database of a metaserver's replica"},
+    "curve_operator/disk_setup/main.py": {"`.curve-cluster`, the operator's marker on a disk"},
+}
+NOTHING_TO_LOSE = {
+    "curve_storage/block/attach/file_device.py": "for tests and benchmarks",
+    "curve_storage/fs/client/handles.py": "which files are open, as long as they are",
+    "curve_storage/client/node_certificate.py": "one that is damaged is asked for anew",
+    "curve_storage/system/atomic_file.py": "only how files are written",
+    "curve_storage/replica_server/disk/health.py": "a file that tries whether there is space",
+    "curve_storage/coordination/election.py": "lives as long as a lease, made anew by each candidate",
+    "curve_storage/volumehost/supervisor/process_handle.py": "a log for people",
+    "curve_storage/volumehost/fs/mount.py": "an empty mark: the MDS has yet to hear that a mount has ended",
+    "curve_storage/volumehost/keeper.py": "an empty lock",
+    "curve_storage/volumehost/fs/kept_writes.py": "an export for an administrator",
+    "curve_storage/fs/client/kept_writes.py": "a label for writes that are kept aside",
+    "curve_storage/volumehost/owner.py": "a copy of the MDS addresses; if it is damaged, the error says to delete it",
+    "curve_storage/volumehost/active_lock.py": "empty locks",
+    "curve_storage/volumehost/worker/memory_protection.py": "a setting of the kernel",
+    "curve_storage/wire/token.py": "a copy of the keyring that the administrator keeps",
+    "curve_operator/codegen/crd.py": "generates sources",
+    "curve_operator/kube/client.py": "certificates, from the API server at each start",
+    "curve_operator/clients/mds.py": "certificates, from the API server at each start",
+}
+
+
+def rows() -> dict[str, list[str]]:
+    """Structure → cells after it."""
+    text = (ROOT / "docs" / "durability.md").read_text()
+    section = text.partition("### What rots, and what then")[2].partition("\n## ")[0]
+    lines = [line.strip("|").split("|") for line in section.splitlines() if line.startswith("| ")]
+    return {cells[0].strip(): [cell.strip() for cell in cells[1:]] for cells in lines[1:]}
+
+
+def writers() -> set[str]:
+    found = set()
+    for part in SOURCES:
+        for path in (ROOT / part).rglob("*.py"):
+            name = str(path.relative_to((ROOT / part).parent))
+            if not name.startswith(("curve_storage/cli/", "curve_storage/playground/")) and WRITES.search(
+                path.read_text()
+            ):
+                found.add(name)
+    return found
+
+
+def test_everything_that_is_written_is_in_the_table() -> None:
+    assert writers() == WRITERS.keys() | NOTHING_TO_LOSE.keys(), "say here what the module writes, and in the table"
+    assert rows().keys() == set().union(*WRITERS.values())
+
+
+def test_every_structure_has_a_test() -> None:
+    for structure, (found_by, _healed_from, shown_by) in rows().items():
+        assert found_by, structure
+        tests = re.findall(r"`(tests/[\w/]+\.py)::(\w+)`", shown_by)
+        assert tests and len(tests) == shown_by.count("`") // 2, f"{structure}: {shown_by}"
+        for file, name in tests:
+            tree = ast.parse((ROOT / file).read_text())
+            functions = {node.name for node in tree.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
+            assert name in functions, f"{structure}: {file} has no {name}"

@@ -1,0 +1,24 @@
+"""Who gets processors first in the year."""
+
+from __future__ import annotations
+
+import pytest
+
+from e2e.lifecycle.cpu_priority import serves
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("/opt/curve/bin/python /opt/curve/bin/curve-chunkserver --config c.yaml", True),
+        ("/opt/curve/bin/python -m curve_storage.volumehost.volume_process --spare 7", True),
+        ("etcd --name=curve-etcd-a --data-dir=/var/lib/etcd/member", True),
+        ("python3 -c PROGRAM year-a year-b block=/data", True),
+        ("/cache/bin/etcd --data-dir=/cache/box/etcd", False),
+        ("/opt/curve/bin/python /opt/curve/bin/curve-csi node", False),
+        ("/opt/curve-box/bin/kubelet --config=kubelet.json", False),
+        ("", False),
+    ],
+)
+def test_only_what_io_waits_for(command: str, expected: bool) -> None:
+    assert serves(command.split()) is expected

@@ -1,0 +1,24 @@
+"""`make year` changes every field that running daemons are restarted for."""
+
+from __future__ import annotations
+
+from functools import reduce
+
+from e2e.lifecycle import settings
+from tests.support.cluster_edits import EDITS, ROLLED
+
+ELSEWHERE = {
+    "image": "the event `upgrade`",
+    "tls.sharedCertificate": "only for drivers of an earlier release",
+    "etcd.image": "the box has one",
+    "curveVersion.image": "an older spelling",
+    "curveVersion.imagePullPolicy": "an older spelling",
+    "mds.dummyPort": "an older spelling",
+    "chunkserver.config": "an older spelling",
+}
+
+
+def test_no_field_is_left_out() -> None:
+    rolled = {edit.field for edit in EDITS if edit.why == ROLLED and "[" not in edit.field}
+    changed = {name for name in rolled if reduce(lambda at, key: at.get(key, {}), name.split("."), settings.CLUSTER)}
+    assert rolled - changed == set(ELSEWHERE)

@@ -1,0 +1,175 @@
+"""Mounts without kernel and network: the real client on the metaserver's real rules, and a directory as the store."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import stat
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.client.sequence import Sequence
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.clock import SystemClock
+from curve_storage.errors import CurveError
+from curve_storage.fs.client.cache.cached_file import Owner
+from curve_storage.fs.client.cache.disk_cache import Cache, Limits
+from curve_storage.fs.client.data.object_io import RecordObjects
+from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.client.meta import client as partitions
+from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.write_behind.client import WriteBehind
+from curve_storage.fs.metadata import commands, queries
+from curve_storage.fs.metaserver.kv_store import Engine, shared_cache
+from curve_storage.fs.metaserver.lease_recall import Recalls
+from curve_storage.fs.mount.fuse_ops import FileRequests
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import LARGEST, ROOT, Lock
+from curve_storage.fuse.request import Request
+from curve_storage.objectstore.directory import DirectoryStore
+from curve_storage.units import MiB
+from tests.support.lease_client import Client, Link
+
+Hook = Callable[[r.Command], Awaitable[None]]
+
+
+async def _nothing(_: r.Command) -> None:
+    await asyncio.sleep(0)
+
+
+class Calls:
+    """In the place of a GroupCaller. before, after: on the way of a command, and of its answer."""
+
+    def __init__(self, world: World, generation: int) -> None:
+        self.dead: CurveError | None = None
+        self.before: Hook = _nothing
+        self.after: Hook = _nothing
+        self.next_key = itertools.count(1).__next__
+        self._world = world
+        self._generation = generation
+
+    def die(self, error: CurveError) -> None:
+        self.dead = error
+
+    async def call(self, kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
+        head = r.Head._make(r.HEAD.unpack(pack(self._generation, None)))
+        if kind == r.META_READ:
+            return SimpleNamespace(payload=r.encode(queries.answer(self._world.engine, head, r.decode_query(payload))))
+        command = r.decode_command(payload)
+        await self.before(command)
+        result = self._world.apply(head, command)
+        await self.after(command)
+        return SimpleNamespace(payload=result)
+
+
+class Mount:
+    """One data process of it."""
+
+    def __init__(self, world: World, session: int, generation: int) -> None:
+        self.calls = Calls(world, generation)
+        partitions: Any = Partitions.__new__(Partitions)
+        partitions.session, partitions.calls, partitions.settled = session, self.calls, lambda: self.files.settled
+        partitions._grant = SimpleNamespace(filesystem=SimpleNamespace(id=1), where="test")
+        partitions._groups, partitions._sequences = {0: 1}, {0: Sequence()}
+        folder, clock = world.folder / f"mount{session}", SystemClock()
+        partitions.clock = clock
+        folder.mkdir(exist_ok=True)
+        objects = RecordObjects(DirectoryStore(world.store), partitions, StallMonitor(clock, "test"), generation)
+        cache = (
+            Cache(folder / "cache", Limits(world.cache_size, 0), Owner("one", session)) if world.cache_size else None
+        )
+        self.files = Filesystem(partitions, objects, folder, clock, cache)
+        self.files.kernel = SimpleNamespace(invalidate_attributes=lambda _: None, invalidate_pages=lambda _: None)
+        self.requests = FileRequests(self.files)
+        self.locking = self.requests._locking
+        self._world = world
+
+    async def open(self, flags: int = os.O_RDWR) -> int:
+        return (await self.files.open(next(self._world.numbers), self._world.node, flags))[0]
+
+    async def write(self, data: bytes, offset: int = 0, flags: int = 0, handle: int = 0) -> None:
+        unique = next(self._world.numbers)
+        await asyncio.create_task(self.files.write(unique, self._world.node, offset, memoryview(data), flags, handle))
+
+    async def read(self, flags: int = 0) -> bytes:
+        return bytes(await self.files.read(self._world.node, 0, MiB, flags))
+
+    async def flush(self) -> None:
+        await self.files.flush(self._world.node)
+
+    async def sync(self, handle: int) -> None:
+        await asyncio.create_task(self.files.sync(self._world.node, handle))
+
+    async def lock(self, handle: int, *, exclusive: bool = True) -> None:
+        await self.locking.take(self._world.node, handle, Lock(0, handle, 0, LARGEST, exclusive, True))
+
+    async def release(self, handle: int) -> None:
+        await self.requests.release(Request(0, False, 0, 0, 0), self._world.node, handle)
+
+
+class World:
+    """A file system with one file, `node`. cache_size: of mounts from here on."""
+
+    cache_size = 0
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.store = folder, folder / "store"
+        self.store.mkdir()
+        self.engine = Engine(folder / "db", shared_cache(MiB), create=True)
+        self.numbers = itertools.count(1)
+        self._wall = 0
+        self.apply(r.Head(1, 1, 0), r.Format(1, 600))
+        made = self.apply(r.Head(1, 1, 0, 99), r.Make(ROOT, b"file", stat.S_IFREG, 0, 0, 0, 1))
+        self.node = r.decode_reply(made).inode.node
+
+    def apply(self, head: r.Head, command: r.Command) -> bytes:
+        outcome = commands.execute(self.engine, head, self._wall, command)
+        self.engine.write(outcome.changes, outcome.ranges)
+        if isinstance(outcome.result, CurveError):
+            raise outcome.result
+        return outcome.result
+
+    def wait(self, seconds: int) -> None:
+        """While all mounts are silent."""
+        for _ in range(seconds):
+            self._wall += 1000
+            self.apply(r.Head(1, 1, 0), r.SetQuota(None, None))
+
+    def mount(self, session: int, generation: int = 1) -> Mount:
+        return Mount(self, session, generation)
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> Iterator[World]:
+    made = World(tmp_path)
+    yield made
+    made.engine.close()
+
+
+@pytest.fixture
+async def mount(world: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[..., Any]]:
+    recalls, made, clock = Recalls(), [], SystemClock()
+    monkeypatch.setattr(partitions, "GroupCaller", lambda _c, grant, *_, **__: Link(world, recalls, grant.generation))
+
+    async def one(
+        session: int, generation: int = 1, *, take_leases: bool = True, settled: bool = True, recovered: bool = True
+    ) -> Client:
+        filesystem = SimpleNamespace(id=1, partitions=[SimpleNamespace(number=0, pool_id=1, copyset_id=1)])
+        grant: Any = SimpleNamespace(filesystem=filesystem, where="test", generation=generation)
+        made.append(WriteBehind(SimpleNamespace(clock=clock), grant, StallMonitor(clock, "test"), session=session))
+        made[-1].settled = lambda: settled
+        (folder := world.folder / f"mount{session}").mkdir(exist_ok=True)
+        await made[-1].change(ROOT, r.Renew())
+        if recovered:
+            await made[-1].recover(folder, take_leases=take_leases)
+        return Client(made[-1], world)
+
+    yield one
+    for each in made:
+        each.stop()
+    await asyncio.sleep(0)

@@ -1,0 +1,375 @@
+"""The cache on the node's disk, reading ahead, and uploads beside the writes."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.errors import NoSpace, Unavailable
+from curve_storage.fs.client import admission, open_file
+from curve_storage.fs.client.cache import cached_file, disk_cache
+from curve_storage.fs.client.cache.cached_file import CachedFile, Owner, Stamp
+from curve_storage.fs.client.cache.disk_cache import Cache, Limits
+from curve_storage.fs.client.cache.passthrough_refresh import Mirror
+from curve_storage.fs.client.data import object_io
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import BLOCK, CHUNK, PIECE, Inode
+from curve_storage.units import KiB, MiB
+
+DATA = random.Random(1).randbytes(5 * PIECE + 77)
+
+
+@pytest.fixture(autouse=True)
+def _cached(world: Any) -> None:
+    world.cache_size = 64 * MiB
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(30):
+        while not condition():
+            await asyncio.sleep(0.001)
+
+
+def gets_of(mount: Any) -> list[tuple[str, int]]:
+    """Names and lengths from here on."""
+    store, seen = mount.files.objects.store, []
+    get = store.get
+
+    async def counted(name: str, offset: int, length: int) -> Any:
+        seen.append((name, length))
+        return await get(name, offset, length)
+
+    store.get = counted
+    return seen
+
+
+async def change(rng: random.Random, world: Any, mount: Any, model: bytearray) -> None:
+    """Something, durably."""
+    kind = rng.random()
+    for _ in range(rng.choice((1, 1, 2, 25)) if kind < 0.7 else 1):
+        offset = max(0, rng.randrange(7) * PIECE + rng.choice((0, 0, rng.randint(-PIECE, PIECE))))
+        data = rng.randbytes(rng.choice((1, 1, 3000, 3000, PIECE, 2 * PIECE + 1)))
+        if kind < 0.8:
+            await mount.write(data, offset, 0 if kind < 0.7 else os.O_DSYNC)
+            model[:] = model.ljust(offset, b"\0")
+            model[offset : offset + len(data)] = data
+        elif kind < 0.85:
+            await mount.write(data, flags=os.O_APPEND)
+            model += data
+        elif kind < 0.95:
+            await mount.files.alter(0, r.SetAttributes(world.node, 1, size=offset))
+            model[:] = model[:offset].ljust(offset, b"\0")
+        else:
+            await mount.files.alter(0, r.Allocate(world.node, offset, len(data), True, True, 1))
+            model[offset : offset + len(data)] = bytes(len(model[offset : offset + len(data)]))
+    await mount.flush()
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_whoever_writes_what_is_read_and_what_is_cached_whole_is_the_present_content(
+    world: Any, seed: int
+) -> None:
+    rng, model, whole = random.Random(seed), bytearray(), 0
+    one, other = world.mount(1), world.mount(2)
+    await one.open()
+    for number in range(2, 100):
+        await change(rng, world, one if rng.random() < 0.85 else other, model)
+        if rng.random() < 0.1:
+            one.files.stop()
+            one = world.mount(1, generation=number)
+        inode = await one.files.ask(world.node, r.GetInode(world.node))
+        if (file := one.files.cache.pin(world.node, Stamp.of(inode))) is not None:
+            whole += 1
+            assert os.pread(file.descriptor, MiB, 0) == model
+            one.files.cache.unpin(world.node)
+        offset, size = rng.choice(((0, MiB), (rng.randrange(6 * PIECE), rng.randint(1, 2 * PIECE))))
+        assert await one.files.read(world.node, offset, size, os.O_DIRECT) == model[offset : offset + size]
+    assert whole
+
+
+async def test_what_was_written_or_read_is_not_fetched_again_by_a_successor(world: Any) -> None:
+    writer, reader = world.mount(1), world.mount(2)
+    await writer.open()
+    for part in (slice(0, 100_000), slice(100_000, None)):
+        await writer.write(DATA[part], part.start)
+        await writer.flush()
+    assert await reader.read() == DATA
+    await until(lambda: reader.files.cache.used)
+    for session, mount in ((1, writer), (2, reader)):
+        mount.files.stop()
+        successor = world.mount(session, generation=2)
+        fetched = gets_of(successor)
+        assert await successor.read() == DATA and not fetched
+
+
+@pytest.mark.parametrize("damage", ["byte", "cut", "sums", "removed"])
+async def test_a_damaged_cache_is_a_miss(world: Any, damage: str) -> None:
+    mount = world.mount(1)
+    await mount.write(DATA, flags=os.O_DSYNC)
+    path = world.folder / "mount1" / "cache" / str(world.node)
+    {
+        "byte": lambda: path.write_bytes(DATA[:-1] + b"?"),
+        "cut": lambda: os.truncate(path, PIECE),
+        "sums": lambda: os.truncate(f"{path}.sums", 5),
+        "removed": path.unlink,
+    }[damage]()
+    successor = world.mount(1, generation=2)
+    fetched = gets_of(successor)
+    assert await successor.read() == DATA and fetched
+
+
+class Killed(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("end", [Killed(), OSError(errno.ENOSPC, "full")], ids=["killed", "full"])
+@pytest.mark.parametrize("writes", range(7))
+async def test_an_update_that_is_cut_short_gives_no_wrong_bytes(
+    world: Any, monkeypatch: pytest.MonkeyPatch, writes: int, end: BaseException
+) -> None:
+    mount, write, left = world.mount(1), os.pwrite, iter(range(writes))
+    await mount.open()
+    await mount.write(DATA, flags=os.O_DSYNC)
+
+    def torn(file: int, data: bytes, offset: int) -> int:
+        if next(left, None) is None:
+            write(file, data[: len(data) // 2 if offset else 0], offset)
+            raise end
+        return write(file, data, offset)
+
+    await mount.write(b"x" * 2 * PIECE, 1000)
+    with monkeypatch.context() as patch:
+        patch.setattr(cached_file.os, "pwrite", torn)
+        (outcome,) = await asyncio.gather(mount.flush(), return_exceptions=True)
+    assert outcome is (end if isinstance(end, Killed) else None) and next(left, None) is None
+    successor = world.mount(1, generation=2)
+    await successor.flush()
+    expected = DATA[:1000] + b"x" * 2 * PIECE + DATA[1000 + 2 * PIECE :]
+    for offset in range(0, len(DATA), PIECE):
+        assert await successor.files.read(world.node, offset, PIECE, 0) == expected[offset : offset + PIECE]
+
+
+async def put(into: Cache, node: int, size: int = 100 * KiB) -> Inode:
+    inode = Inode(node, 0, 0, 0, 1, 0, 0, 0, size, version=1, stored=size)
+    await into.written(None, inode, [(0, size)], lambda _, length: b"x" * length)
+    return inode
+
+
+def cached(folder: Path) -> list[int]:
+    return sorted(int(name) for name in os.listdir(folder) if name.isdigit())
+
+
+async def test_the_longest_unused_make_room_but_not_what_the_kernel_reads(tmp_path: Path) -> None:
+    small = Cache(tmp_path / "cache", Limits(450 * KiB, 0), Owner())
+    inodes = [await put(small, node) for node in (1, 2, 3, 4)]
+    assert small.pin(1, Stamp.of(inodes[0]))
+    for node in (5, 6, 7, 8):
+        assert await small.read(inodes[1], 0, 1) == b"x"
+        await put(small, node)
+    await put(small, 9, 300 * KiB)
+    assert cached(tmp_path / "cache") == [1, 2, 7, 8]
+    assert small.used == sum(512 * each.stat().st_blocks for each in (tmp_path / "cache").iterdir()) <= 450 * KiB
+
+
+async def test_the_number_of_files_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_cache, "MOST_FILES", 2)
+    large = Cache(tmp_path / "cache", Limits(64 * MiB, 0), Owner())
+    for node in (1, 2, 3):
+        await put(large, node)
+    assert cached(tmp_path / "cache") == [2, 3]
+
+
+@pytest.mark.parametrize(("limits", "left"), [(Limits(250 * KiB, 0), 2), (Limits(MiB, 1.0), 0), (Limits(0, 0), 0)])
+async def test_a_successor_keeps_what_it_finds_within_its_limits(tmp_path: Path, limits: Limits, left: int) -> None:
+    first = Cache(tmp_path / "cache", Limits(MiB, 0), Owner())
+    for node in range(1, 6):
+        await put(first, node)
+    second = Cache(tmp_path / "cache", limits, Owner())
+    keeping = asyncio.create_task(second.keep())
+    await until(lambda: len(cached(tmp_path / "cache")) <= left)
+    keeping.cancel()
+    await put(second, 7)
+    assert len(cached(tmp_path / "cache")) == left
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_a_mirror_follows_every_change_in_place(world: Any, seed: int) -> None:
+    rng, model = random.Random(seed), bytearray(DATA)
+    one, other = world.mount(1), world.mount(2)
+    await one.open()
+    await one.write(DATA, flags=os.O_DSYNC)
+    content = one.files.files[world.node].content
+    file: CachedFile = one.files.cache.pin(world.node, Stamp.of(content.inode))
+    mirror = Mirror(one.files.cache, file)
+    with open(world.folder / "mount1" / "cache" / str(world.node), "rb", buffering=0) as kernel:
+        for _ in range(30):
+            for _ in range(rng.choice((1, 1, 3))):
+                await change(rng, world, rng.choice((one, other)), model)
+            await content.refresh()
+            await mirror.follow(content)
+            assert os.pread(kernel.fileno(), MiB, 0) == model
+            assert await one.read() == model
+
+
+async def test_who_reads_on_is_read_ahead_for_and_who_jumps_is_not(world: Any) -> None:
+    world.cache_size = 0
+    writer, reader, start = world.mount(1), world.mount(2), CHUNK - 2 * BLOCK
+    for number in range(4):
+        await writer.write(bytes([number]) * BLOCK, start + number * BLOCK, os.O_DSYNC)
+    await reader.open()
+    fetched = gets_of(reader)
+    for offset in (3 * BLOCK, BLOCK):
+        await reader.files.read(world.node, start + offset, PIECE, 0)
+    assert [length for _, length in fetched] == [PIECE, PIECE]
+    for offset in range(0, 4 * BLOCK, MiB):
+        assert await reader.files.read(world.node, start + offset, MiB, 0) == bytes([offset // BLOCK]) * MiB
+        if offset == BLOCK:
+            await until(lambda: len(fetched) == 7)  # all four blocks, of other records and the next chunk too
+    assert len(fetched) == 7
+
+
+async def test_full_stages_are_uploaded_side_by_side_committed_in_order_and_bounded(
+    world: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
+    mount, gates = world.mount(1), list[asyncio.Event]()
+    store = mount.files.objects.store
+    really = store.put
+
+    async def held(name: str, data: bytes) -> None:
+        if len(gates) < 4:
+            gates.append(asyncio.Event())
+            await gates[-1].wait()
+        await really(name, data)
+
+    store.put = held
+    await mount.open()
+    for number in range(4):
+        await mount.write(bytes([number]) * PIECE, number * 1000)
+    fifth = asyncio.create_task(mount.write(b"end"))
+    await until(lambda: len(gates) == 4)
+    for gate in gates[1:]:
+        gate.set()
+    await until(lambda: len(list(world.store.glob("*/*"))) == 3)
+    assert not fifth.done() and await world.mount(2).read() == b""
+    gates[0].set()
+    await fifth
+    await mount.flush()
+    assert await world.mount(3).read() == b"end" + bytes(997) + b"\1" * 1000 + b"\2" * 1000 + b"\3" * PIECE
+
+
+async def test_uploads_behind_a_refused_one_leave_no_objects(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
+    mount, written = world.mount(1), asyncio.Event()
+    await mount.open()
+    mount.calls.before = lambda command: written.wait() if isinstance(command, r.Write) else asyncio.sleep(0)
+    for offset in range(0, 3 * PIECE, PIECE):
+        await mount.write(DATA[offset : offset + PIECE], offset)
+    world.apply(r.Head(1, 1, 0), r.SetQuota(1, None))
+    written.set()
+    with pytest.raises(OSError, match="No space"):
+        await mount.sync(0)
+    assert list(world.store.glob("*/*")) == []
+    world.apply(r.Head(1, 1, 0), r.SetQuota(0, None))
+    await mount.flush()
+    assert await world.mount(2).read() == await mount.read() == b""
+
+
+async def test_the_data_of_an_upload_that_was_given_up_do_not_change_under_it(world: Any) -> None:
+    mount, late = world.mount(1), []
+    store = mount.files.objects.store
+    really = store.put
+
+    async def times_out_once(name: str, data: memoryview) -> None:
+        if not late:
+            late.append((name, data))
+            raise Unavailable("no answer")
+        await really(name, data)
+
+    store.put = times_out_once
+    parts = [random.Random(number).randbytes(BLOCK - 7 * number) for number in range(3)]
+    for number, part in enumerate(parts):
+        await mount.write(part, number * BLOCK, os.O_DSYNC)
+    await really(*late[0])
+    for number, part in enumerate(parts):
+        assert await world.mount(2).files.read(world.node, number * BLOCK, len(part), 0) == part
+
+
+@pytest.mark.parametrize("seed", (7, 38))
+async def test_readers_beside_uploads_refusals_eviction_and_kills_get_what_was_written(
+    world: Any, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
+    monkeypatch.setattr(open_file, "MOST_RECORDS", 2)
+    monkeypatch.setattr(object_io, "_STEP", PIECE)
+    monkeypatch.setattr(admission, "_FULL_COOLDOWN_SECONDS", 0)
+    rng, versions, full = random.Random(seed), [b""], False
+
+    def start(generation: int) -> Any:
+        made = world.mount(1, generation)
+        store, put = made.files.objects.store, made.files.objects.store.put
+
+        async def slow(_: object) -> None:
+            await asyncio.sleep(rng.choice((0, 0, 0.002)))
+
+        async def unreliable(name: str, data: Any) -> None:
+            await slow(None)
+            if full and rng.random() < 0.3:
+                raise NoSpace("full")
+            await put(name, data)
+
+        made.calls.before = made.calls.after = slow
+        store.put = unreliable
+        return made
+
+    async def read() -> None:
+        while True:
+            oldest, offset = len(versions) - 1 - changing, rng.randrange(8) * PIECE
+            data = await mount.files.read(world.node, offset, PIECE, 0)
+            allowed = [each[offset : offset + PIECE] for each in versions[oldest:]]
+            if data not in allowed:  # beside a write it may have parts of both
+                assert len(data) >= min(map(len, allowed))
+                allowed = [each.ljust(PIECE, b"\0") for each in allowed]
+                assert all(byte in others for byte, *others in zip(data, *allowed, strict=False))
+            await asyncio.sleep(0.001)
+
+    for generation in range(1, 5):
+        mount, changing = start(generation), False
+        await mount.open()
+        reader = asyncio.create_task(read())
+        for _ in range(25):
+            kind, offset, old = rng.random(), rng.randrange(6 * PIECE), versions[-1]
+            data, full = rng.randbytes(rng.choice((1, 3000, PIECE, 2 * PIECE))), False
+            if 0.6 <= kind < 0.9:  # only synchronous writes are refused: staged ones would be dropped
+                await mount.flush()
+                full = True
+            new = old.ljust(offset, b"\0")[:offset]
+            versions.append(new + data + old[offset + len(data) :] if kind < 0.9 else new)
+            changing = True
+            try:
+                if kind < 0.9:
+                    await mount.write(data, offset, 0 if kind < 0.6 else os.O_DSYNC)
+                else:
+                    await mount.files.alter(0, r.SetAttributes(world.node, 1, size=offset))
+            except NoSpace:
+                versions[-1] = old
+            changing = False
+            if rng.random() < 0.1:
+                await mount.files.cache.clear()
+            await asyncio.sleep(rng.choice((0, 0.003)))
+        reader.cancel()
+        with suppress(asyncio.CancelledError):
+            await reader
+        mount.files.stop()
+        await asyncio.sleep(0)
+    full, mount = False, start(9)
+    await mount.flush()
+    assert await mount.read() == versions[-1] == await world.mount(2).read()

@@ -1,0 +1,211 @@
+"""The cache of a mount that has ended: who gets it, what is believed of it, and when it goes."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import random
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.fs.client.cache import cached_file, retained
+from curve_storage.fs.client.cache.cached_file import Owner, Stamp
+from curve_storage.fs.client.cache.disk_cache import Cache, Limits
+from curve_storage.fs.client.cache.passthrough_refresh import Mirror
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import PIECE, Inode
+from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.units import KiB, MiB
+from curve_storage.volumehost.config import FileCacheConfig
+from curve_storage.volumehost.fs.cache_gc import LeftCaches
+
+DATA = random.Random(1).randbytes(5 * PIECE + 77)
+LIMITS = Limits(64 * MiB, 0)
+DAY = 86400
+
+
+def inherit(world: Any, ended: int, session: int) -> Any:
+    (folder := world.folder / f"mount{session}").mkdir()
+    (world.folder / f"mount{ended}" / "cache").rename(folder / "cache")
+    return world.mount(session)
+
+
+def version(number: int, size: int) -> Inode:
+    return Inode(7, 0, 0, 0, 1, 0, 0, 0, size, version=number, records=number, stored=size)
+
+
+async def passed_through(cache: Cache, inode: Inode) -> bytes | None:
+    """What the kernel would read, once the cache has made up its mind."""
+    cache.pin(inode.node, Stamp.of(inode))
+    await asyncio.gather(*cache._checks.values())
+    file = cache.pin(inode.node, Stamp.of(inode))
+    cache.unpin(inode.node)
+    return None if file is None else os.pread(file.descriptor, 10 * MiB, 0)
+
+
+async def test_the_next_mount_reads_it_and_writes_on(world: Any) -> None:
+    world.cache_size = LIMITS.size
+    await world.mount(1).write(DATA, flags=os.O_DSYNC)
+    second = inherit(world, 1, 2)
+    await second.open()
+    await second.write(b"new", 5, flags=os.O_DSYNC)
+    third = inherit(world, 2, 3)
+    for each in world.store.glob("*/*"):
+        each.unlink()
+    assert await third.read() == DATA[:5] + b"new" + DATA[8:]
+    inode = await third.files.ask(world.node, r.GetInode(world.node))
+    assert await passed_through(third.files.cache, inode) == DATA[:5] + b"new" + DATA[8:]
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_no_mixture_of_old_and_new_pages_gives_wrong_bytes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """Each piece, each sum, the head and both sizes are of any moment. Any version may be the present one, since a
+    journal may be lost."""
+    monkeypatch.setattr(cached_file, "_PAGE", 8)
+    rng, folder = random.Random(seed), tmp_path / "cache"
+    first, contents, moments = Cache(folder, LIMITS, Owner("one", 1)), [b""], [(b"", b"")]
+
+    async def write(cache: Cache, number: int, start: int, data: bytes) -> bytes:
+        new = contents[number][:start].ljust(start, b"\0") + data + contents[number][start + len(data) :]
+        before, after = version(number, len(contents[number])), version(number + 1, len(new))
+        await cache.written(before, after, [(start, start + len(data))], lambda at, size: new[at : at + size])
+        return new
+
+    for number, (start, size) in enumerate([(0, 2 * PIECE), (0, PIECE), (PIECE, 9), (2 * PIECE, PIECE + 5)]):
+        contents.append(await write(first, number, start, rng.randbytes(size)))
+        moments.append(((folder / "7").read_bytes(), (folder / "7.sums").read_bytes()))
+    first.stop()
+    hits = 0
+    for mount in range(2, 100):
+        number = rng.randrange(1, len(moments))
+        for kind, name, cuts in ((0, "7", range(0, 5 * PIECE, PIECE)), (1, "7.sums", (0, 64, 68, 72, 76, 80))):
+            found = [moments[number if rng.random() < 0.8 else rng.randrange(len(moments))][kind] for _ in cuts]
+            parts = [each[a:b].ljust(b - a, b"\0") for each, (a, b) in zip(found, itertools.pairwise(cuts))]  # noqa: B905
+            (folder / name).write_bytes(b"".join(parts)[: len(found[-1])])
+        cache, content = Cache(folder, LIMITS, Owner("one", mount)), contents[number]
+        if rng.random() < 0.3:
+            content, number = await write(cache, number, len(content) + 3, b"behind a hole"), number + 1
+        inode = version(number, len(content))
+        for start in range(0, len(content), PIECE) if rng.random() < 0.5 else ():
+            piece = await cache.read(inode, start, min(start + PIECE, len(content)))
+            assert piece is None or piece == content[start : start + PIECE]
+        whole = await passed_through(cache, inode)
+        assert whole is None or whole == content
+        hits += whole is not None
+        cache.stop()
+    assert 5 < hits < 90
+
+
+async def test_what_a_lost_version_has_left_behind_the_end_does_not_show_in_a_hole(tmp_path: Path) -> None:
+    old, new = version(1, PIECE), version(2, PIECE + 9)
+    await Cache(tmp_path, LIMITS, Owner("one", 1)).written(None, old, [(0, PIECE)], lambda _, size: DATA[:size])
+    (tmp_path / "7").write_bytes(DATA)
+    cache = Cache(tmp_path, LIMITS, Owner("one", 2))
+    await cache.written(old, new, [(PIECE + 8, PIECE + 9)], lambda *_: b"x")
+    assert await cache.read(new, 0, new.size) == DATA[:PIECE] + bytes(8) + b"x"
+
+
+@pytest.mark.parametrize("writes_first", [False, True])
+async def test_a_version_of_a_lost_journal_is_not_taken_for_that_of_another_mount(
+    world: Any, mount: Any, writes_first: bool
+) -> None:
+    lost = await mount(1)
+    node = await lost.make(await lost.busy_in(b"busy"), b"file")
+    await lost.behind.sync(node)
+    lost.link.up.clear()
+    mine = (await lost.write(node, b"mine")).inode
+    lost.behind.stop()
+    world.wait(20)
+    other = await mount(2, take_leases=False)
+    theirs = (await other.write(node, b"them")).inode
+    assert Stamp.of(mine)[:4] == Stamp.of(theirs)[:4]
+    mine.size = theirs.size = len(DATA)  # as if they were large enough for the cache
+    folder = world.folder / "cache"
+    await Cache(folder, LIMITS, Owner("one", 1)).written(None, mine, [(0, len(DATA))], lambda a, n: DATA[a : a + n])
+    cache = Cache(folder, LIMITS, Owner("one", 3))
+    if writes_first:
+        before, theirs = theirs, (await other.write(node, b"more")).inode
+        theirs.size = len(DATA)
+        await cache.written(before, theirs, [(0, 4)], lambda *_: b"more")
+    assert await cache.read(theirs, PIECE, 2 * PIECE) is None
+
+
+@pytest.mark.parametrize("knows_before", [False, True])
+async def test_nor_does_its_own_mount_write_on_top_of_it(tmp_path: Path, knows_before: bool) -> None:
+    """A successor has found the journal damaged."""
+    lost, real, after = version(1, len(DATA)), version(1, len(DATA)), version(2, len(DATA))
+    lost.origin = 5
+    await Cache(tmp_path, LIMITS, Owner("one", 1)).written(None, lost, [(0, len(DATA))], lambda a, n: DATA[a : a + n])
+    cache = Cache(tmp_path, LIMITS, Owner("one", 1))
+    await cache.written(real if knows_before else None, after, [(0, 4)], lambda *_: b"more")
+    assert await cache.read(after, PIECE, 2 * PIECE) is None
+
+
+async def test_a_mirror_that_has_parts_of_a_later_version_is_not_inherited(world: Any) -> None:
+    world.cache_size = LIMITS.size
+    reader, writer = world.mount(1), world.mount(2)
+    await reader.open()
+    await reader.write(DATA, flags=os.O_DSYNC)
+    content, cache = reader.files.files[world.node].content, reader.files.cache
+    mirror = Mirror(cache, cache.pin(world.node, Stamp.of(content.inode)))
+    await writer.write(b"second", flags=os.O_DSYNC)
+    second = await content.refresh()
+    await writer.write(b"third!", flags=os.O_DSYNC)
+    await mirror._copy(content, Stamp.of(second))
+    assert await inherit(world, 1, 3).files.cache.read(second, 0, 6) is None
+
+
+def leave(tmp_path: Path, filesystem: str, mount: int, wall: int, files: int = 1) -> Path:
+    retained.take(tmp_path / "nothing", filesystem, cache := tmp_path / "cache")
+    for node in range(files):
+        (cache / str(node)).write_bytes(b"%d" % (mount % 10) * 96 * KiB)
+        (cache / f"{node}.sums").write_bytes(bytes(4 * KiB))
+        for name in (str(node), f"{node}.sums"):
+            os.utime(cache / name, (node, node))
+    retained.put(tmp_path / "shelf", cache, mount, wall)
+    shutil.rmtree(cache, ignore_errors=True)
+    return tmp_path / "shelf" / f"{wall}-{mount:016x}"
+
+
+def test_each_goes_to_one_mount_of_the_very_same_file_system(tmp_path: Path) -> None:
+    this = retained.identity(pb.Filesystem(id=1, name="shared", prefix="shared-01"))
+    namesake = retained.identity(pb.Filesystem(id=1, name="shared", prefix="shared-02"))
+    leave(tmp_path, this, 1, 999)
+    leave(tmp_path, this, 2, 1000)
+    leave(tmp_path, this, 3, 1001, files=0)
+    got = []
+    for name, filesystem in (("a", namesake), ("b", this), ("b", this), ("c", this), ("d", this)):
+        retained.take(tmp_path / "shelf", filesystem, tmp_path / name)
+        got.append((tmp_path / name / "0").exists() and (tmp_path / name / "0").read_bytes()[:1])
+    assert got == [False, b"2", b"2", b"1", False]
+
+
+async def test_files_of_another_file_system_do_not_count_wherever_they_are(tmp_path: Path) -> None:
+    inode = version(1, len(DATA))
+    await Cache(tmp_path, LIMITS, Owner("one", 1)).written(None, inode, [(0, len(DATA))], lambda a, n: DATA[a : a + n])
+    shutil.copytree(tmp_path, tmp_path / "copy")
+    assert await Cache(tmp_path, LIMITS, Owner("one", 2)).read(inode, 0, 9) == DATA[:9]
+    assert await Cache(tmp_path / "copy", LIMITS, Owner("other", 2)).read(inode, 0, 9) is None
+
+
+@pytest.mark.parametrize(
+    ("limits", "left"),
+    [
+        ({}, ["0", "1", "2", "0", "1", "2"]),
+        ({"keep": 2 * DAY}, ["0", "1", "2"]),
+        ({"size": 450 * KiB}, ["2", "0", "1", "2"]),
+        ({"size": 250 * KiB}, ["1", "2"]),
+        ({"free": 1.0}, []),
+    ],
+)
+def test_they_go_by_age_by_size_and_when_the_disk_is_short(tmp_path: Path, limits: Any, left: list[str]) -> None:
+    caches = [leave(tmp_path, "one", 1, DAY, 3), leave(tmp_path, "other", 2, 3 * DAY, 3)]
+    LeftCaches(tmp_path / "shelf", FileCacheConfig(**{"free": 0, **limits})).trim(4 * DAY)
+    assert [each.name for cache in caches for each in sorted(cache.glob("?"))] == left
+    assert len(retained.caches(tmp_path / "shelf")) == -(-len(left) // 3)

@@ -1,0 +1,78 @@
+"""An upgrade of a mount that does not come to its end: somebody goes on answering."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from curve_storage.clock import SystemClock
+from curve_storage.fuse import abi
+from curve_storage.volumehost.config import VolumeHostConfig
+from curve_storage.volumehost.filesystem_process import FilesystemProcess
+from curve_storage.volumehost.fs.crash_recovery import Salvages
+from curve_storage.volumehost.fs.mount import FileMount
+from curve_storage.volumehost.fs.mount_state import MountState
+from curve_storage.volumehost.worker.lifecycle import Stage
+
+
+@pytest.fixture
+def connection() -> Iterator[tuple[socket.socket, socket.socket]]:
+    """The kernel's end, and the device."""
+    kernel, device = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+    with kernel, device:
+        yield kernel, device
+
+
+def process(folder: Path, *, descriptor: int = -1, standby: bool = False) -> Any:
+    """Without a file system: it answers everything with ESTALE."""
+    arguments: Any = SimpleNamespace(
+        filesystem="shared", path="/mnt", facts="", control=folder / "control", folder=folder, descriptor=descriptor,
+        standby=standby, takeover=standby, in_step=False, cache_size=0, cache_free=0, passthrough="never",
+        caches=folder / "caches", entry_timeout=1.0, attribute_timeout=1.0,
+        kept=folder / "kept", late_limit=3600.0,
+    )  # fmt: skip
+    return FilesystemProcess(arguments)
+
+
+async def test_errors_are_answered_although_the_successor_never_comes(tmp_path: Path, connection: Any) -> None:
+    kernel, device = connection
+    old = process(tmp_path, descriptor=device.fileno())
+    await old._serve()
+    await old._handle({"op": "prepare"})
+    kernel.send(abi.IN_HEADER.pack(abi.IN_HEADER.size + 2, abi.Opcode.LOOKUP, 2, 1, 0, 0, 0, 0, 0) + b"x\0")
+    try:
+        answer = await asyncio.wait_for(asyncio.get_running_loop().sock_recv(kernel, 100), 2)
+    finally:
+        old._session.stop_reading()
+    assert abi.OUT_HEADER.unpack(answer)[1:] == (-errno.ESTALE, 2)
+
+
+async def test_the_next_host_goes_on_with_who_serves_not_with_a_successor_that_is_still_opening(tmp_path: Path) -> None:
+    serving = process(tmp_path)
+    serving._serving()
+    new, old = [
+        Mock(report=(await each._handle({"op": "ping"}))[0], end=AsyncMock(), ask=AsyncMock(return_value={}))
+        for each in (process(tmp_path, standby=True), serving)
+    ]
+    config, state = VolumeHostConfig(root=tmp_path, node="node"), MountState(1, "shared", "/mnt", served=True)
+    mount: Any = FileMount(config, AsyncMock(), SystemClock(), Mock(), state, Salvages(config), Mock())
+    mount._find_processes, mount._supervise = AsyncMock(return_value=[new, old]), Mock()
+    await mount.resume()
+    assert mount.process is old and new.kill.called and not old.kill.called
+
+
+async def test_a_successor_that_cannot_take_over_ends_so_that_it_is_replaced(tmp_path: Path) -> None:
+    new = process(tmp_path, standby=True)
+    new._stage = Stage.STANDBY
+    new._mount = Mock(take_over=AsyncMock(side_effect=OSError(errno.ENOMEM, "not now")))
+    with pytest.raises(OSError, match="not now"):
+        await new._handle({"op": "go"})
+    assert new._finished.is_set()

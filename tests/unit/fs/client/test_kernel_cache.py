@@ -1,0 +1,36 @@
+"""The cases in which a lock cannot expire cached names with a notification."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from curve_storage.fs.mount.kernel_cache import KernelCache, Timeouts
+from curve_storage.fs.mount.replies import VALID
+from curve_storage.fs.protocol.model import ROOT
+from curve_storage.fs.protocol.requests import GetInode
+
+
+async def test_lock_waits_for_cached_names_on_a_kernel_that_cannot_expire_them(world: Any) -> None:
+    files = world.mount(1).files
+    inode, now = await files.ask(world.node, GetInode(world.node)), files.clock.monotonic
+    cache, start = KernelCache(files, Timeouts(entry=0.2), inherited=False), now()
+    assert cache.cache_name(ROOT, b"file", inode, cache.epoch) == 0.2
+    await cache.expire(can_expire_names=False)
+    assert now() - start >= 0.2
+    assert cache.cache_name(ROOT, b"file", inode, cache.epoch) == 0
+
+
+async def test_lock_waits_for_what_the_previous_data_process_handed_out(world: Any) -> None:
+    files = world.mount(1).files
+    start = files.clock.monotonic()
+    await KernelCache(files, Timeouts(), inherited=True).expire(can_expire_names=True)
+    assert files.clock.monotonic() - start >= VALID
+
+
+async def test_reply_that_was_requested_before_a_lock_is_not_cached(world: Any) -> None:
+    files = world.mount(1).files
+    cache = KernelCache(files, Timeouts(), inherited=False)
+    since, inode = cache.epoch, await files.ask(world.node, GetInode(world.node))
+    await cache.expire(can_expire_names=True)
+    assert (cache.cache_name(ROOT, b"file", inode, since), cache.cache_attributes(inode.node, since)) == (0, 0)
+    assert cache.cache_name(ROOT, b"file", inode, cache.epoch) == VALID

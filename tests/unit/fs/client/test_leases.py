@@ -1,0 +1,440 @@
+"""Write-behind: the real client and the metaserver's real rules, with a network that the test holds up or cuts."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from curve_storage.clock import SystemClock
+from curve_storage.errors import StoreReadOnly
+from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.client.kept_writes import Aside
+from curve_storage.fs.client.meta import client as partitions
+from curve_storage.fs.client.write_behind.lease_policy import BUSY, FIRST_REST, LeasePolicy
+from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.mount.fuse_ops import FileRequests
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT, Lock, Record
+from curve_storage.fs.protocol.requests import LEASE_TTL
+from curve_storage.fuse import abi
+from curve_storage.fuse.request import Request
+from curve_storage.volumehost.fs import kept_writes
+from tests.support.lease_client import DIRECTORY, FILE, Client, Mount
+
+
+async def test_changes_wait_for_nobody_and_another_mount_sees_them_all(mount: Mount) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    one.link.up.clear()
+    nodes = [await one.make(work, b"%03d" % number) for number in range(100)]
+    await one.write(nodes[7], b"seven")
+    listing = asyncio.create_task(other.names(work))
+    assert not (await asyncio.wait([listing], timeout=0.05))[0], "it has seen a state that the holder has left"
+    one.link.up.set()
+    assert await listing == [b"%03d" % number for number in range(100)]
+    assert (await other.behind.ask(work, r.GetRecords(nodes[7], 0))).records[0][1].data == b"seven"
+
+
+async def test_a_successor_sends_the_journal_once_and_repeats_its_answers(mount: Mount, world: Any) -> None:
+    one = await mount(1)
+    work = await one.busy_in(b"a")
+    await one.make(work, b"sent")
+    await one.behind.sync(work)
+    one.link.up.clear()
+    command = r.Make(work, b"unanswered", FILE, 0, 0, 0, 1)
+    first = await one.do(work, command, unique=5000)
+    one.behind.stop()
+    for generation in (2, 3):
+        successor = await mount(1, generation, settled=False)
+        assert (await successor.do(work, command, unique=5000)).inode.node == first.inode.node
+        assert await successor.names(work) == [b"sent", b"unanswered"]
+        successor.behind.stop()
+    await (await mount(1, 4)).behind.change(ROOT, r.Renew())
+    assert not list((world.folder / "mount1" / "journals").iterdir())
+
+
+async def test_a_damaged_journal_is_sent_up_to_the_damage(mount: Mount, world: Any) -> None:
+    one = await mount(1)
+    work = await one.busy_in(b"a")
+    one.link.up.clear()
+    for name in (b"first", b"second", b"third"):
+        await one.make(work, name)
+    one.behind.stop()
+    (journal,) = (world.folder / "mount1" / "journals").iterdir()
+    journal.write_bytes(journal.read_bytes().replace(b"second", b"secoNd"))
+    assert await (await mount(1, 2)).names(work) == [b"first"]
+
+
+async def test_a_late_journal_is_taken_when_others_have_only_read(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    one.link.up.clear()
+    node = await one.make(work, b"late")
+    world.wait(int(LEASE_TTL) + 1)
+    assert await other.names(work) == []
+    one.link.up.set()
+    await one.behind.sync(node)
+    assert await other.names(work) == [b"late"]
+
+
+async def test_a_journal_beyond_the_time_limit_is_refused_and_kept_aside(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2)
+    one.behind.aside = Aside(kept := world.folder / "kept" / "mount1", "shared", "/mnt")
+    await one.behind.change(ROOT, r.Renew(limit=60_000))
+    work = await one.busy_in(b"a")
+    one.link.up.clear()
+    node = await one.make(work, b"late")
+    world.wait(61)
+    one.link.up.set()
+    with pytest.raises(OSError) as raised:
+        await one.behind.sync(node)
+    assert raised.value.errno == errno.EIO
+    assert await other.names(work) == []
+    assert kept_writes.export(kept, world.folder / "exported") == []
+    (journal,) = (world.folder / "exported").glob("journal-*")
+    assert '"name":"bGF0ZQ=="' in journal.read_text()
+
+
+@pytest.mark.parametrize("killed", [False, True])
+async def test_a_late_journal_is_refused_whole_and_fsync_says_so(mount: Mount, world: Any, killed: bool) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    apart, file = await one.make(work, b"apart", DIRECTORY), await one.make(work, b"file")
+    await one.behind.sync(work)
+    one.link.up.clear()
+    await one.make(apart, b"nobody has met this directory")
+    for _ in range(3):
+        believed = (await one.write(file, b"loser")).inode
+    world.wait(int(LEASE_TTL) + 1)
+    await other.write(file, b"winner")
+    if killed:
+        one.behind.stop()
+        one = await mount(1, 2)
+    one.link.up.set()
+    for node in (apart, file):
+        with pytest.raises(OSError) as raised:
+            await one.behind.sync(node)
+        assert raised.value.errno == errno.EIO
+    assert await other.names(apart) == []
+    found = await one.behind.ask(file, r.GetRecords(file, 0))
+    assert [record.data for _, record in found.records] == [b"winner"]
+    assert found.inode.change > believed.change and found.inode.version > believed.version
+
+
+async def test_a_copy_of_a_command_that_has_met_a_lease_never_takes_effect(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2, take_leases=False)
+    work = await one.busy_in(b"a")
+    one.link.up.clear()
+    making = asyncio.create_task(other.make(work, b"once"))
+    while not isinstance(other.link.commands[-1][1], r.Make):
+        await asyncio.sleep(0)
+    other.link.up.clear()
+    one.link.up.set()
+    await one.behind.give_back()
+    assert r.decode_reply(world.apply(*other.link.commands[-1])).leased is not None
+    other.link.up.set()
+    await making
+
+
+async def test_a_quota_is_exact_beside_leases(mount: Mount, world: Any) -> None:
+    world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 0, 300))
+    one, other = await mount(1), await mount(2)
+    tree = (await one.behind.ask(ROOT, r.Lookup(ROOT, b"claim"))).inode.node
+
+    async def fill(client: Client, work: int) -> None:
+        with pytest.raises(OSError) as raised:
+            for number in range(301):
+                await client.make(work, b"%d" % number)
+        assert raised.value.errno == errno.ENOSPC
+
+    places = await one.busy_in(b"a", tree), await other.busy_in(b"b", tree)
+    await asyncio.gather(*map(fill, (one, other), places))
+    assert (await one.behind.ask(tree, r.GetUsage(tree))).usage.files == 300
+
+
+async def test_a_file_with_a_lock_is_under_no_lease(mount: Mount) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    file = await one.make(work, b"file")
+    await one.do(file, r.SetLock(file, Lock(1, 1, 0, 9, True)))
+    await one.do(work, r.Rename(work, b"file", work, b"renamed", 1))
+    one.link.up.clear()
+    with pytest.raises(BlockingIOError):
+        await other.do(file, r.SetLock(file, Lock(2, 1, 0, 9, True)))
+
+
+def _stored_lease(world: Any, node: int) -> int:
+    return Partition(world.engine, 1, 0).inode(node).lease
+
+
+async def test_what_a_lease_cannot_do_does_not_wait_for_a_pause_in_other_changes(mount: Mount) -> None:
+    one = await mount(1)
+    work = await one.busy_in(b"a")
+    apart = await one.make(work, b"apart", DIRECTORY)
+    nameless = asyncio.create_task(one.do(apart, r.Make(apart, None, FILE, 0, 0, 0, 1)))
+    for number in range(300):
+        await one.behind.change(work, r.Make(work, b"%d" % number, FILE, 0, 0, 0, 1))
+        await asyncio.sleep(0)
+    assert nameless.done()
+
+
+async def test_moving_a_directory_in_a_tree_neither_takes_nor_needs_the_root(mount: Mount, world: Any) -> None:
+    world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 0, 0))
+    one, other = await mount(1), await mount(2)
+    tree = (await one.behind.ask(ROOT, r.Lookup(ROOT, b"claim"))).inode.node
+    work = await one.busy_in(b"a", tree)
+    into = await one.make(work, b"into", DIRECTORY)
+    for name in (b"first", b"second"):
+        await one.make(work, name, DIRECTORY)
+    await one.do(work, r.Rename(work, b"first", into, b"first", 1))
+    assert ROOT not in [each.node for _, each in one.link.commands if isinstance(each, r.Acquire)]
+    await one.behind.give_back()
+    await other.busy_in(b"b")
+    await other.make(ROOT, b"in the root")
+    assert _stored_lease(world, ROOT)
+    other.link.up.clear()
+    await asyncio.wait_for(one.do(work, r.Rename(work, b"second", into, b"second", 1)), 5)
+
+
+async def test_a_directory_that_another_has_wanted_is_not_taken_again_as_a_target(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2, take_leases=False)
+    shared = await other.make(ROOT, b"shared", DIRECTORY)
+    work = await one.busy_in(b"a")
+    for name in (b"first", b"second"):
+        await one.make(work, name)
+    await one.do(work, r.Rename(work, b"first", shared, b"first", 1))
+    await other.make(shared, b"other")
+    one.behind._policy._none_until = float("-inf")
+    await one.do(work, r.Rename(work, b"second", shared, b"second", 1))
+    assert not _stored_lease(world, shared)
+
+
+async def test_who_has_waited_long_for_a_lease_gets_his_turn_before_the_next(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2, take_leases=False)
+    fresh = await other.make(ROOT, b"fresh", DIRECTORY)
+    work = await one.busy_in(b"a")
+    (lease,), now = one.behind._leases, one.behind.clock.monotonic()
+    one.behind.clock = SimpleNamespace(monotonic=lambda: now)
+    listing = asyncio.create_task(other.names(work))
+    while not lease.ending:
+        await asyncio.sleep(0)
+    now += 2  # so long it takes to give it back
+    await lease.ended()
+    for number in range(BUSY):
+        await one.make(fresh, b"%d" % number)
+    assert not _stored_lease(world, fresh)
+    await listing
+
+
+async def test_a_mount_goes_on_when_the_journal_of_a_living_lease_is_refused(mount: Mount, world: Any) -> None:
+    """Another mount has used one of its numbers."""
+    one, other = await mount(1), await mount(2)
+    work, elsewhere = await one.busy_in(b"a"), await other.busy_in(b"b")
+    await one.make(work, b"sent")
+    await one.behind.sync(work)
+    one.link.up.clear()
+    node = await one.make(work, b"refused")
+    other.behind._homes[0].numbers._blocks.insert(0, range(node, node + 1))
+    await other.behind.sync(await other.make(elsewhere, b"thief"))
+    one.link.up.set()
+    with pytest.raises(OSError) as raised:
+        await asyncio.wait_for(one.behind.sync(work), 5)
+    assert raised.value.errno == errno.EIO
+    assert await one.names(work) == [b"sent"]
+
+
+async def test_a_late_journal_is_not_refused_for_a_command_of_its_own_mount(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2, take_leases=False)
+    outside = await other.make(ROOT, b"outside", DIRECTORY)
+    await other.make(outside, b"moved")
+    work = await one.busy_in(b"a")
+    one.behind._policy.of_no_use(outside, one.behind.clock.monotonic() + 60)
+    one.link.up.clear()
+    moving = asyncio.create_task(one.do(outside, r.Rename(outside, b"moved", work, b"moved", 1)))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    node = await one.make(work, b"late")
+    world.wait(int(LEASE_TTL) + 1)
+    one.link.up.set()
+    await moving
+    await one.behind.sync(node)
+    assert await other.names(work) == [b"late", b"moved"]
+
+
+async def test_a_late_journal_is_not_refused_for_a_file_that_it_only_lets_go(mount: Mount, world: Any) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    file = await one.make(work, b"file")
+    await one.behind.sync(work)
+    one.link.up.clear()
+    node = await one.make(work, b"late")
+    appending = asyncio.create_task(one.do(file, r.Append(file, [Record(0, 1, data=b"!")], 1)))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    world.wait(int(LEASE_TTL) + 1)
+    await other.write(file, b"other")
+    one.link.up.set()
+    assert (await appending).inode.size == len(b"other!")
+    await one.behind.sync(node)
+    assert await other.names(work) == [b"file", b"late"]
+
+
+async def test_a_journal_that_the_metaservers_do_not_know_is_not_taken_for_stored(mount: Mount) -> None:
+    one = await mount(1)
+    work = await one.busy_in(b"a")
+    await partitions.Partitions.change(one.behind, ROOT, r.GiveBack())
+    with pytest.raises(OSError) as raised:
+        await one.behind.sync(await one.make(work, b"dropped"))
+    assert raised.value.errno == errno.EIO
+
+
+async def _overtaken(mount: Mount, world: Any) -> tuple[Client, Client, int]:
+    """The first is cut off with a write to the file, which the second has written since."""
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    file = await one.make(work, b"file")
+    await one.behind.sync(work)
+    one.link.up.clear()
+    await one.write(file, b"loser")
+    world.wait(int(LEASE_TTL) + 1)
+    await other.write(file, b"winner")
+    await other.busy_in(b"b")
+    await other.do(work, r.Rename(work, b"file", work, b"renamed", 1))
+    return one, other, file
+
+
+async def test_a_successor_outwaits_the_lease_of_the_only_other_mount(mount: Mount, world: Any) -> None:
+    """Before it serves it sends no signs of life, and only commands move the partition's clock."""
+    one, other, file = await _overtaken(mount, world)
+    assert _stored_lease(world, file)
+    for client in (one, other):
+        client.behind.stop()
+        client.link.up.clear()
+    world.wait(int(LEASE_TTL) - 1)
+    starting = asyncio.create_task(mount(1, 2))
+    assert not (await asyncio.wait([starting], timeout=0.1))[0]
+    world._wall += 2000
+    await asyncio.wait_for(starting, 5)
+
+
+async def test_a_loss_is_told_again_when_the_process_dies_before_its_answer(mount: Mount, world: Any) -> None:
+    one, _, file = await _overtaken(mount, world)
+    one.link.up.set()
+
+    async def fsync(client: Client, *, dies: bool) -> None:
+        with pytest.raises(OSError):
+            await client.behind.sync(file)
+        if dies:
+            client.behind.stop()
+
+    await asyncio.create_task(fsync(one, dies=True))
+    await asyncio.create_task(fsync(await mount(1, 2), dies=False))
+    await (await mount(1, 3)).behind.sync(file)
+
+
+async def test_names_that_were_only_looked_up_count_for_the_memory_of_a_lease(
+    mount: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "curve_storage.fs.client.write_behind.client._MOST_NAMES", 0
+    )  # as in a directory too large to fetch
+    one = await mount(1)
+    await one.busy_in(b"a")
+    await one.make(ROOT, b"in the root")
+    (lease,) = one.behind._leases
+    before = lease.weight
+    for number in range(100):
+        await one.behind.ask(ROOT, r.Lookup(ROOT, b"%0200d" % number), expected=(errno.ENOENT,))
+    assert lease.weight - before >= 100 * 200
+
+
+@pytest.mark.parametrize("count", [5, r.PAGE, r.PAGE + 1])
+async def test_the_names_of_a_leased_directory_are_fetched_at_once_and_count_for_its_memory(
+    mount: Mount, count: int
+) -> None:
+    one, other = await mount(1), await mount(2, take_leases=False)
+    await one.busy_in(b"a")
+    old = await other.make(ROOT, b"old", DIRECTORY)
+    names = [b"%d" % number for number in range(count)]
+    for name in names:
+        await other.make(old, name)
+    for number in range(20):
+        await one.make(old, b"new%d" % number)
+    await one.do(old, r.Remove(old, names.pop(), False, 1))
+    one.link.up.clear()
+    async with asyncio.timeout(5):
+        await one.make(old, b"without a question")
+        await one.make(old, b"%d" % (count - 1))
+        for name in names:
+            assert one.behind._holder(old).held.get(keys.prefix(1, 0) + keys.key(keys.ENTRY, old) + name)
+    assert sum(lease.weight for lease in one.behind._leases) >= count * 200
+
+
+def test_a_directory_that_others_want_rests_ever_longer() -> None:
+    policy = LeasePolicy()
+
+    def asks(directory: int, now: float) -> bool:
+        for _ in range(BUSY):
+            policy.changed(now)
+        return policy.asks(directory, now)
+
+    assert not policy.asks(5, 0.0)
+    policy.wanted(5, 0.0)
+    assert [asks(6, 0.0), asks(6, 1.0), asks(5, FIRST_REST - 1), asks(5, FIRST_REST)] == [False, True, False, True]
+    policy.wanted(5, FIRST_REST)
+    assert [asks(5, 3 * FIRST_REST - 1), asks(5, 3 * FIRST_REST)] == [False, True]
+
+
+@pytest.mark.parametrize("killed", [False, True])
+async def test_a_loss_is_told_to_every_handle_that_was_open_whoever_hears_of_it_first(
+    mount: Mount, world: Any, killed: bool
+) -> None:
+    """A child that is started closes its copy of the descriptor, and looks at no result."""
+
+    def served(client: Client) -> FileRequests:
+        files = Filesystem(client.behind, Mock(), world.folder / "mount1", SystemClock())
+        files.kernel = Mock()
+        return FileRequests(files)
+
+    one, _, file = await _overtaken(mount, world)
+    requests, request = served(one), Request(0, False, 0, 0, 0)
+    handles = [(await requests._files.open(unique, file, os.O_RDWR))[0] for unique in (1, 2)]
+    one.link.up.set()
+    await one.behind.give_back()
+    with pytest.raises(OSError, match="Input/output"):
+        await asyncio.create_task(requests._flush(request, file, memoryview(abi.FLUSH_IN.pack(handles[0], 0, 0, 0))))
+    if killed:
+        one.behind.stop()
+        requests = served(await mount(1, 2))
+    for handle in handles:
+        with pytest.raises(OSError, match="Input/output"):
+            await asyncio.create_task(requests.fsync(request, file, handle, False))
+    await requests.fsync(request, file, (await requests._files.open(3, file, os.O_RDWR))[0], False)
+
+
+async def test_a_command_that_waits_for_space_lets_the_answers_of_others_be_forgotten(mount: Mount, world: Any) -> None:
+    one, space = await mount(1, take_leases=False), asyncio.Event()
+    call = one.link.call
+
+    async def disk_full(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
+        pack(1, None)
+        while kind == r.META_OP and isinstance(r.decode_command(payload), r.Make) and not space.is_set():
+            await asyncio.sleep(0)
+            pack(1, StoreReadOnly("the metaserver's disk is full"))
+        return await call(kind, group, pack, payload, length=length)
+
+    one.link.call = disk_full
+    making = asyncio.create_task(one.make(ROOT, b"waits"))
+    for _ in range(50):
+        await one.do(ROOT, r.SetAttributes(ROOT, 1))
+    kept = len(sessions.load(Partition(world.engine, 1, 0), 1).answers)
+    space.set()
+    await making
+    assert kept <= 3 and await one.names(ROOT) == [b"file", b"waits"]

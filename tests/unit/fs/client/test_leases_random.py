@@ -1,0 +1,119 @@
+"""Write-behind under random changes: it gives what changes in step give, and kills leave a sound tree."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import random
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from curve_storage.fs.metadata import consistency, queries
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT, Record
+from curve_storage.fs.protocol.requests import LEASE_TTL
+from tests.support.lease_client import DIRECTORY, FILE, Client, Mount
+
+
+async def _random_change(client: Client, rng: random.Random, top: int) -> Any:
+    """What a program would see of it."""
+
+    async def place() -> tuple[int, bytes]:
+        node = top
+        for _ in range(rng.randrange(3)):
+            found = await client.behind.ask(node, r.Lookup(node, rng.choice([b"a", b"b"])), expected=(errno.ENOENT,))
+            node = found.inode.node if found.inode is not None and found.inode.is_directory else node
+        return node, rng.choice([b"a", b"b", b"c", b"d"])
+
+    (parent, name), (target, new), time, size = await place(), await place(), rng.randrange(99), rng.randrange(1, 40)
+    found = (await client.behind.ask(parent, r.Lookup(parent, name), expected=(errno.ENOENT,))).inode
+    node = parent if found is None else found.node
+    where, command = rng.choice([
+        *[(parent, r.Make(parent, name, mode, 0, 0, 0, time)) for mode in (FILE, FILE, DIRECTORY)],
+        (parent, r.Remove(parent, name, rng.random() < 0.3, time)),
+        (parent, r.Rename(parent, name, target, new, time, exchange=rng.random() < 0.2)),
+        (target, r.Link(node, target, new, time)),
+        (node, r.Write(node, [Record(rng.randrange(3) * 10, size, data=rng.randbytes(size))], time)),
+        (node, r.Append(node, [Record(0, size, data=rng.randbytes(size))], time)),
+        (node, r.SetAttributes(node, time, size=size)),
+        (node, r.SetXattr(node, b"user.x", rng.choice([None, name]), time)),
+    ])  # fmt: skip
+    try:
+        inode = (await client.do(where, command)).inode
+    except OSError as error:
+        return error.errno
+    return inode and (inode.mode, inode.links, inode.size, inode.stored, inode.mtime, inode.ctime)
+
+
+async def _described(client: Client, node: int) -> Any:
+    listed = await client.behind.ask(node, r.List(node, 0, r.PAGE))
+    records = (await client.behind.ask(node, r.GetRecords(node, 0))).records
+    xattrs = (await client.behind.ask(node, r.GetXattr(node, None))).data
+    below = [(each.name, await _described(client, each.inode.node)) for each in listed.entries]
+    return listed.inode.links, listed.inode.size, listed.inode.mtime, records, xattrs, below
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_write_behind_gives_what_changes_in_step_give(mount: Mount, seed: int) -> None:
+    """Every tenth change is another mount's; no directory rests after a recall."""
+    holder, rival, plain = await mount(1), await mount(2), await mount(3, take_leases=False)
+    for client in (holder, rival):
+        client.behind._policy.asks = lambda *_: True
+    tops = [await plain.make(ROOT, name, DIRECTORY) for name in (b"behind", b"in step")]
+    rngs = random.Random(seed), random.Random(seed)
+    for number in range(400):
+        ours = await _random_change(holder if number % 10 or seed % 2 else rival, rngs[0], tops[0])
+        assert ours == await _random_change(plain, rngs[1], tops[1]), f"change {number}"
+    assert await _described(plain, tops[0]) == await _described(plain, tops[1])
+    assert sum(len(each.changes) for _, each in holder.link.commands if isinstance(each, r.Replay)) > 50
+
+
+@pytest.mark.parametrize("expiring", [False, True])
+@pytest.mark.parametrize("seed", range(3))
+async def test_mounts_side_by_side_with_kills_leave_a_sound_tree(
+    mount: Mount, world: Any, seed: int, expiring: bool
+) -> None:
+    """While no lease expires no journal is refused, and the quota holds."""
+    world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 2000, 40))
+    rng, clients = random.Random(seed), {}
+
+    async def work(client: Client, top: int) -> None:
+        for _ in range(15):
+            with suppress(OSError):  # a directory on its way has gone
+                await _random_change(client, rng, top)
+
+    for generation in range(1, 10, 2):
+        for session in (1, 2):
+            clients[session] = await mount(session, generation)
+            clients[session].behind._policy.asks = lambda *_: rng.random() < 0.8
+        top = queries.answer(world.engine, r.Head(1, 1, 0), r.GetTree(b"claim")).trees[0].node
+        tasks = {n: [asyncio.create_task(work(each, top)) for _ in range(3)] for n, each in clients.items()}
+        for _ in range(rng.randrange(300)):
+            await asyncio.sleep(0)
+        victim = rng.choice([1, 2])
+        clients[victim].link.up.clear()
+        for _ in range(50):
+            await asyncio.sleep(0)
+        if expiring:
+            world.wait(int(LEASE_TTL) + 1)
+            await asyncio.sleep(0.02)
+        if rng.random() < 0.5:
+            clients.pop(victim).behind.stop()
+            for task in tasks.pop(victim):
+                task.cancel()
+            await mount(victim, generation + 1, take_leases=False)
+        else:
+            clients[victim].link.up.set()
+        await asyncio.wait_for(asyncio.gather(*itertools.chain(*tasks.values())), 30)
+        for each in clients.values():
+            await each.behind.give_back()
+            each.behind.stop()
+        clients.clear()
+    partition = Partition(world.engine, 1, 0)
+    assert list(consistency.problems(partition)) == []
+    usage = partition.tree(top).usage
+    assert expiring or (usage.bytes <= 2000 and usage.files <= 40 and not list(world.folder.glob("mount*/lost/*")))

@@ -1,0 +1,93 @@
+"""What a data process leaves in the mount's folder, wherever it is killed."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from curve_storage.fs.client import handles
+from curve_storage.fs.client.data import staging
+from curve_storage.fs.client.data.extents import Extents
+from curve_storage.fs.client.handles import Handles
+from curve_storage.volumehost.fs import mount_state
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_of_ranges_the_last_one_shows(seed: int) -> None:
+    rng, model = random.Random(seed), [0] * 60
+    extents: Extents[int] = Extents()
+    for number in range(1, 40):
+        start = rng.randrange(55)
+        end = start + rng.randint(1, 5)
+        extents.cover(start, end, number)
+        model[start:end] = [number] * (end - start)
+        low, high = sorted(rng.sample(range(61), 2))
+        shown = {at: what for first, last, what in extents.within(low, high) for at in range(first, last)}
+        assert [shown.get(at, 0) for at in range(low, high)] == model[low:high] and all(
+            low <= at < high for at in shown
+        )
+        runs = list(extents.runs())
+        assert [at for first, last in runs for at in range(first, last)] == [at for at in range(60) if model[at]]
+        assert not {first for first, _ in runs} & {last for _, last in runs}
+
+
+def test_a_staged_write_is_whole_or_absent(tmp_path: Path) -> None:
+    stage = staging.Stage(tmp_path, 7, 1)
+    stage.write(10, memoryview(b"first"), 1)
+    first = stage.size
+    stage.write(12, memoryview(b"second"), 2)
+    whole = (tmp_path / "7.1").read_bytes()
+    stage.close()
+    for cut in range(first, len(whole) + 1):
+        (tmp_path / "7.1").write_bytes(whole[:cut])
+        (found,) = staging.left_in(tmp_path)[7]
+        found.write(9, memoryview(b">"), 3)
+        found.close()
+        (again,) = staging.left_in(tmp_path)[7]
+        assert again.read(9, 100) == (b">fisecond" if cut == len(whole) else b">first")
+        again.close()
+
+
+def test_no_flipped_bit_of_a_staged_write_gets_to_the_store(tmp_path: Path) -> None:
+    stage = staging.Stage(tmp_path, 7, 1)
+    for offset in (0, 10):
+        stage.write(offset, memoryview(b"data"), 1)
+    assert sum(stage.check()) == stage.size
+    whole = (tmp_path / "7.1").read_bytes()
+    for at in range(len(whole)):
+        (tmp_path / "7.1").write_bytes(whole[:at] + bytes((whole[at] ^ 4,)) + whole[at + 1 :])
+        successor = staging.Stage(tmp_path, 7, 1)
+        for each in (stage, successor):
+            with pytest.raises(OSError, match="damaged"):
+                sum(each.check())
+        successor.close()
+    stage.close()
+
+
+def test_a_mounts_state_is_repaired_from_its_copy(tmp_path: Path) -> None:
+    state = mount_state.MountState(77, "shared", "/mnt", generation=5)
+    mount_state.save(tmp_path, state)
+    file = tmp_path / mount_state.STATE
+    whole = file.read_text()
+    file.write_text(whole.replace('"generation": 5', '"generation": 4'))
+    assert mount_state.load(tmp_path) == state and file.read_text() == whole
+
+
+def test_open_files_and_their_locks_are_found_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handles, "_SLACK", 10)
+    known = Handles(tmp_path / "handles")
+    known.opened(7, 1)
+    known.locked(7, 1, 100)
+    known.opened(8, 2)
+    known.locked(8, 2, 200)
+    known.unlocked(8, 200)
+    for handle in range(10, 100):
+        known.opened(9, handle)
+        known.released(9, handle)
+    known.close()
+    assert (tmp_path / "handles").stat().st_size < 1000
+    again = Handles(tmp_path / "handles")
+    assert (again.of, again.ever_locked) == ({7: {1: {100}}, 8: {2: set()}}, {7, 8})
+    again.close()

@@ -1,0 +1,46 @@
+"""A request of several commands that the kernel repeats after its data process has died."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+from typing import Any
+
+import pytest
+
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT
+from curve_storage.fuse import abi
+from curve_storage.fuse.request import Request
+
+
+@pytest.mark.parametrize(("after", "left"), [(r.Make, b""), (r.SetAttributes, b"newer")])
+async def test_a_create_that_finds_the_file_truncates_it_once(world: Any, after: type, left: bytes) -> None:
+    one, other = world.mount(1), world.mount(2)
+    await other.write(b"old", flags=os.O_DSYNC)
+    body = memoryview(abi.CREATE_IN.pack(os.O_WRONLY | os.O_CREAT | os.O_TRUNC, stat.S_IFREG, 0, 0) + b"file\0")
+
+    async def dies(command: r.Command) -> None:
+        if isinstance(command, after):
+            raise asyncio.CancelledError
+
+    one.calls.after = dies
+    await asyncio.gather(one.requests._create(Request(1000, False, 0, 0, 0), ROOT, body), return_exceptions=True)
+    await other.write(b"newer", flags=os.O_DSYNC)
+    successor = world.mount(1, generation=2)
+    successor.files.partitions.settled = lambda: False
+    await asyncio.create_task(successor.requests._create(Request(1000, True, 0, 0, 0), ROOT, body))
+    assert await other.read(os.O_DIRECT) == await successor.read(os.O_DIRECT) == left
+
+
+@pytest.mark.parametrize(("how", "left"), [(0, 0o4755), (abi.OPEN_KILL_SUIDGID, 0o755)])
+async def test_a_create_that_finds_the_file_takes_its_privileges(world: Any, how: int, left: int) -> None:
+    one, other, name = world.mount(1), world.mount(2), b"security.capability"
+    await other.write(b"old", flags=os.O_DSYNC)
+    for command in (r.SetAttributes(world.node, 1, mode=0o4755), r.SetXattr(world.node, name, b"all", 1)):
+        await other.files.change(world.node, command, 0)
+    body = memoryview(abi.CREATE_IN.pack(os.O_WRONLY | os.O_CREAT | os.O_TRUNC, stat.S_IFREG, 0, how) + b"file\0")
+    await asyncio.create_task(one.requests._create(Request(1000, False, 0, 0, 0), ROOT, body))
+    inode = await other.files.ask(world.node, r.GetInode(world.node))
+    assert (stat.S_IMODE(inode.mode), inode.xattr_names) == (left, 0)

@@ -1,0 +1,193 @@
+"""A close under a lease does not wait for the store: its data travel in the journal."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import random
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.clock import SystemClock
+from curve_storage.errors import NoSpace
+from curve_storage.fs.client.data.object_io import RecordObjects
+from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.client.write_behind import small_files
+from curve_storage.fs.client.write_behind.small_files import Cargo
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import CARRIED, INLINE, Record
+from curve_storage.objectstore.directory import DirectoryStore
+from curve_storage.units import KiB, MiB
+from tests.support.lease_client import Client, Mount
+
+
+class Store(DirectoryStore):
+    """open: no object is taken while it is not set."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(root)
+        self.open = asyncio.Event()
+        self.open.set()
+        self.full = False
+
+    async def put(self, name: str, data: bytes | memoryview) -> None:
+        await self.open.wait()
+        if self.full:
+            raise NoSpace("the store is full")
+        await super().put(name, data)
+
+
+class Process:
+    def __init__(self, client: Client, world: Any, store: Store, generation: int = 1) -> None:
+        clock = SystemClock()
+        self.client, self._numbers = client, world.numbers
+        self.folder = world.folder / f"mount{client.behind.session}"
+        objects = RecordObjects(store, client.behind, StallMonitor(clock, "test"), generation)
+        self.cargo = Cargo(objects, clock)
+        self.files = Filesystem(client.behind, objects, self.folder, clock)
+        self.files.kernel = SimpleNamespace(invalidate_attributes=lambda _: None)
+
+    async def begin(self) -> int:
+        """A directory under its lease, after the store has been seen to work."""
+        await self.client.behind.recover(self.folder, self.cargo)
+        work = await self.client.busy_in(b"a")
+        await self.put(work, b"first", content(0, 20 * KiB))
+        await self.files.sync(work)
+        return work
+
+    async def put(self, directory: int, name: bytes, data: bytes) -> int:
+        node = await self.client.make(directory, name)
+        handle, _ = await self.files.open(next(self._numbers), node, os.O_WRONLY)
+        await self.files.write(next(self._numbers), node, 0, memoryview(data), 0)
+        await self.files.close(node, handle)
+        await self.files.release(node, handle)
+        return node
+
+    async def get(self, node: int) -> bytes:
+        return bytes(await self.files.read(node, 0, MiB, 0))
+
+    async def records(self, node: int) -> list[Record]:
+        return [record for _, record in (await self.client.behind.ask(node, r.GetRecords(node, 0))).records]
+
+
+def content(seed: int, size: int) -> bytes:
+    return random.Random(seed).randbytes(size)
+
+
+async def waits(work: asyncio.Task[Any]) -> bool:
+    return not (await asyncio.wait([work], timeout=0.1))[0]
+
+
+@pytest.fixture
+def store(world: Any) -> Store:
+    return Store(world.store)
+
+
+@pytest.fixture
+async def one(mount: Mount, world: Any, store: Store) -> Process:
+    return Process(await mount(1), world, store)
+
+
+@pytest.fixture
+async def other(mount: Mount, world: Any) -> Process:
+    return Process(await mount(2), world, Store(world.store))
+
+
+async def test_close_does_not_wait_for_the_store_but_fsync_and_others_do(
+    one: Process, other: Process, store: Store
+) -> None:
+    work, data = await one.begin(), content(1, 100 * KiB)
+    store.open.clear()
+    node = await asyncio.wait_for(one.put(work, b"file", data), 10)
+    assert await one.get(node) == data
+    syncing, listing = asyncio.create_task(one.files.sync(node)), asyncio.create_task(other.client.names(work))
+    assert await waits(syncing)
+    assert await waits(listing)
+    store.open.set()
+    await syncing
+    assert b"file" in await listing
+    assert await other.get(node) == data
+    (record,) = await other.records(node)
+    assert record.objects is not None
+    assert not record.data
+
+
+async def test_the_close_of_a_large_file_waits(one: Process, store: Store) -> None:
+    work = await one.begin()
+    store.open.clear()
+    closing = asyncio.create_task(one.put(work, b"file", bytes(CARRIED + 1)))
+    assert await waits(closing)
+    store.open.set()
+    await closing
+
+
+async def test_only_so_many_files_are_ahead_of_the_store(one: Process, store: Store) -> None:
+    work, closed = await one.begin(), []
+    store.open.clear()
+
+    async def write() -> None:
+        for number in range(100):
+            closed.append(await one.put(work, b"%d" % number, bytes(INLINE + 1)))
+
+    writing = asyncio.create_task(write())
+    while len(closed) < 64:
+        assert await waits(writing)
+    assert await waits(writing)
+    assert len(closed) == 64
+    store.open.set()
+    await writing
+
+
+@pytest.mark.parametrize("how", ["full", "away"])
+async def test_what_the_store_does_not_take_is_kept_by_the_metaservers(
+    one: Process, other: Process, store: Store, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    work, size = await one.begin(), CARRIED - KiB
+    monkeypatch.setattr(small_files, "PATIENCE", 1.5 if how == "away" else 60)
+    store.open.clear()
+    nodes = [await one.put(work, b"%d" % number, content(number, size)) for number in range(6)]
+    if how == "full":
+        store.full = True
+        store.open.set()
+    await one.files.sync(work)
+    assert all(len(r.encode(command)) < MiB for _, command in one.client.link.commands)
+    store.full = True
+    store.open.set()
+    with pytest.raises(NoSpace):
+        await one.put(work, b"told", bytes(INLINE + 1))
+    assert [await other.get(node) for node in nodes] == [content(number, size) for number in range(6)]
+
+
+async def test_a_successor_unloads_what_was_closed(
+    one: Process, other: Process, store: Store, mount: Mount, world: Any
+) -> None:
+    work = await one.begin()
+    store.open.clear()
+    nodes = [await one.put(work, b"%d" % number, content(number, 200 * KiB)) for number in range(6)]
+    one.files.stop()
+    successor = Process(await mount(1, 2, recovered=False), world, Store(world.store), 2)
+    await successor.client.behind.recover(successor.folder, successor.cargo)
+    for number, node in enumerate(nodes):
+        assert await other.get(node) == content(number, 200 * KiB)
+        assert all(record.objects for record in await other.records(node))
+
+
+async def test_a_store_that_is_away_is_waited_for_once_and_not_for_each_journal(
+    one: Process, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command = r.Write(2, [Record(INLINE, 1, data=b"x")], 1)
+    store.open.clear()
+    for patience in (0.01, 60):
+        monkeypatch.setattr(small_files, "PATIENCE", patience)
+        assert await asyncio.wait_for(one.cargo.unload(command), 10) == command
+
+
+async def test_an_append_puts_no_data_beyond_the_start_into_the_metadata(one: Process) -> None:
+    node = await one.put(await one.begin(), b"file", bytes(INLINE))
+    command = r.Append(node, [Record(0, 1, data=b"x")], 1)
+    assert (await one.client.behind.change(node, command, expected=(errno.ERANGE,))).errno == errno.ERANGE

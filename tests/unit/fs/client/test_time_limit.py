@@ -1,0 +1,73 @@
+"""Staged writes of a running mount that was silent for longer than its time limit."""
+
+from __future__ import annotations
+
+import errno
+from typing import Any
+
+import pytest
+
+from curve_storage.fs.client.background import Chores
+from curve_storage.fs.client.kept_writes import Aside
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT
+from curve_storage.volumehost.fs import kept_writes
+
+LIMIT = 60
+
+
+async def silent_mount(world: Any) -> tuple[Any, Chores, int]:
+    """Returns a mount with a staged write, its background work (not started), and the open handle."""
+    mount = world.mount(1)
+    mount.files.partitions.aside = Aside(world.folder / "kept" / f"{1:016x}", "shared", "/mnt")
+    chores = Chores(mount.files, LIMIT)
+    await chores.begin()
+    handle = await mount.open()
+    await mount.write(b"old data", handle=handle)
+    return mount, chores, handle
+
+
+def exported(world: Any) -> bytes:
+    (kept,) = kept_writes.find(world.folder / "kept")
+    assert (kept.filesystem, kept.path) == ("shared", "/mnt")
+    assert kept_writes.export(world.folder / "kept" / kept.mount, world.folder / "exported") == []
+    return bytes((world.folder / "exported" / f"inode-{world.node}").read_bytes())
+
+
+@pytest.mark.parametrize("flush_first", [False, True])
+async def test_they_are_kept_aside_and_the_mount_continues(world: Any, flush_first: bool) -> None:
+    mount, chores, handle = await silent_mount(world)
+    world.wait(LIMIT + 1)
+    if flush_first:
+        with pytest.raises(OSError) as raised:
+            await mount.flush()
+        assert raised.value.errno == errno.EIO
+    await chores._renew()
+    with pytest.raises(OSError) as raised:
+        await mount.sync(handle)
+    assert raised.value.errno == errno.EIO
+    assert await world.mount(2).read() == b""
+    assert exported(world) == b"old data"
+    await mount.write(b"new")
+    await mount.flush()
+    assert await world.mount(3).read() == b"new"
+
+
+async def test_an_outage_of_the_whole_cluster_does_not_count(world: Any) -> None:
+    mount, chores, _ = await silent_mount(world)
+    world._wall += 86_400_000
+    world.wait(LIMIT - 10)
+    await chores._renew()
+    await mount.flush()
+    assert await world.mount(2).read() == b"old data"
+
+
+async def test_a_mount_stays_overdue_until_it_resumes_in_time(world: Any) -> None:
+    mount, _, _ = await silent_mount(world)
+    change = mount.files.partitions.change
+    world.wait(LIMIT + 1)
+    assert (await change(ROOT, r.Renew())).more and (await change(ROOT, r.Renew())).more
+    assert (await change(ROOT, r.Acquire(world.node, False))).grant is None
+    world.wait(LIMIT + 1)
+    assert (await change(ROOT, r.Renew(resume=True))).more
+    assert not (await change(ROOT, r.Renew(resume=True))).more

@@ -1,0 +1,82 @@
+"""What a listing shows of extended attributes is believed for a second, but not against the mount's own changes."""
+
+from __future__ import annotations
+
+import os
+import stat
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.fs.mount.xattr_cache import Listed
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT, Inode
+from curve_storage.fuse import abi
+from curve_storage.fuse.abi import Opcode
+from curve_storage.fuse.request import Request
+
+
+def inode(node: int, xattr_names: int = 0) -> Inode:
+    return Inode(node, 0o100644, 0, 0, 1, 0, 0, 0, xattr_names=xattr_names)
+
+
+@pytest.fixture
+def clock() -> SimpleNamespace:
+    clock = SimpleNamespace(time=10.0, monotonic=lambda: clock.time)
+    return clock
+
+
+def test_it_is_believed_for_a_second_from_the_question_and_then_forgotten(clock: SimpleNamespace) -> None:
+    listed = Listed(clock)
+    listed.learn([inode(2), inode(3, 7)], asked=9.5)
+    assert [listed.has_none(node) for node in (2, 3, 4)] == [True, False, False]
+    clock.time = 10.6
+    assert not listed.has_none(2)
+    listed.learn([inode(4)], asked=10.6)
+    listed.learn([inode(4, 7)], asked=10.6)
+    assert not listed._bare
+
+
+def test_a_listing_that_overlaps_a_change_is_not_believed(clock: SimpleNamespace) -> None:
+    listed = Listed(clock)
+    listed.learn([inode(2)], asked=10.0)
+    with listed.changing(2):
+        assert not listed.has_none(2)
+        clock.time = 10.2
+        listed.learn([inode(2)], asked=10.1)
+    assert not listed.has_none(2)
+    listed.learn([inode(2)], asked=10.1)
+    assert not listed.has_none(2)
+
+
+def test_a_listing_that_a_newer_one_has_overtaken_is_not_believed(clock: SimpleNamespace) -> None:
+    listed = Listed(clock)
+    listed.learn([inode(2, 7), inode(3)], asked=9.9)
+    listed.learn([inode(2)], asked=9.8)
+    assert [listed.has_none(node) for node in (2, 3)] == [False, True]
+
+
+@pytest.mark.parametrize("how", ["LOOKUP", "GETATTR", "SETATTR", "LINK", "CREATE", "OPEN"])
+async def test_the_kernel_gets_no_attributes_that_are_newer_than_the_extended_ones(
+    world: Any, clock: SimpleNamespace, how: str
+) -> None:
+    """With an ACL the group's bits of the mode are its mask: without it they would let the whole group in."""
+    requests, node = world.mount(1).requests, world.node
+    requests._listed = Listed(clock)
+    requests._files.clock = SimpleNamespace(monotonic=lambda: 9.9, wall=lambda: 1.0)
+
+    async def ask(opcode: Opcode, node: int, body: bytes) -> Any:
+        request = Request(next(world.numbers), False, 0, 0, 0)
+        return await requests.handlers[opcode](requests, request, node, memoryview(body))
+
+    await ask(Opcode.READDIRPLUS, ROOT, abi.IO_IN_START.pack(0, 0, 4096))
+    await world.mount(2).files.change(node, r.SetXattr(node, b"user.a", b"new", 1), 0)
+    assert await ask(Opcode.LISTXATTR, node, abi.XATTR_SIZE.pack(99, 0)) == b""
+    about = {
+        "LOOKUP": (ROOT, b"file\0"),
+        "LINK": (ROOT, abi.LINK_IN.pack(node) + b"second\0"),
+        "CREATE": (ROOT, abi.CREATE_IN.pack(os.O_CREAT, stat.S_IFREG, 0, 0) + b"file\0"),
+    }
+    await ask(Opcode[how], *about.get(how, (node, bytes(abi.SETATTR_IN.size))))
+    assert await ask(Opcode.GETXATTR, node, abi.XATTR_SIZE.pack(99, 0) + b"user.a\0") == b"new"

@@ -1,0 +1,82 @@
+"""A replica with its real engine, to which a test gives commands as its log would."""
+
+from __future__ import annotations
+
+import itertools
+import stat
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.errors import CurveError
+from curve_storage.fs.metaserver import state_machine
+from curve_storage.fs.metaserver.kv_store import shared_cache
+from curve_storage.fs.metaserver.replica_store import Machines
+from curve_storage.fs.metaserver.state_machine import Surroundings
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT
+from curve_storage.fs.protocol.requests import Head, Reply, decode_reply, encode
+from curve_storage.units import MiB
+
+KEEP = 60
+
+
+class Replica:
+    """wall: the leader's time of day in seconds."""
+
+    def __init__(self, machines: Machines, path: Path) -> None:
+        self.machines = machines
+        self.path = path
+        machines.create(path, 1)
+        self.machine = machines.load(path, 1)
+        self.wall = 1000.0
+        self._numbers = itertools.count(1)
+
+    def apply(self, head: Head, command: r.Command) -> Any:
+        """The Reply, or a CurveError."""
+        header = state_machine.header(head.pack(), self.wall)
+        result = self.machine.apply(self.machine.applied + 1, 1, header, memoryview(encode(command)))
+        return result if isinstance(result, CurveError) else decode_reply(result)
+
+    def do(self, command: r.Command, session: int = 1, filesystem: int = 1) -> Reply:
+        number = next(self._numbers)
+        session = 0 if isinstance(command, r.Administration) else session
+        reply = self.apply(Head(1, filesystem, 0, session, 1, number, number), command)
+        if isinstance(reply, CurveError):
+            raise reply
+        return reply
+
+    def ask(self, query: r.Query, filesystem: int = 1) -> Reply:
+        return self.machine.answer(Head(1, filesystem, 0), query)
+
+    def make(self, name: bytes, mode: int = stat.S_IFREG | 0o644, parent: int = ROOT) -> int:
+        return self.do(r.Make(parent, name, mode, 0, 0, 0, 1)).inode.node
+
+    def wait(self, seconds: int, session: int = 99) -> None:
+        """While another mount gives signs of life."""
+        for _ in range(seconds):
+            self.wall += 1
+            self.do(r.Renew(), session)
+
+    def everything(self) -> list[tuple[bytes, bytes]]:
+        return self.machine.engine.scan(b"", b"\xff", 1 << 30)
+
+
+@pytest.fixture
+def replicas(tmp_path: Path) -> Iterator[Any]:
+    """Makes empty ones."""
+    with ThreadPoolExecutor(1) as io:
+        machines, numbers = Machines(Surroundings(shared_cache(MiB), io)), itertools.count(1)
+        yield lambda: Replica(machines, tmp_path / f"{next(numbers):016x}")
+    machines.close()
+
+
+@pytest.fixture
+def replica(replicas: Any) -> Replica:
+    """With file system 1."""
+    made: Replica = replicas()
+    made.do(r.Format(1, KEEP))
+    return made

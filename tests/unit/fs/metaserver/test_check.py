@@ -1,0 +1,133 @@
+"""Planted damage is found; a partition is exported, and another one loaded."""
+
+from __future__ import annotations
+
+import errno
+import stat
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from curve_storage.fs.admin import dump
+from curve_storage.fs.metadata import consistency, keys
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.metadata.state import Lease
+from curve_storage.fs.metaserver import exports
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import FIRST_POSITION, ROOT, Objects, Record, Tree, Usage
+
+TREE, FOLDER, FILE, BELOW, REMOVED = range(2, 7)
+key = keys.key
+
+
+@pytest.fixture
+def filled(replica: Any) -> Any:
+    replica.do(r.MakeTree(b"tree", 0o777, 1, 0, 0))
+    replica.make(b"folder", stat.S_IFDIR, TREE)
+    replica.make(b"file", parent=FOLDER)
+    replica.make(b"below", stat.S_IFDIR, FOLDER)
+    replica.make(b"removed")
+    replica.do(r.Remove(ROOT, b"removed", False, 1))
+    replica.do(r.Link(FILE, TREE, b"link", 1))
+    replica.do(r.Write(FILE, [Record(0, 100, Objects(1, 1, bytes(4)))], 1))
+    replica.do(r.SetXattr(FILE, b"user.x", b"y", 1))
+    return replica
+
+
+def view(replica: Any) -> Partition:
+    return Partition(replica.machine.engine, 1, 0)
+
+
+def inode(node: int, **fields: int) -> Any:
+    return lambda p: {key(keys.INODE, node): r.encode(replace(p.inode(node), **fields))}
+
+
+def without(*gone: bytes) -> Any:
+    return lambda p: dict.fromkeys(found for start in gone for found, _ in p.below(start))
+
+
+DAMAGE = {
+    "counts 3 links, and has 2": inode(FILE, links=3),
+    "counts 2 links, and has 3": inode(FOLDER, links=2),
+    "counts 9 entries, and has 2": inode(FOLDER, entries=9),
+    "says that its parent is 1": inode(BELOW, parent=ROOT),
+    "do not lead to the root": inode(FOLDER, parent=BELOW),
+    "counts for tree 0": inode(FILE, tree=0),
+    "record 1 of chunk 0 cannot be": inode(FILE, records=0),
+    "position of its entry": inode(FOLDER, position=FIRST_POSITION),
+    "is no directory": inode(FOLDER, mode=stat.S_IFREG),
+    "names node 4, which is missing": without(key(keys.INODE, FILE)),
+    "has left the key": without(key(keys.INODE, FILE)),
+    "missing in listings": without(key(keys.POSITION, FOLDER)),
+    "which is no entry there": without(key(keys.ENTRY, FOLDER)),
+    "counts 2 links, and has 0": without(key(keys.ENTRY, FOLDER), key(keys.POSITION, FOLDER)),
+    "counts 100 bytes in records, and has 0": without(keys.RECORD),
+    "names of attributes": without(keys.XATTR),
+    "will never be removed": without(keys.NAMELESS),
+    "is to be removed": without(key(keys.INODE, REMOVED)),
+    "its tree is missing": without(keys.TREE),
+    "the root is missing": without(key(keys.INODE, ROOT)),
+    "unreadable": lambda p: {key(keys.INODE, FILE): b"\xc1"},
+    "will be given again": lambda p: {keys.STATE: r.encode(replace(p.state, nodes=3))},
+    "the file system counts 1 bytes": lambda p: {keys.STATE: r.encode(replace(p.state, usage=Usage(1, 5)))},
+    "the tree counts 100 bytes in 3": lambda p: {key(keys.TREE, TREE): r.encode(Tree(TREE, b"tree", Usage(100, 3)))},
+    "is not in the root": lambda p: {key(keys.TREE, TREE): r.encode(Tree(TREE, b"other", Usage(100, 4)))},
+}
+
+
+@pytest.mark.parametrize("said", DAMAGE)
+def test_planted_damage_is_found(filled: Any, said: str) -> None:
+    assert not list(consistency.problems(view(filled)))
+    filled.machine.engine.write({keys.prefix(1, 0) + key: value for key, value in DAMAGE[said](view(filled)).items()})
+    found = list(consistency.problems(view(filled)))
+    assert any(said in what for _, what in found), found
+    consistency.paths(view(filled), {node for node, _ in found})
+
+
+def test_paths_are_found(filled: Any) -> None:
+    assert consistency.paths(view(filled), {ROOT, BELOW, REMOVED}) == {ROOT: b"/", BELOW: b"/tree/folder/below"}
+
+
+def test_a_tree_that_is_being_taken_apart_is_no_damage(filled: Any) -> None:
+    filled.do(r.DeleteTree(TREE, 1))
+    while filled.ask(r.GetChores()).more:
+        assert not list(consistency.problems(view(filled)))
+        filled.do(r.Sweep())
+
+
+def test_an_export_is_of_one_moment_and_one_file_system(filled: Any) -> None:
+    for number in range(5):
+        node = filled.make(b"large%d" % number)
+        filled.do(r.SetXattr(node, b"user.large", bytes(60_000), 1))
+    filled.do(r.Format(1, 60), filesystem=2)
+    before = [(key[8:], value) for key, value in filled.everything() if key.startswith(keys.prefix(1, 0))]
+    pairs = filled.ask(r.Export(7)).pairs
+    assert len(pairs) < len(before)
+    filled.do(r.SetXattr(node, b"user.large", None, 1))
+    while page := filled.ask(r.Export(7, pairs[-1][0])).pairs:
+        assert filled.ask(r.Export(7, pairs[-1][0])).pairs == page
+        pairs += page
+    assert pairs == before
+    for now in (0.0, exports.IDLE):
+        filled.machine.exports.expire(now)
+    assert filled.ask(r.Export(7, b"i")).errno == errno.ESTALE
+
+
+def test_the_stored_dump_is_imported_once_and_only_as_a_whole(replicas: Any) -> None:
+    target = replicas()
+    with dump.scratch() as engine:
+        partition = dump.read(Path(__file__).with_name("format-1.dump"), engine)
+        assert not list(consistency.problems(partition))
+        (page,) = dump._pages(partition)
+        page[-1] = keys.STATE, r.encode(replace(partition.state, leased=4, leases={4: Lease(9, 0)}))
+    assert target.do(r.Load(1, [(key(keys.INODE, 9), b"no inode")])).errno == errno.EINVAL
+    assert not target.do(r.Load(1, page[:-1])).errno
+    assert target.do(r.Load(2, page)).errno == target.do(r.Format(1, 60)).errno == errno.EEXIST
+    assert not target.do(r.Load(1, page[-1:])).errno
+    assert (view(target).state.leased, view(target).state.leases) == (4, {})
+    folder = target.ask(r.Lookup(ROOT, b"folder")).inode.node
+    assert not target.do(r.Remove(folder, b"file", False, 1)).errno
+    assert not target.do(r.Load(1, page)).errno and not target.ask(r.List(folder, 0, 9)).entries
+    assert not list(consistency.problems(view(target)))

@@ -1,0 +1,23 @@
+"""The database as it is opened."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from curve_storage.fs.metaserver.kv_store import Engine, shared_cache
+from curve_storage.units import MiB
+
+
+def test_one_that_exists_gets_the_cache_and_the_filters_too(tmp_path: Path) -> None:
+    """Without them every lookup unpacks the index of a whole file, once there are a million names."""
+    Engine(tmp_path, shared_cache(MiB), create=True).close()
+    cache = shared_cache(64 * MiB)
+    engine = Engine(tmp_path, cache)
+    try:
+        engine.write({b"%08d" % number: bytes(100) for number in range(20_000)})
+        engine.flush()
+        assert all(engine.get(b"%08d" % number) for number in range(20_000))
+        assert cache.get_usage() > 2_000_000
+        assert "filter_policy=bloomfilter" in max(tmp_path.glob("OPTIONS-*")).read_text()
+    finally:
+        engine.close()

@@ -1,0 +1,193 @@
+"""Directories with a quota of their own."""
+
+from __future__ import annotations
+
+import errno
+import stat
+import struct
+from typing import Any
+
+import pytest
+
+from curve_storage.fs.metadata import consistency
+from curve_storage.fs.metadata.ops import locks
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import CHUNK, ROOT, XATTR_OVERHEAD, Lock, Objects, Record, Usage
+
+DIRECTORY = stat.S_IFDIR | 0o755
+
+
+def tree(replica: Any, name: bytes, most_bytes: int = 0, most_files: int = 0) -> int:
+    assert not replica.do(r.MakeTree(name, 0o777, 1, most_bytes, most_files)).errno
+    return int(replica.ask(r.Lookup(ROOT, name)).inode.node)
+
+
+def problems(replica: Any) -> list[consistency.Problem]:
+    return list(consistency.problems(Partition(replica.machine.engine, 1, 0)))
+
+
+def write(replica: Any, node: int, length: int, offset: int = 0) -> int:
+    return int(replica.do(r.Write(node, [Record(offset, length, Objects(1, offset, bytes(4)))], 1)).errno)
+
+
+def test_a_tree_is_charged_exactly_and_so_is_the_file_system(replica: Any) -> None:
+    top, other = tree(replica, b"a", 100, 4), tree(replica, b"b", 100)
+    folder = replica.make(b"folder", DIRECTORY, top)
+    one, two = replica.make(b"one", parent=folder), replica.make(b"two", parent=top)
+    assert replica.do(r.Make(folder, b"three", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOSPC
+    assert [write(replica, one, 60), write(replica, two, 41), write(replica, two, 40)] == [0, errno.ENOSPC, 0]
+    assert not write(replica, replica.make(b"one", parent=other), 100)
+    assert replica.do(r.Link(one, top, b"again", 1)).errno == errno.ENOSPC
+    assert replica.ask(r.GetUsage(one)).usage == Usage(100, 4, 100, 4)
+    assert replica.ask(r.GetUsage(ROOT)).usage == Usage(200, 7)
+    replica.do(r.Rename(folder, b"one", top, b"two", 1))
+    replica.do(r.SetAttributes(one, 1, size=10))
+    assert replica.do(r.MakeTree(b"a", 0, 1, 1, 1)).usage == Usage(10, 3, 100, 4)
+    assert replica.do(r.SetQuota(500, None, b"a")).usage == Usage(10, 3, 500, 4)
+    replica.do(r.SetQuota(150, None))
+    assert replica.ask(r.GetUsage(one)).usage == Usage(10, 3, 50, 4)
+    assert write(replica, one, 41, 10) == errno.ENOSPC
+
+
+def test_temporary_files_count_until_they_are_closed_linked_or_swept(replica: Any) -> None:
+    top = tree(replica, b"a", 100, 4)
+    temporary = r.Make(top, None, stat.S_IFREG, 0, 0, 0, 1)
+    closed, linked, abandoned = (replica.do(temporary).inode.node for _ in range(3))
+    assert replica.do(temporary).errno == errno.ENOSPC
+    assert [write(replica, node, 40) for node in (closed, linked, abandoned)] == [0, 0, errno.ENOSPC]
+    for _ in range(2):
+        replica.do(r.CloseUnlinked(closed))
+    assert not write(replica, abandoned, 60) and not replica.do(r.Link(linked, top, b"name", 1)).errno
+    replica.do(r.CloseUnlinked(linked))
+    assert replica.ask(r.GetUsage(top)).usage == Usage(100, 3, 100, 4) and not problems(replica)
+    replica.wait(62)
+    replica.do(r.Sweep())
+    assert replica.ask(r.GetUsage(top)).usage == Usage(40, 2, 100, 4) and not problems(replica)
+
+
+def test_a_removed_file_counts_again_when_it_grows_or_is_reported_open(replica: Any) -> None:
+    top = tree(replica, b"a", 100)
+    held, growing = replica.make(b"held", parent=top), replica.make(b"growing", parent=top)
+    for node, name in ((held, b"held"), (growing, b"growing")):
+        write(replica, node, 40)
+        replica.do(r.Remove(top, name, False, 1))
+    assert replica.ask(r.GetUsage(top)).usage == Usage(0, 1, 100)
+    replica.do(r.Renew([held]))
+    assert [write(replica, growing, length, 40) for length in (21, 20)] == [errno.ENOSPC, 0]
+    assert replica.ask(r.GetUsage(top)).usage == Usage(100, 3, 100) and not problems(replica)
+    replica.do(r.DeleteTree(top, 1))
+    assert not replica.do(r.Renew([held])).errno and not replica.do(r.CloseUnlinked(held)).errno
+    assert replica.ask(r.GetUsage()).usage == Usage(0, 1)
+
+
+def test_each_hard_link_counts_as_a_file(replica: Any) -> None:
+    top = tree(replica, b"a", 100, 3)
+    node = replica.make(b"file", parent=top)
+    write(replica, node, 10)
+    assert [replica.do(r.Link(node, top, name, 1)).errno for name in (b"one", b"two")] == [0, errno.ENOSPC]
+    assert not problems(replica)
+    replica.do(r.Remove(top, b"file", False, 1))
+    assert replica.ask(r.GetUsage(top)).usage == Usage(10, 2, 100, 3)
+
+
+def test_extended_attributes_are_charged_to_the_quota(replica: Any) -> None:
+    top, size = tree(replica, b"a", 1000), len(b"user.x") + 600 + XATTR_OVERHEAD
+    one, two = replica.make(b"one", parent=top), replica.make(b"two", parent=top)
+    assert [replica.do(r.SetXattr(node, b"user.x", bytes(600), 1)).errno for node in (one, two)] == [0, errno.ENOSPC]
+    assert replica.ask(r.GetUsage(top)).usage.bytes == size and not problems(replica)
+    replica.do(r.Remove(top, b"one", False, 1))
+    assert not replica.do(r.SetXattr(two, b"user.x", bytes(600), 1)).errno
+    replica.do(r.SetXattr(two, b"user.x", None, 1))
+    assert replica.ask(r.GetUsage(top)).usage.bytes == 0 and not problems(replica)
+
+
+def test_inherited_acls_are_charged_to_the_quota(replica: Any) -> None:
+    entries = [(1, 7, 0), (2, 7, 1000), (4, 5, 0), (16, 7, 0), (32, 5, 0)]
+    default = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    assert not replica.do(r.SetXattr(ROOT, b"system.posix_acl_default", default, 1)).errno
+    top = tree(replica, b"a", 400)
+    made = [replica.do(r.Make(top, b"%d" % number, stat.S_IFREG, 0, 0, 0, 1)).errno for number in range(3)]
+    assert made == [0, 0, errno.ENOSPC] and not problems(replica)
+
+
+def test_the_extended_attributes_of_an_inode_are_limited_without_a_quota(replica: Any) -> None:
+    node = replica.make(b"file")
+    results = [replica.do(r.SetXattr(node, b"user.%d" % number, bytes(60_000), 1)).errno for number in range(3)]
+    assert results == [0, 0, errno.ENOSPC]
+
+
+def test_the_locks_of_a_tree_are_limited(replica: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "MAX_EXTRA_LOCKS", 5)
+    top = tree(replica, b"a")
+
+    def granted(name: bytes) -> tuple[int, int]:
+        node = replica.make(name, parent=top)
+        wanted = [Lock(session=1, owner=1, whole=False, exclusive=True, start=at, last=at) for at in range(0, 60, 2)]
+        return node, [replica.do(r.SetLock(node, lock)).errno for lock in wanted].index(errno.ENOLCK)
+
+    first, count = granted(b"first")
+    assert (count, granted(b"second")[1]) == (locks.FREE_LOCKS + 5, locks.FREE_LOCKS)
+    replica.do(r.CloseLocks(first, owners=[1], last=True))
+    assert granted(b"third")[1] == locks.FREE_LOCKS + 5
+    replica.do(r.Remove(top, b"third", False, 1))
+    replica.wait(62)
+    replica.do(r.Sweep())
+    assert granted(b"fourth")[1] == locks.FREE_LOCKS + 5
+
+
+def test_nothing_moves_between_trees_and_their_roots_stay(replica: Any) -> None:
+    top, other = tree(replica, b"a"), tree(replica, b"b")
+    inside, outside = replica.make(b"in", parent=top), replica.make(b"out")
+    replica.make(b"plain", DIRECTORY)
+    for command, expected in (
+        (r.Link(inside, other, b"x", 1), errno.EXDEV),
+        (r.Link(inside, ROOT, b"x", 1), errno.EXDEV),
+        (r.Link(outside, top, b"x", 1), errno.EXDEV),
+        (r.Rename(top, b"in", other, b"x", 1), errno.EXDEV),
+        (r.Rename(ROOT, b"out", top, b"in", 1, exchange=True), errno.EXDEV),
+        (r.Rename(ROOT, b"a", ROOT, b"x", 1), errno.EBUSY),
+        (r.Rename(ROOT, b"plain", ROOT, b"b", 1), errno.EBUSY),
+        (r.Rename(ROOT, b"plain", ROOT, b"b", 1, exchange=True), errno.EBUSY),
+        (r.Remove(ROOT, b"b", True, 1), errno.EBUSY),
+        (r.MakeTree(b"plain", 0, 1, 0, 0), errno.EEXIST),
+        (r.SetQuota(1, 1, b"plain"), errno.ENOENT),
+    ):
+        assert replica.do(command).errno == expected, command
+    assert [each.name for each in replica.ask(r.ListTrees()).trees] == [b"a", b"b"]
+    assert [each.name for each in replica.ask(r.ListTrees(top)).trees] == [b"b"]
+
+
+@pytest.mark.parametrize("session", [0, 1])
+def test_a_deleted_tree_goes_in_steps_and_leaves_nothing(replica: Any, session: int) -> None:
+    kept = replica.make(b"kept")
+    write(replica, kept, 5)
+    before = {key for key, _ in replica.everything()}
+    folder = top = tree(replica, b"a")
+    for depth in range(3):
+        folder = replica.make(b"deeper", DIRECTORY, folder)
+        for number in range(150):
+            node = replica.make(b"%d" % number, parent=folder)
+            write(replica, node, 10)
+        replica.do(r.Link(node, top, b"link%d" % depth, 1))
+        replica.do(r.SetXattr(folder, b"user.x", b"", 1))
+    for chunk in range(1, 601):
+        write(replica, node, 10, chunk * CHUNK)
+
+    replica.do(r.DeleteTree(top, 1))
+    assert replica.ask(r.GetUsage()).usage == Usage(5, 2) and replica.ask(r.GetInode(ROOT)).inode.links == 2
+    assert replica.do(r.Make(folder, b"late", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOENT
+    assert write(replica, node, 10, 10) == replica.ask(r.GetUsage(node)).errno == errno.ESTALE
+    again = tree(replica, b"a")
+    replica.do(r.DeleteTree(top, 1))
+    assert replica.ask(r.GetTree(b"a")).trees[0].node == again
+    replica.do(r.DeleteTree(again, 1))
+
+    objects, steps = set(), 0
+    while (due := replica.ask(r.GetChores())).garbage or due.more:
+        objects |= {(each.node, each.record.offset) for each in due.garbage}
+        assert not replica.do(r.Sweep([each.key for each in due.garbage]), session).errno
+        steps += 1
+    assert len(objects) == 450 + 600 and steps > 5
+    assert {key for key, _ in replica.everything()} == before
+    assert replica.ask(r.GetUsage()).usage == Usage(5, 2)

@@ -1,0 +1,112 @@
+"""Commands take effect once, whoever repeats them; locks end with their session, and its writes with them."""
+
+from __future__ import annotations
+
+import errno
+import stat
+from typing import Any
+
+import pytest
+
+from curve_storage.errors import Aborted, Fenced, InvalidArgument
+from curve_storage.fs.metadata import sessions
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import LARGEST, ROOT, Lock, Record
+from curve_storage.fs.protocol.requests import SESSION_TTL, Head
+
+MAKE = r.Make(ROOT, b"name", stat.S_IFREG, 0, 0, 0, 1)
+
+
+def head(generation: int, number: int, low: int, unique: int = 0, *, settled: bool = False) -> Head:
+    return Head(1, 1, 0, 7, generation, number, low, unique, settled)
+
+
+def answers(replica: Any) -> int:
+    return len(sessions.load(Partition(replica.machine.engine, 1, 0), 7).answers)
+
+
+@pytest.mark.parametrize("unique", [0, 40])
+def test_a_repetition_gets_the_first_answer_and_a_late_copy_none(replica: Any, unique: int) -> None:
+    first = replica.apply(head(1, 1, 1, unique), MAKE)
+    assert not first.errno and replica.apply(head(1, 1, 1, unique), MAKE) == first
+    replica.apply(head(1, 2, 2), r.Remove(ROOT, b"name", False, 1))
+    assert isinstance(replica.apply(head(1, 1, 1, unique), MAKE), Aborted)
+    assert replica.ask(r.Lookup(ROOT, b"name")).errno == errno.ENOENT and answers(replica) == 1
+
+
+def test_a_refusal_is_final_too(replica: Any) -> None:
+    replica.make(b"name")
+    assert replica.apply(head(1, 1, 1, 40), MAKE).errno == errno.EEXIST
+    replica.do(r.Remove(ROOT, b"name", False, 1))
+    assert replica.apply(head(1, 1, 1, 40), MAKE).errno == errno.EEXIST
+
+
+def test_successors_get_the_answer_by_the_kernels_name_until_no_repetition_is_left(replica: Any) -> None:
+    first = replica.apply(head(1, 5, 5, 40), MAKE)
+    replica.apply(head(1, 6, 5, 42), r.SetAttributes(ROOT, 1))
+    for generation in (2, 3):
+        replica.apply(head(generation, 1, 1), r.Renew())
+        assert replica.apply(head(generation, 2, 2, 40), MAKE) == first
+    assert isinstance(replica.apply(head(1, 7, 5, 44), r.Remove(ROOT, b"name", False, 1)), Fenced)
+    replica.apply(head(3, 3, 3, settled=True), r.Renew())
+    assert answers(replica) == 1
+
+
+def test_a_successors_own_numbers_meet_no_old_answers(replica: Any) -> None:
+    replica.apply(head(1, 1, 1), r.Renew())
+    assert replica.apply(head(2, 1, 1), MAKE).inode is not None
+
+
+def test_an_evicted_session_can_neither_change_nor_read(replica: Any) -> None:
+    assert replica.do(r.Acquire(ROOT), session=5).grant is not None
+    replica.do(r.Evict(5))
+    with pytest.raises(Fenced):
+        replica.do(MAKE, session=5)
+    with pytest.raises(Fenced):
+        replica.machine.answer(r.Head(1, 1, 0, 5), r.GetInode(ROOT))
+    assert replica.do(MAKE, session=6).inode is not None
+
+
+def test_nothing_takes_effect_after_the_end(replica: Any) -> None:
+    replica.apply(head(1, 2, 1), r.Leave())
+    assert isinstance(replica.apply(head(1, 1, 1), MAKE), Fenced)
+    replica.do(r.Format(1, 60), filesystem=2)
+    replica.do(r.Drop())
+    with pytest.raises(InvalidArgument, match="deleted"):
+        replica.do(r.Format(1, 60))
+    assert [key for key, _ in replica.everything() if key[3] == 1] == [b"\0\0\0\1\0\0\0\0p"]
+    assert replica.ask(r.GetInode(ROOT), filesystem=2).inode is not None
+
+
+def lock(start: int = 0, last: int = LARGEST, *, exclusive: bool = True) -> Lock:
+    return Lock(0, 1, start, last, exclusive)
+
+
+def test_ranges_of_one_owner_are_split_and_joined(replica: Any) -> None:
+    node = replica.make(b"file")
+    for one in (lock(0, 9), lock(20, 29), lock(10, 19), lock(5, 6, exclusive=False)):
+        assert not replica.do(r.SetLock(node, one)).errno
+    found = replica.ask(r.GetLock(node, lock(5, 100, exclusive=False))).lock
+    assert (found.start, found.last) == (7, 29)
+    assert not replica.do(r.SetLock(node, lock(5, 6, exclusive=False)), session=2).errno
+    assert replica.do(r.SetLock(node, lock(5, 6))).errno == errno.EAGAIN
+
+
+def test_who_was_silent_and_has_lost_a_lock_writes_no_more_until_it_closes(replica: Any) -> None:
+    wanted, unwanted = replica.make(b"wanted"), replica.make(b"unwanted")
+    for node in (wanted, unwanted):
+        replica.do(r.SetLock(node, lock()))
+    replica.wait(int(SESSION_TTL))
+    assert replica.do(r.SetLock(wanted, lock()), session=2).errno == errno.EAGAIN
+    replica.wait(1)
+    assert not replica.do(r.SetLock(wanted, lock()), session=2).errno
+
+    def write(node: int) -> int:
+        return replica.do(r.Write(node, [Record(0, 1, data=b"x")], 1)).errno
+
+    assert (write(wanted), write(unwanted)) == (errno.EIO, 0)
+    assert replica.do(r.SetAttributes(wanted, 1, size=0)).errno == errno.EIO
+    assert replica.do(r.SetLock(unwanted, lock()), session=2).errno == errno.EAGAIN, "it is back, and has kept this one"
+    replica.do(r.CloseLocks(wanted, [], last=True))
+    assert write(wanted) == 0

@@ -1,0 +1,178 @@
+"""Records against a model of the bytes, and the way of objects to their deletion."""
+
+from __future__ import annotations
+
+import errno
+import random
+from typing import Any
+
+import pytest
+
+from curve_storage.fs.client.data.extents import Extents
+from curve_storage.fs.metadata.ops import slices
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import CARRIED, CHUNK, LARGEST, PIECE, ROOT, Objects, Record
+
+UNIT = CHUNK // 8
+
+
+def record(offset: int, length: int, number: int) -> Record:
+    return Record(offset, length, Objects(1, number, bytes(4 * -(-length // PIECE))))
+
+
+def records_of(replica: Any, node: int, chunks: int) -> list[Record]:
+    return [one for chunk in range(chunks) for _, one in replica.ask(r.GetRecords(node, chunk)).records]
+
+
+def finish(replica: Any, command: r.Command) -> int:
+    """The number of steps."""
+    for steps in range(1, 100):
+        if replica.do(command).errno != errno.EINPROGRESS:
+            return steps
+    raise AssertionError("it does not end")
+
+
+def collect(replica: Any) -> set[int]:
+    """The numbers of all objects that are deleted within three times the time that things are kept."""
+    deleted = set()
+    for _ in range(3):
+        replica.wait(61)
+        while (due := replica.ask(r.GetChores())).garbage or due.more:
+            deleted |= {each.record.objects.number for each in due.garbage}
+            assert not replica.do(r.Sweep([each.key for each in due.garbage])).errno
+    return deleted
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_what_shows_is_what_was_written_last_and_no_object_is_forgotten(
+    replica: Any, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(slices, "STEP", 2)
+    monkeypatch.setattr(slices, "CROWD", 3)
+    rng = random.Random(seed)
+    nodes = [replica.make(name) for name in (b"a", b"b", b"c")]
+    models: dict[int, list[int]] = {node: [] for node in nodes}
+    written = set()
+    for number in range(1, 200):
+        node, start = rng.choice(nodes), rng.randrange(32)
+        model, chance = models[node], rng.random()
+        if chance < 0.7:
+            end = rng.randint(start + 1, start // 8 * 8 + 8)
+            replica.do(r.Write(node, [record(start * UNIT, (end - start) * UNIT, number)], 1))
+            model += [0] * (end - len(model))
+            model[start:end] = [number] * (end - start)
+            written.add(number)
+        elif chance < 0.85:
+            finish(replica, r.SetAttributes(node, 1, size=start * UNIT))
+            model[:] = (model + [0] * start)[:start]
+        else:
+            end = rng.randint(start + 1, 33)
+            finish(replica, r.Allocate(node, start * UNIT, (end - start) * UNIT, True, True, 1))
+            model[start:end] = [0] * len(model[start:end])
+        for each, model in models.items():
+            shown: Extents[int] = Extents()
+            for one in records_of(replica, each, 5):
+                shown.cover(one.offset, one.end, one.objects.number if one.objects else 0)
+            units = [sum(what for _, _, what in shown.within(n * UNIT, n * UNIT + 1)) for n in range(40)]
+            assert units == model + [0] * (40 - len(model))
+            assert replica.ask(r.GetInode(each)).inode.size == len(model) * UNIT
+    assert replica.ask(r.GetUsage()).usage.bytes == sum(replica.ask(r.GetInode(n)).inode.used for n in nodes)
+    named = {one.objects.number for node in nodes for one in records_of(replica, node, 5) if one.objects}
+    assert collect(replica) == written - named
+    for name in (b"a", b"b", b"c"):
+        replica.do(r.Remove(ROOT, name, False, 1))
+    assert collect(replica) == named
+    assert {key[8:9] for key, _ in replica.everything() if key[3]} == {b"p", b"i", b"s"}
+    assert replica.ask(r.GetUsage()).usage.bytes == 0
+
+
+def test_a_large_file_is_cut_in_steps(replica: Any) -> None:
+    node = replica.make(b"large")
+    for first in range(0, 1280, 128):
+        replica.do(r.Write(node, [record(n * CHUNK, 1, n) for n in range(first, first + 128)], 1))
+    assert finish(replica, r.SetAttributes(node, 1, size=0)) == 3
+
+
+def test_a_chunk_of_many_small_records_is_cut_in_steps(replica: Any) -> None:
+    node = replica.make(b"log")
+    for first in range(0, 9216, 128):
+        replica.do(r.Write(node, [record(n, 1, n) for n in range(first, first + 128)], 1))
+    assert finish(replica, r.SetAttributes(node, 1, size=0)) == 2
+    assert not records_of(replica, node, 1) and replica.ask(r.GetInode(node)).inode.stored == 0
+
+
+@pytest.mark.parametrize("chunk", [0, LARGEST // CHUNK])
+def test_no_cut_takes_more_than_a_crowd_of_records_at_once(
+    replica: Any, monkeypatch: pytest.MonkeyPatch, chunk: int
+) -> None:
+    monkeypatch.setattr(slices, "CROWD", 16)
+    node, start = replica.make(b"log"), chunk * CHUNK
+    replica.do(r.Write(node, [record(start + n, 1, n) for n in range(128)], 1))
+    finish(replica, r.SetAttributes(node, 1, size=start + 1))
+    assert replica.ask(r.GetInode(node)).inode.stored >= 128 - 16
+    shown: Extents[Record] = Extents()
+    for _, each in replica.ask(r.GetRecords(node, chunk)).records:
+        shown.cover(each.offset, each.end, each)
+    assert [part[:2] for part in shown.within(0, LARGEST) if not part[2].is_hole] == [(start, start + 1)]
+    assert finish(replica, r.SetAttributes(node, 1, size=0)) > 5
+    assert not replica.ask(r.GetRecords(node, chunk)).records
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        Record(CHUNK - 1, 2, Objects(1, 1, bytes(4))),
+        Record(0, CARRIED + 1, data=bytes(CARRIED + 1)),
+        Record(0, 2, data=b"x"),
+        Record(0, 1, Objects(1, 1)),
+        Record(LARGEST, 1, Objects(1, 1, bytes(4))),
+    ],
+)
+def test_records_that_cannot_be_are_refused(replica: Any, wrong: Record) -> None:
+    assert replica.do(r.Write(replica.make(b"file"), [wrong], 1)).errno == errno.EINVAL
+
+
+def test_a_file_without_a_name_stays_while_it_is_held(replica: Any) -> None:
+    held, forgotten = replica.make(b"held"), replica.make(b"forgotten")
+    for name in (b"held", b"forgotten"):
+        replica.do(r.Remove(ROOT, name, False, 1))
+    replica.wait(50)
+    replica.do(r.Renew(replica.ask(r.GetChores([ROOT, held])).nodes))
+    replica.wait(50)
+    replica.do(r.Sweep())
+    assert [replica.ask(r.GetInode(node)).errno for node in (held, forgotten)] == [0, errno.ESTALE]
+
+
+def test_neither_an_outage_nor_a_wrong_clock_ends_anything(replica: Any) -> None:
+    replica.make(b"open")
+    replica.do(r.Remove(ROOT, b"open", False, 1))
+    for jump in (86400, -2 * 86400, 86400):
+        replica.wall += jump
+        replica.wait(1)
+    assert not replica.ask(r.GetChores()).more
+
+
+def test_what_the_quota_refuses_changes_nothing(replica: Any) -> None:
+    node = replica.make(b"file")
+    replica.do(r.Write(node, [record(0, 100, 1)], 1))
+    replica.do(r.SetQuota(150, None))
+    assert replica.do(r.Write(node, [record(0, 200, 2)], 1)).errno == errno.ENOSPC
+    assert records_of(replica, node, 1) == [record(0, 100, 1)] and not collect(replica)
+    replica.do(r.SetQuota(50, None))
+    assert not replica.do(r.Write(node, [record(0, 100, 3)], 1)).errno, "it takes no more than before"
+
+
+def test_postponed_garbage_does_not_block_other_garbage(replica: Any) -> None:
+    node = replica.make(b"file")
+    for number in range(1, 301):
+        replica.do(r.Write(node, [record(number * 10, 10, number)], 1))
+    finish(replica, r.SetAttributes(node, 1, size=0))
+    for _ in range(2):
+        replica.wait(61)
+        while due := replica.ask(r.GetChores()).garbage:
+            locked = [each.key for each in due if each.record.objects.number <= 200]
+            assert not replica.do(r.Sweep([each.key for each in due if each.key not in locked], locked)).errno
+    backlog = replica.ask(r.GetChores(backlog=True)).backlog
+    assert (backlog.objects, backlog.size) == (200, 2000) and backlog.age_seconds >= 60
+    assert collect(replica) == set(range(1, 201))
+    assert replica.ask(r.GetChores(backlog=True)).backlog == r.Backlog()

@@ -1,0 +1,261 @@
+"""An object server and its client, over TCP."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import shutil
+import socket
+import time
+from collections.abc import AsyncIterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.errors import (
+    ConfigError,
+    Corruption,
+    InUse,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    Unavailable,
+)
+from curve_storage.fs.objectserver.config import ObjectServerConfig
+from curve_storage.fs.objectserver.daemon import ObjectServer
+from curve_storage.fs.objectserver.directory_backend import Disk
+from curve_storage.fs.objectserver.service import ObjectService
+from curve_storage.objectstore import directory, location, objectserver_client, protocol
+from curve_storage.objectstore.api import MARK, release_marker
+from curve_storage.objectstore.objectserver_client import RemoteStore
+from curve_storage.units import MiB
+from curve_storage.wire.channel import ChannelPool
+from curve_storage.wire.frame import encode
+from curve_storage.wire.messages import MessageType
+from curve_storage.wire.server import Server
+from curve_storage.wire.token import Keyring
+
+NAME = f"{5:016x}/2_1_0_0"
+
+
+class Rig:
+    def __init__(self, folder: Path) -> None:
+        self.data, self.keyring = folder / "data", Keyring.generate()
+        self.data.mkdir()
+        self.keyring.save(folder / "keyring")
+        self.config = ObjectServerConfig(
+            data=self.data, listen="127.0.0.1:0", http="127.0.0.1:0", keyring=folder / "keyring"
+        )
+        self.server = ObjectServer(self.config)
+        self.pools: list[ChannelPool] = []
+
+    def store(self, session: int, *, scope: str = "filesystem:1", rights: str = "rw", host: str = "127.0.0.1") -> Any:
+        """Of file system 1, with a token that has expired and is renewed when that is asked for."""
+        tokens = [self.keyring.sign(scope, epoch=session, rights=rights, expires=time.time() + s) for s in (-1, 600)]
+
+        async def renew() -> None:
+            del tokens[:-1]
+
+        self.pools.append(ChannelPool(token=lambda: tokens[0], client="test"))
+        return RemoteStore(f"{host}:{self.server.port}", 1, self.pools[-1], renew)
+
+
+@pytest.fixture
+async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
+    made = Rig(tmp_path)
+    await made.server.start()
+    administrator = made.store(0)
+    await administrator.prepare()
+    await administrator.put(MARK, b"mark")
+    await made.store(5).put(NAME, b"0123456789")
+    yield made
+    for pool in made.pools:
+        await pool.close()
+    await made.server.stop()
+
+
+async def test_objects_are_put_read_listed_and_deleted(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, administrator, large = rig.store(6), rig.store(0), bytes(range(256)) * (4 * MiB // 256)
+    names = [f"{6:016x}/2_{number}_0_0" for number in range(3)]
+    await asyncio.gather(*(store.put(name, large) for name in names * 2))
+    assert await store.get(names[0], 0, 4 * MiB) == large and await store.get(NAME, 8, 5) == b"89"
+    monkeypatch.setattr(directory, "PAGE", 2)
+    assert await administrator.listing("") == [(NAME, 10), (names[0], 4 * MiB)]
+    assert await administrator.listing(names[1]) == [(names[2], 4 * MiB), (MARK, 4)]
+    assert await administrator.listing(MARK) == []
+    await store.delete([names[0]] * protocol.MOST_NAMES + [NAME])
+    with pytest.raises(NotFound):
+        await store.get(NAME, 0, 1)
+    await administrator.clear()
+    assert not list(rig.data.iterdir())
+
+
+async def test_a_released_mount_is_refused_also_after_a_restart(rig: Rig) -> None:
+    await rig.store(0).put(release_marker(6), b"released")
+    await rig.server.stop()
+    rig.server = ObjectServer(rig.config)
+    await rig.server.start()
+    released, other = rig.store(6), rig.store(5)
+    for refused in (
+        released.get(NAME, 0, 1),
+        released.delete([NAME]),
+        released.put(f"{6:016x}/2_1_0_0", b"x"),
+        other.delete([release_marker(6)]),
+    ):
+        with pytest.raises(PermissionDenied):
+            await refused
+    assert await other.get(NAME, 0, 2) == b"01"
+
+
+async def test_connections_come_and_go(rig: Rig) -> None:
+    """In compiled form, too: a weak reference to one that had gone ended the process."""
+    for session in range(6, 26):
+        assert await rig.store(session).get(NAME, 0, 16 * 1024) == b"0123456789"
+        await rig.pools.pop().close()
+        await rig.store(5).put(NAME, b"0123456789")
+        gc.collect()
+
+
+async def test_a_token_reaches_only_what_is_its_own(rig: Rig) -> None:
+    stranger, reader, other = rig.store(5, scope="filesystem:2"), rig.store(5, rights="r"), rig.store(6)
+    for refused in (
+        stranger.get(NAME, 0, 1), stranger.put(NAME, b"x"), stranger.delete([NAME]),
+        rig.store(0, scope="filesystem:2").clear(), rig.store(5, scope="volume:1").get(NAME, 0, 1),
+        reader.put(NAME, b"x"), reader.delete([NAME]),
+        other.put(NAME, b"x"), other.put(MARK, b"x"), other.clear(), other.prepare(), other.listing(""),
+    ):  # fmt: skip
+        with pytest.raises(PermissionDenied):
+            await refused
+    assert await reader.get(NAME, 0, 99) == b"0123456789"
+
+
+@pytest.mark.parametrize("name", ["../2/filesystem", "/etc/passwd", f"{5:016x}/../../x", f"{5:016x}/..", "", "a\0"])
+async def test_no_name_leads_out_of_the_folder(rig: Rig, name: str) -> None:
+    store = rig.store(0)
+    for refused in (store.get(name, 0, 1), store.put(name, b"x"), store.delete([name]), store.delete([MARK])):
+        with pytest.raises(InvalidArgument):
+            await refused
+
+
+@pytest.mark.parametrize("folder_is_there", [False, True])
+async def test_another_disk_is_not_taken_for_a_missing_object(rig: Rig, folder_is_there: bool) -> None:
+    shutil.rmtree(rig.data / "1")
+    if folder_is_there:
+        (rig.data / "1").mkdir()
+    store = rig.store(5)
+    for refused in (store.get(NAME, 0, 1), store.put(NAME, b"x"), store.delete([NAME]), rig.store(0).listing("")):
+        with pytest.raises(Unavailable, match="does not find this file system"):
+            await refused
+
+
+async def test_an_object_that_was_damaged_on_its_way_is_not_stored(rig: Rig) -> None:
+    with pytest.raises(Unavailable, match="damaged"):
+        await rig.store(5)._call(protocol.PUT, protocol.Ask(1, NAME, checksum=1), b"x")
+    assert (rig.data / "1" / NAME).read_bytes() == b"0123456789"
+
+
+async def test_a_client_follows_the_name_when_the_old_address_falls_silent(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    addresses, resolve = ["127.0.0.2"], socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _host, *rest, **more: resolve(addresses[-1], *rest, **more))
+    monkeypatch.setattr(objectserver_client, "TIMEOUT", 0.5)
+    store = rig.store(5, host="store.invalid")
+    with socket.create_server(("127.0.0.2", rig.server.port)):
+        with pytest.raises(Unavailable, match="no reply in time"):
+            await store.get(NAME, 0, 1)
+        addresses.append("127.0.0.1")
+        monkeypatch.setattr(store, "_timeout", 30.0)
+        assert await store.get(NAME, 0, 1) == b"0"
+
+
+async def test_it_makes_no_directory_and_shares_none(rig: Rig) -> None:
+    with pytest.raises(InUse):
+        await ObjectServer(rig.config).start()
+    with pytest.raises(ConfigError):
+        await ObjectServer(rig.config.model_copy(update={"data": rig.data / "missing"})).start()
+
+
+@pytest.mark.parametrize("wrong", ["curve://", "curve://host", "curve://host:6900/path", "curve://a/b:6900"])
+def test_its_location_is_host_and_port(wrong: str) -> None:
+    location.check("curve://host:6900")
+    with pytest.raises(InvalidArgument):
+        location.check(wrong)
+
+
+async def test_requests_that_want_no_answer_get_past_no_bound(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, disk, waiting, get = rig.store(5), asyncio.Event(), [], directory.DirectoryStore.get
+
+    async def slow(*arguments: Any) -> bytes:
+        waiting.append(arguments)
+        await disk.wait()
+        return await get(*arguments)
+
+    await store.get(NAME, 0, 1)
+    monkeypatch.setattr(directory.DirectoryStore, "get", slow)
+    channel = rig.pools[-1].channel(f"127.0.0.1:{rig.server.port}")
+    try:
+        assert all(channel.post(protocol.GET, protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))) for _ in range(500))
+        for _ in range(2):  # the server has read them, and would have begun them
+            await channel.call(MessageType.PING, b"", timeout=30)
+        assert not waiting
+    finally:
+        disk.set()
+
+
+async def test_who_does_not_read_its_replies_holds_little_memory_and_hinders_nobody(rig: Rig) -> None:
+    large = bytes(4 * MiB)
+    await rig.store(5).put(NAME, large)
+    service = ObjectService(Disk(rig.data))
+    service.register(server := Server(verifier=None))
+    port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))
+    with ExitStack() as sockets:
+        try:
+            for number in range(1, 5):
+                slow = sockets.enter_context(socket.create_connection(("127.0.0.1", port)))
+                slow.sendall(b"".join(encode(protocol.GET, ask, b"", request_id=n + 1) for n in range(30)))
+                while server.requests()[protocol.GET] < 30 * number or server.inflight:
+                    await asyncio.sleep(0.001)
+            await asyncio.sleep(0)
+            held = [each.transport.get_write_buffer_size() for each in server._connections]
+            assert max(held) <= 65 * MiB and sum(held) <= (128 + 4 * 8) * MiB
+            rig.pools.append(ChannelPool(token=lambda: b"", client="test"))
+            assert (
+                await rig.pools[-1].channel(f"127.0.0.1:{port}").call(protocol.GET, ask, timeout=30)
+            ).payload == large
+        finally:
+            await server.stop()
+
+
+async def test_who_does_not_read_at_all_is_dropped(rig: Rig) -> None:
+    """Else two machines that have stopped would leave all others the least that is granted, for ever."""
+    await rig.store(5).put(NAME, bytes(4 * MiB))
+    ObjectService(Disk(rig.data)).register(server := Server(verifier=None, stall_timeout=0.5))
+    port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))
+    try:
+        with socket.create_connection(("127.0.0.1", port)), socket.create_connection(("127.0.0.1", port)) as slow:
+            slow.sendall(b"".join(encode(protocol.GET, ask, b"", request_id=n + 1) for n in range(8)))
+            async with asyncio.timeout(20):
+                while server.requests()[protocol.GET] < 8 or server.connections > 1:
+                    await asyncio.sleep(0.01)
+            assert [each.unsent for each in server._connections] == [0], "the idle one stays"
+    finally:
+        await server.stop()
+
+
+@pytest.mark.parametrize("served", [False, True])
+async def test_an_object_that_the_disk_cannot_read_is_damaged_unless_it_reads_nothing(rig: Rig, served: bool) -> None:
+    def spoil(name: str) -> None:
+        (rig.data / "1" / name).unlink()
+        (rig.data / "1" / name).symlink_to("/proc/self/mem")  # EIO at its start
+
+    store = rig.store(5) if served else directory.DirectoryStore(rig.data / "1")
+    spoil(NAME)
+    with pytest.raises(Corruption, match=NAME):
+        await store.get(NAME, 0, 1)
+    spoil(MARK)
+    for name in (NAME, MARK):
+        with pytest.raises(Unavailable):
+            await store.get(name, 0, 1)

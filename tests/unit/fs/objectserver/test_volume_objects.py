@@ -1,0 +1,463 @@
+"""Objects on a volume in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import pytest
+
+from curve_storage.errors import (
+    Corruption,
+    CurveError,
+    DeadlineExceeded,
+    FailedPrecondition,
+    Fenced,
+    NewerVersion,
+    NoSpace,
+    NotFound,
+    Unavailable,
+)
+from curve_storage.fs.objectserver.volume_backend import page_journal
+from curve_storage.fs.objectserver.volume_backend import store as objects
+from curve_storage.fs.objectserver.volume_backend.layout import Layout
+from curve_storage.objectstore.api import MARK, ObjectStore, release_marker
+from curve_storage.units import GiB, MiB
+from tests.support.memory_blocks import MemoryBlocks
+from tests.support.small_store import SMALL, STRIPE, B, Gate, a_while, audit, content, fill, made, opened
+
+# ---- as any store
+
+
+async def test_objects_are_put_read_in_parts_listed_and_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(objects, "PAGE", 2)
+    _, store, folder = await made()
+    data = random.Random(0).randbytes(3 * B + 5)
+    wanted = {"a/1": data, "a/2": b"", "b/1": b"1", MARK: b"a long mark"}
+    for name, value in wanted.items():
+        await folder.put(name, memoryview(value))
+    await folder.put(MARK, b"mark")
+    for offset, length in [(0, 1), (B - 1, 2), (B, B), (5, 9 * B), (3 * B + 4, 7), (3 * B + 5, 1), (9 * B, 1), (1, 0)]:
+        assert await folder.get("a/1", offset, length) == data[offset : offset + length]
+    assert await folder.listing("a/1") == [("a/2", 0), ("b/1", 1)]
+    await folder.delete(["b/1", "c/1"])
+    with pytest.raises(NotFound):
+        await folder.get("b/1", 0, 1)
+    assert await content(folder) == {"a/1": data, "a/2": b"", MARK: b"mark"}
+    await audit(store)
+
+
+async def test_a_folder_exists_from_prepare_to_clear_and_knows_no_other() -> None:
+    _, store, folder = await made(2 * STRIPE)
+    other = store.folder(2)
+    await other.prepare()
+    await other.put("00000", b"other")
+    await fill(folder)
+    await asyncio.gather(folder.clear(), folder.clear())
+    for call in (folder.get("00000", 0, 1), folder.put("a", b"a"), folder.delete([]), folder.listing("")):
+        with pytest.raises(Unavailable):
+            await call
+    assert await content(other) == {"00000": b"other"}
+    assert store.space()[0] - store.space()[1] == B
+
+
+async def test_asking_for_the_mark_costs_nothing() -> None:
+    blocks, _, folder = await made()
+    await folder.put(MARK, b"mark")
+    blocks.log.clear()
+    assert await folder.get(MARK, 0, 0) == b""
+    with pytest.raises(NotFound):
+        await folder.get(release_marker(5), 0, 0)
+    assert not blocks.log
+
+
+# ---- crashes
+
+
+@pytest.mark.turns(3, "storage_daemon/curve_storage/fs/objectserver/volume_backend")
+@pytest.mark.parametrize("seed", range(3))
+async def test_a_crash_in_any_write_keeps_what_was_acknowledged(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Four callers; each change of the volume is the last one in a copy; the next round goes on from such a copy."""
+    monkeypatch.setattr(page_journal, "CACHED", 48)
+    chance = random.Random(seed)
+    blocks = MemoryBlocks(STRIPE + 100 * B, chance)
+    possible: dict[str, list[bytes | None]] = {f"{w}/{n}{'_' * 400}": [None] for w in range(4) for n in range(8)}
+    crashes: list[tuple[MemoryBlocks, dict[str, list[bytes | None]]]] = []
+
+    async def crash(kind: str, offset: int, length: int) -> None:
+        if kind != "read":
+            crashes.append((blocks.after_crash(chance), dict(possible)))
+
+    async def work(folder: ObjectStore, names: list[str]) -> None:
+        for _ in range(10):
+            name = chance.choice(names)
+            data = chance.randbytes(chance.choice([1, B, 3 * B + 1, 20 * B])) if chance.random() < 0.7 else None
+            (before,) = possible[name]
+            possible[name] = [before, data]
+            try:
+                await (folder.delete([name]) if data is None else folder.put(name, data))
+            except NoSpace:
+                data = before
+            possible[name] = [data]
+            if data is not None:
+                assert await folder.get(name, 0, MiB) == data
+
+    for _ in range(3):
+        blocks.before = crash
+        store, folder = await opened(blocks)
+        await folder.prepare()
+        await asyncio.gather(*(work(folder, list(possible)[8 * w : 8 * w + 8]) for w in range(4)))
+        await audit(store)
+        assert not store._held
+        await store.close()
+        outcomes = []
+        for copy, allowed in crashes:
+            copy.chance = None
+            store, folder = await opened(copy)
+            if not any(None not in values for values in allowed.values()):
+                await folder.prepare()
+            found = await content(folder)
+            assert all(found.get(name) in values for name, values in allowed.items())
+            await audit(store)
+            await store.close()
+            outcomes.append((copy, found))
+        blocks, found = chance.choice(outcomes[len(outcomes) // 2 :])
+        blocks.size, blocks.chance = blocks.size + 100 * B, chance
+        possible.update({name: [found.get(name)] for name in possible})
+        crashes.clear()
+
+
+async def test_a_torn_record_is_not_completed_by_the_next_writer() -> None:
+    """Both change the pages alike, with other data in the same block."""
+    blocks, _, folder = await made(layout=Layout(stripe=256, index=24, head=64, lap=48, chunk=8))
+    await folder.put("first", b"1")
+    _, folder = await opened(blocks := blocks.successor())
+    await folder.put("torn", b"old")
+    _, offset, length = blocks.log[-1]
+    header = offset // B
+    last = max(range(header + 1, header + length // B), key=lambda n: b"torn" not in blocks.content[n])
+    del blocks.content[last]
+    blocks = blocks.successor()
+    _, folder = await opened(blocks)
+    gate = Gate(blocks, "write", data=False)
+    putting = asyncio.create_task(folder.put("torn", b"new"))
+    await gate.reached.wait()
+    await a_while()
+    for flying in blocks.flying.values():
+        blocks.content.update({number: block for number, block in flying.items() if number == last})
+    assert await content((await opened(blocks.successor()))[1]) == {"first": b"1"}
+    putting.cancel()
+
+
+async def test_a_change_longer_than_a_lap_is_kept() -> None:
+    blocks, _, folder = await made(layout=Layout(stripe=256, index=64, head=64, lap=8, chunk=8))
+    await folder.put(name := "n" * 10 * B, b"data")
+    assert blocks.log[-1][2] > 8 * B
+    assert await content((await opened(blocks.successor()))[1]) == {name: b"data"}
+
+
+# ---- space
+
+
+async def test_a_full_store_deletes_takes_repetitions_and_uses_every_gap() -> None:
+    blocks, store, folder = await made(2 * STRIPE)
+    names = await fill(folder)
+    assert store.space() == (len(names) * B, 0)
+    await folder.put(names[0], b"x")
+    with pytest.raises(NoSpace):
+        await folder.put(names[0], b"y")
+    await folder.delete(names[1::2])
+    data = random.Random(0).randbytes(store.space()[1] - B)  # the footer lists all the gaps
+    await folder.put("large", data)
+    store, folder = await opened(blocks.successor())
+    assert await content(folder) == dict.fromkeys(names[::2], b"x") | {"large": data}
+    assert await folder.get("large", 7 * B - 1, 2 * B) == data[7 * B - 1 : 9 * B - 1]
+    await audit(store)
+
+
+async def test_a_full_index_refuses_puts_and_still_deletes() -> None:
+    _, store, folder = await made(2 * STRIPE)
+    names = await fill(folder, "n" * 800)
+    assert store.space()[1] > 0 and store._pages.count > SMALL.index
+    await folder.delete(names[::2])
+    await folder.delete(names[1::2])
+    assert len(await fill(folder, "n" * 800)) >= len(names) - 4
+    await audit(store)
+
+
+@pytest.mark.parametrize("more", [10 * B, 100 * B, 3 * STRIPE])
+async def test_a_volume_that_grows_is_used(more: int) -> None:
+    blocks, store, folder = await made(STRIPE - 20 * B)
+    first = await fill(folder)
+    blocks.size += more
+    free = store.space()[1]
+    assert len(await fill(folder, "more")) * B == free > 0
+    assert len(await content(folder)) == len(first) + free // B
+    await audit(store)
+
+
+async def test_the_volume_stays_thin_and_gets_free_chunks_back() -> None:
+    blocks, _, folder = await made(100 * STRIPE)
+    await folder.put("kept", b"k")
+    await folder.put("large", b"l" * 29 * B)
+    await folder.put("last", b"l")
+    assert max(blocks.content) < SMALL.stripe
+    await folder.delete(["large"])
+    first = SMALL.data(0)
+    assert [each[1:] for each in blocks.log if each[0] == "discard"] == [((first + n) * B, 8 * B) for n in (8, 16)]
+    assert await content(folder) == {"kept": b"k", "last": b"l"}
+
+
+@pytest.mark.parametrize("what", ["reader", "delete", "replacement", "discard", "cancelled"])
+async def test_blocks_are_not_given_away_while_something_may_touch_them(what: str) -> None:
+    blocks, _, folder = await made()
+    await folder.put("old", old := b"o" * 8 * B)
+    calls: dict[str, tuple[str, bool, Callable[[], Awaitable[object]]]] = {
+        "reader": ("read", True, lambda: folder.get("old", 0, MiB)),
+        "delete": ("write", False, lambda: folder.delete(["old"])),
+        "replacement": ("write", False, lambda: folder.put("old", old)),
+        "discard": ("discard", True, lambda: folder.delete(["old"])),
+        "cancelled": ("write", True, lambda: folder.put("other", old)),
+    }
+    kind, data, call = calls[what]
+    gate = Gate(blocks, kind, data=data)
+    slow = asyncio.ensure_future(call())
+    await gate.reached.wait()
+    if what == "reader":
+        await folder.delete(["old"])
+    if what == "cancelled":
+        slow.cancel()
+        await a_while()
+    putting = asyncio.create_task(folder.put("new", new := b"n" * 8 * B))
+    await a_while()
+    if not data:
+        assert (await content((await opened(blocks.after_crash(random.Random(1))))[1])).get("old", old) == old
+        assert blocks.content[SMALL.data(0)] == old[:B]
+    gate.open.set()
+    await putting
+    with suppress(asyncio.CancelledError):
+        assert await slow in (old, None)
+    await a_while()
+    assert await folder.get("new", 0, MiB) == new
+
+
+async def test_a_write_of_data_that_failed_may_land_later() -> None:
+    blocks, store, folder = await made()
+    Gate(blocks, "write", data=True, error=DeadlineExceeded("no answer"))
+    with pytest.raises(Unavailable):
+        await folder.put("a", b"a")
+    await folder.put("b", b"b")
+    blocks.content.update(*blocks.flying.values())
+    assert await content(folder) == {"b": b"b"} and store.broken is None
+
+
+# ---- opening
+
+
+async def test_opening_takes_a_few_reads_however_many_objects_there_are() -> None:
+    blocks, store, folder = await made(1024 * GiB, Layout())
+    for count in (0, 1500):
+        await asyncio.gather(*(folder.put(f"{n:0140}", b"") for n in range(count)))
+        await store.close()
+        store, folder = await opened(blocks := blocks.successor())
+        assert [kind for kind, _, _ in blocks.log] == ["read"] * 4
+        assert sum(length for _, _, length in blocks.log) < 3 * MiB
+    assert len(await folder.listing(f"{499:0140}")) == 1000
+
+
+async def test_an_index_larger_than_the_memory_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pages are read while others go home, and transactions are begun again."""
+    monkeypatch.setattr(page_journal, "CACHED", 40)
+    chance = random.Random(0)
+    blocks = MemoryBlocks(8 * STRIPE, chance)
+    store, folder = await opened(blocks, Layout(stripe=512, index=200, head=64, lap=24, chunk=8))
+    store._database.sql.execute("PRAGMA cache_size = 10")
+    await folder.prepare()
+
+    async def slowly(kind: str, offset: int, length: int) -> None:
+        blocks.lingering = 300 if chance.random() < 0.2 else 0
+
+    blocks.before = slowly
+    names = [f"{chance.random()}{'_' * 700}" for _ in range(600)]
+
+    async def work(mine: list[str]) -> None:
+        for name in mine:
+            await folder.put(name, name.encode())
+        await folder.delete(mine[::2])
+
+    await asyncio.gather(*(work(names[n::6]) for n in range(6)))
+    blocks.before, blocks.lingering, blocks.chance = None, 0, None
+    assert await content(folder) == {name: name.encode() for n in range(6) for name in names[n::6][1::2]}
+    monkeypatch.setattr(page_journal, "CACHED", 1000)
+    await audit(store)
+
+
+@pytest.mark.parametrize(
+    ("damage", "error"),
+    [
+        ("foreign", FailedPrecondition),
+        ("foreign further on", FailedPrecondition),
+        ("superblock lost", FailedPrecondition),
+        ("first stripe lost", FailedPrecondition),
+        ("later format", NewerVersion),
+        ("superblock damaged", Corruption),
+        ("shrunk", Corruption),
+        ("tiny", FailedPrecondition),
+        ("unreadable", Unavailable),
+    ],
+)
+async def test_a_volume_that_is_not_blank_or_ours_is_not_touched(damage: str, error: type[CurveError]) -> None:
+    blocks, _, folder = await made(2 * STRIPE)
+    await fill(folder, data=bytes(9 * B))
+    blocks = blocks.successor()
+    first, rest = blocks.content[0], {n: block for n, block in blocks.content.items() if n}
+    blocks.content = {
+        "foreign": {0: b"x" * B},
+        "foreign further on": {16: b"x" * B},
+        "superblock lost": rest,
+        "first stripe lost": {n: block for n, block in rest.items() if n >= SMALL.stripe},
+        "later format": rest | {0: first[:8] + b"\3" + first[9:]},
+        "superblock damaged": rest | {0: first[:40] + bytes([first[40] ^ 1]) + first[41:]},
+        "shrunk": blocks.content,
+    }.get(damage, {})
+    blocks.size = {"shrunk": STRIPE, "tiny": 10 * B}.get(damage, blocks.size)
+    if damage == "unreadable":
+        Gate(blocks, "read", data=False, error=NotFound("no such volume"))
+    with pytest.raises(CurveError) as raised:
+        await opened(blocks)
+    assert raised.type is error
+    assert {kind for kind, _, _ in blocks.log} == {"read"}
+
+
+# ---- failures
+
+CALLS: dict[str, Callable[[ObjectStore], Awaitable[object]]] = {
+    "get": lambda folder: folder.get("a", 0, 1),
+    "get nothing": lambda folder: folder.get("a", 1, 1),
+    "get what is not there": lambda folder: folder.get("b", 0, 1),
+    "put": lambda folder: folder.put("a", b"a"),
+    "put too much": lambda folder: folder.put("a", bytes(MiB)),
+    "delete what is not there": lambda folder: folder.delete(["b"]),
+    "listing": lambda folder: folder.listing(""),
+    "prepare": lambda folder: folder.prepare(),
+    "clear": lambda folder: folder.clear(),
+}
+
+
+@pytest.mark.parametrize("number", [1, 2])
+@pytest.mark.parametrize("call", CALLS)
+async def test_a_fenced_writer_answers_nothing(call: str, number: int) -> None:
+    blocks, store, folder = await made()
+    await folder.put("a", b"a")
+    blocks.successor()
+    with pytest.raises(Fenced):
+        await CALLS[call](store.folder(number))
+    assert isinstance(store.broken, Fenced)
+
+
+async def test_a_failed_write_to_the_index_is_the_end() -> None:
+    blocks, store, folder = await made()
+    Gate(blocks, "write", data=False, error=NotFound("no such volume"))
+    with pytest.raises(Unavailable):
+        await folder.put("a", b"a")
+    blocks.log.clear()
+    for call in CALLS.values():
+        with pytest.raises(Unavailable) as raised:
+            await call(folder)
+        assert raised.value is store.broken
+    assert not blocks.log
+
+
+@pytest.mark.parametrize("failure", [NotFound("no such volume"), Corruption("bad checksum"), None])
+async def test_an_index_that_cannot_be_read_says_nothing_of_objects(failure: CurveError | None) -> None:
+    blocks, _, folder = await made(4 * STRIPE)
+    names = await fill(folder, "n" * 800)
+    store, folder = await opened(blocks := blocks.successor())
+    if failure is None:
+        blocks.content = {n: block for n, block in blocks.content.items() if n < SMALL.stripe}
+    else:
+
+        async def fail(kind: str, offset: int, length: int) -> None:
+            if offset:
+                raise failure
+
+        blocks.before = fail
+    with pytest.raises(Unavailable):
+        await folder.get(names[len(names) // 2], 0, 1)
+    blocks.before = None
+    if failure is not None:
+        assert len(await content(folder)) == len(names) and store.broken is None
+
+
+async def test_only_blocks_that_are_needed_must_be_readable() -> None:
+    blocks = MemoryBlocks(GiB)
+    store = await objects.VolumeObjects.open(blocks, "store")
+    await store.folder(1).prepare()
+    stored = {f"o{number}": b"x" * 100 for number in range(130)}
+    for name, data in stored.items():
+        await store.folder(1).put(name, data)
+    layout, used, length = Layout(), store._pages._used, store._pages.count
+    assert 0 < used < layout.lap - 2 and length < 15
+
+    async def open_without(block: int) -> ObjectStore:
+        async def fail(kind: str, offset: int, length: int) -> None:
+            if kind == "read" and offset <= block * B < offset + length:
+                raise Corruption("no replica has a good copy")
+
+        damaged = blocks.successor()
+        damaged.before = fail
+        return (await objects.VolumeObjects.open(damaged, "store")).folder(1)
+
+    for unused in (0, layout.backup, used, used + 1, used + 2, layout.lap, layout.home(15)):
+        assert await content(await open_without(unused)) == stored
+    for needed in (1, 2, used - 1):  # acknowledged changes must not vanish silently
+        with pytest.raises(Corruption):
+            await open_without(needed)
+
+
+async def test_data_that_are_gone_are_not_zeros() -> None:
+    blocks, _, folder = await made()
+    await folder.put("a", b"a")
+    await folder.put(MARK, b"mark")
+    blocks.content = {n: block for n, block in blocks.content.items() if n < SMALL.data(0)}
+    with pytest.raises(Corruption):
+        await folder.get("a", 0, 1)
+    with pytest.raises(Unavailable):
+        await folder.get(MARK, 0, 4)
+
+
+async def test_close_waits_for_nothing_and_writes_nothing() -> None:
+    blocks, store, folder = await made()
+    await folder.put("a", b"a")
+
+    async def hang(kind: str, offset: int, length: int) -> None:
+        await asyncio.Event().wait()
+
+    blocks.before = hang
+    calls = asyncio.gather(*(call(folder) for call in CALLS.values()), return_exceptions=True)
+    await a_while()
+    blocks.log.clear()
+    await store.close()
+    assert all(isinstance(result, Unavailable) for result in await calls)
+    await a_while()
+    assert not blocks.log and asyncio.all_tasks() == {asyncio.current_task()}
+
+
+async def test_an_object_in_many_gaps_is_not_sent_all_at_once() -> None:
+    blocks, _, folder = await made(2 * STRIPE)
+    await folder.delete((await fill(folder))[::2])
+    data, flying, most = random.randbytes(150 * B), 0, 0
+
+    async def before(*_: object) -> None:
+        nonlocal flying, most
+        flying += 1
+        most = max(most, flying)
+        await asyncio.sleep(0)
+        flying -= 1
+
+    blocks.before = before
+    await folder.put("large", data)
+    assert await folder.get("large", 0, len(data)) == data
+    assert 1 < most <= 32

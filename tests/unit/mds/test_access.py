@@ -1,0 +1,55 @@
+"""The table of who may call what, and what a certificate's names mean."""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+
+import pytest
+
+from curve_storage import proto
+from curve_storage.errors import PermissionDenied, Unauthenticated
+from curve_storage.mds.api.authorization import RULES, admit
+from curve_storage.rpc.caller_identity import ADMINISTRATOR, SERVER, Caller, Role, identify
+
+NODE = Caller(Role.NODE, "n1.example.com")
+
+
+def test_every_call_of_the_mds_has_a_rule() -> None:
+    modules = [each.name for each in pkgutil.iter_modules(proto.__path__) if each.name.endswith("_pb2")]
+    files = [importlib.import_module(f"{proto.__name__}.{name}") for name in modules if name != "volumehost_pb2"]
+    services = [service for file in files for service in file.DESCRIPTOR.services_by_name.values()]
+    methods = {f"/{service.full_name}/{method.name}" for service in services for method in service.methods}
+    assert methods == RULES.keys(), "say in curve_storage/mds/api/authorization.py who may call it"
+
+
+@pytest.mark.parametrize("caller", [NODE, SERVER])
+def test_a_call_without_a_rule_is_for_administrators(caller: Caller) -> None:
+    assert admit(ADMINISTRATOR, "/curve.mds.v1.Admin/New", None) == ADMINISTRATOR
+    for peer, on_behalf in ((caller, None), (ADMINISTRATOR, caller.uri)):
+        with pytest.raises(PermissionDenied, match="does not allow New"):
+            admit(peer, "/curve.mds.v1.Admin/New", on_behalf)
+
+
+@pytest.mark.parametrize(
+    ("names", "lenient", "strict"),
+    [
+        (["curve:administrator"], ADMINISTRATOR, ADMINISTRATOR),
+        (["curve-server", "curve:administrator"], ADMINISTRATOR, ADMINISTRATOR),
+        (["curve:node:n1.example.com"], NODE, NODE),
+        (["curve-server", "curve:node:n1.example.com"], NODE, NODE),
+        (["curve-server", "localhost"], ADMINISTRATOR, SERVER),
+        (["curve-client"], ADMINISTRATOR, None),
+        ([], ADMINISTRATOR, None),
+        (["curve:node:"], None, None),
+        (["curve:admin"], None, None),
+        (["curve:node:a", "curve:administrator"], None, None),
+    ],
+)
+def test_roles_by_names(names: list[str], lenient: Caller | None, strict: Caller | None) -> None:
+    for require_role, expected in ((False, lenient), (True, strict)):
+        if expected is None:
+            with pytest.raises(Unauthenticated):
+                identify(names, require_role=require_role)
+        else:
+            assert identify(names, require_role=require_role) == expected

@@ -1,0 +1,148 @@
+"""The CSI controller on the MDS's own services and rules: space, growth, and volumes held elsewhere."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import msgspec
+import pytest
+from grpc import aio
+
+from curve_csi.block.backend import BlockBackend
+from curve_csi.block.controller import ControllerService
+from curve_csi.kube.nodes import FixedNodes
+from curve_csi.proto import csi_pb2 as csi
+from curve_csi.proto import csi_pb2_grpc
+from curve_csi.server.interceptor import RequestLog
+from curve_storage.clock import ManualClock
+from curve_storage.mds.api.cluster_service import add_services
+from curve_storage.mds.leader_term import Term
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.rpc.channel import unix_channel
+from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.rpc.server import listen, make_server
+from curve_storage.units import GiB
+
+Cluster = Any  # conftest.MiniCluster
+DRIVER = "block.csi.curve.io"
+
+
+class Leading:
+    """The only MDS there is."""
+
+    def __init__(self, term: Term, address: str) -> None:
+        self._term, self._address = term, address
+
+    def term(self) -> Term:
+        return self._term
+
+    def leader(self) -> tuple[str, str]:
+        return "m1", self._address
+
+    async def members(self) -> list[tuple[str, str]]:
+        return [self.leader()]
+
+
+class Driver:
+    def __init__(self, client: MdsClient, channel: aio.Channel) -> None:
+        self.mds = client
+        self.controller: csi_pb2_grpc.ControllerAsyncStub = csi_pb2_grpc.ControllerStub(channel)
+
+    async def create(self, name: str, size: int) -> str:
+        request = csi.CreateVolumeRequest(
+            name=name, capacity_range=csi.CapacityRange(required_bytes=size), volume_capabilities=[block()]
+        )
+        return (await self.controller.CreateVolume(request)).volume.volume_id
+
+    async def grow(self, volume: str, size: int) -> int:
+        wanted = csi.CapacityRange(required_bytes=size)
+        request = csi.ControllerExpandVolumeRequest(volume_id=volume, capacity_range=wanted)
+        return (await self.controller.ControllerExpandVolume(request)).capacity_bytes
+
+    async def attach(self, volume: str, node: str) -> int:
+        request = csi.ControllerPublishVolumeRequest(volume_id=volume, node_id=node, volume_capability=block())
+        return int((await self.controller.ControllerPublishVolume(request)).publish_context["epoch"])
+
+
+def block() -> csi.VolumeCapability:
+    mode = csi.VolumeCapability.AccessMode
+    return csi.VolumeCapability(
+        block=csi.VolumeCapability.BlockVolume(), access_mode=mode(mode=mode.SINGLE_NODE_WRITER)
+    )
+
+
+@pytest.fixture
+def clock() -> ManualClock:
+    """Of our time: messages have no room for others."""
+    return ManualClock()
+
+
+@pytest.fixture
+async def driver(pooled: Cluster, tmp_path: Path) -> AsyncIterator[Driver]:
+    back, front = make_server(), make_server(interceptors=[RequestLog()])
+    address = f"unix:{tmp_path / 'mds.sock'}"
+    add_services(back, Leading(pooled.term, address))
+    listen(back, address)
+    await back.start()
+    client = MdsClient([address])
+    controller = ControllerService(BlockBackend(client, DRIVER), FixedNodes({"n1": "", "n2": ""}), DRIVER)
+    csi_pb2_grpc.add_ControllerServicer_to_server(controller, front)
+    listen(front, f"unix:{tmp_path / 'csi.sock'}")
+    await front.start()
+    channel = unix_channel(tmp_path / "csi.sock")
+    try:
+        yield Driver(client, channel)
+    finally:
+        await channel.close()
+        await front.stop(None)
+        await client.close()
+        await back.stop(None)
+
+
+@pytest.mark.parametrize("over_provisioning", [1.0, 2.5])
+async def test_reported_capacity_is_what_can_be_created(
+    driver: Driver, pooled: Cluster, over_provisioning: float
+) -> None:
+    core = pooled.term.core
+    core.config = core.config.model_copy(update={"over_provisioning": over_provisioning})
+    await driver.create("first", 7 * GiB)
+    for name in ("second", "third"):
+        said = await driver.controller.GetCapacity(csi.GetCapacityRequest())
+        largest = said.maximum_volume_size.value
+        assert largest <= said.available_capacity < largest + GiB
+        with pytest.raises(aio.AioRpcError) as refused:
+            await driver.create(name, largest + GiB)
+        assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        if name == "second":
+            assert largest == int(100 * over_provisioning - 7) * GiB
+            await driver.create(name, largest)
+    assert largest == 0
+
+
+async def test_growth_beyond_the_space_can_be_taken_back(driver: Driver) -> None:
+    volume = await driver.create("grows", GiB)
+    with pytest.raises(aio.AioRpcError) as refused:
+        await driver.grow(volume, 50 * 1024 * GiB)
+    assert refused.value.code() is grpc.StatusCode.OUT_OF_RANGE, "external-resizer repeats the old size for ever"
+    assert "set the claim to a smaller size" in str(refused.value.details())
+    assert await driver.grow(volume, 2 * GiB) == 2 * GiB
+
+
+async def test_a_volume_held_by_a_node_that_is_gone_is_freed_as_the_message_says(
+    driver: Driver, pooled: Cluster
+) -> None:
+    volume = await driver.create("held", GiB)
+    first = await driver.attach(volume, "n1")
+    entry = next(e for e in pooled.term.core.tables.entries.values() if e.name == "held")
+    await pooled.term.core.state.commit(msgspec.structs.replace(entry, generation=1))  # opened for writing there
+    with pytest.raises(aio.AioRpcError) as refused:
+        await driver.attach(volume, "n2")
+    assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+    told = re.search(r"`curve volume release (\S+)`", str(refused.value.details()))
+    assert told is not None, refused.value.details()
+    await driver.mds.namespace.ReleaseVolume(mds.ReleaseVolumeRequest(volume=mds.VolumeRef(path=told[1])))
+    assert await driver.attach(volume, "n2") > first, "the old node is fenced"

@@ -1,0 +1,135 @@
+"""One machine with a wrong time of day misleads nobody, be it the MDS's own."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from curve_storage.clock import ManualClock
+from curve_storage.mds import health
+from curve_storage.mds.view.cluster_time import CommonTime, agreed
+from curve_storage.units import GiB
+
+YEAR_MS = 365 * 86_400_000
+Cluster = Any
+
+
+@pytest.mark.parametrize(
+    ("offsets", "correction"),
+    [
+        ([], 0), ([0, 0, 7200], 0), ([0, 7200, 7200], 7200), ([-7200] * 3, -7200), ([0, 7200], 0),
+        ([-7200, 0, 7200], 0), ([5, -20, 10], 0), ([100, 5000, -4000, 90000], 0),
+    ],
+)  # fmt: skip
+def test_more_than_half_must_agree(offsets: list[float], correction: float) -> None:
+    assert agreed(offsets) == correction
+
+
+def test_it_takes_more_than_half_of_all_servers() -> None:
+    own = ManualClock()
+    time = CommonTime(own)
+    time.hear("s1", own.wall() + 7200, lambda: 3)
+    assert time.correction == 0
+    time.hear("s2", own.wall() + 7200, lambda: 3)
+    assert time.correction == 7200
+    own.advance(601)
+    time.hear("s3", own.wall(), lambda: 3)
+    assert time.correction == 7200, "the others were silent: what they said still holds"
+
+
+def test_many_servers_are_looked_at_together_once_a_second() -> None:
+    own, looks = ManualClock(), 0
+
+    def count() -> int:
+        nonlocal looks
+        looks += 1
+        return 1000
+
+    time = CommonTime(own)
+    for number in range(1000):
+        time.hear(f"s{number}", own.wall() + 7200, count)
+    assert looks < 50
+    own.advance(1)
+    time.hear("s0", own.wall() + 7200, count)
+    assert time.correction == 7200
+
+
+def test_what_was_not_heard_for_long_does_not_count() -> None:
+    own = ManualClock()
+    time = CommonTime(own)
+    time.hear("s1", own.wall() + 7200)
+    assert time.wall() == own.wall() + 7200 and time.wrong() == {"": -7200}
+    own.advance(601)
+    time.hear("s2", own.wall())
+    assert time.wall() == own.wall() and not time.wrong()
+
+
+async def tell(cluster: Cluster, ahead_ms: int, disks: Any = None) -> None:
+    """A heartbeat of each, whose clocks differ from the MDS's by so much."""
+    for disk in disks or cluster.disks:
+        disk.state = replace(disk.state, now_ms=int(cluster.clock.wall() * 1000) + ahead_ms)
+        await disk.beat()
+
+
+async def test_an_mds_that_is_a_year_ahead_does_not_empty_the_recycle_bin(pooled: Cluster) -> None:
+    await tell(pooled, 0)
+    volume = await pooled.term.namespace.create_volume("/a", GiB)
+    await pooled.term.namespace.delete("/a", 0, force=False)
+    pooled.clock.ahead = YEAR_MS / 1000  # the next leader's
+    await pooled.lead()
+    await pooled.term.cleaner.round()
+    assert volume.id in pooled.term.core.tables.entries, "before any chunkserver was heard"
+    for _ in range(2):
+        await tell(pooled, -YEAR_MS)
+        await pooled.term.cleaner.round()
+    assert volume.id in pooled.term.core.tables.entries
+    (reason,) = health.judge(pooled.term.core)
+    assert reason.code == "clock_wrong" and "leading MDS (m1) is 31536000 s ahead" in reason.message
+    pooled.clock.advance(pooled.config.recycle_retention + 1)
+    await tell(pooled, -YEAR_MS)
+    await pooled.term.cleaner.round()
+    assert volume.id not in pooled.term.core.tables.entries, "its time is up by the others' clocks"
+
+
+async def test_chunkservers_are_told_the_common_time_once_it_is_known(pooled: Cluster) -> None:
+    pooled.clock.ahead = -7200.0
+    await pooled.lead()
+    now_ms = int(pooled.clock.wall() * 1000) + 7_200_000
+    told = []
+    for disk in pooled.disks:
+        disk.state = replace(disk.state, now_ms=now_ms)
+        told.append((await disk.beat()).now_ms)
+    assert told == [0, now_ms, now_ms]
+
+
+async def test_the_status_names_the_server_whose_clock_is_wrong(pooled: Cluster) -> None:
+    await tell(pooled, 0)
+    await tell(pooled, 7_200_000, pooled.disks[1:2])
+    (reason,) = health.judge(pooled.term.core)
+    assert reason.code == "clock_wrong" and "server server-2 is 7200 s ahead of the others" in reason.message
+    assert pooled.term.core.time.correction == 0
+
+
+async def test_the_first_upgraded_chunkserver_does_not_set_the_time_of_all(pooled: Cluster) -> None:
+    """Those of release 0.1 do not tell theirs."""
+    volume = await pooled.term.namespace.create_volume("/a", GiB)
+    await pooled.term.namespace.delete("/a", 0, force=False)
+    await pooled.beats()
+    await tell(pooled, YEAR_MS, pooled.disks[2:])
+    await pooled.term.cleaner.round()
+    assert volume.id in pooled.term.core.tables.entries, "it is in the recycle bin for its time"
+    assert pooled.term.core.time.correction == 0
+
+
+async def test_nothing_is_deleted_by_a_time_that_the_few_chunkservers_there_are_dispute(pooled: Cluster) -> None:
+    await tell(pooled, 0)
+    volume = await pooled.term.namespace.create_volume("/a", GiB)
+    await pooled.term.namespace.delete("/a", 0, force=False)
+    pooled.clock.ahead = YEAR_MS / 1000  # the next leader's
+    await pooled.lead()
+    pooled.clock.advance(60.0)
+    await tell(pooled, -YEAR_MS, pooled.disks[:1])
+    await pooled.term.cleaner.round()
+    assert volume.id in pooled.term.core.tables.entries

@@ -1,0 +1,72 @@
+"""A chunkserver's disk that was set back, to a snapshot of its virtual machine for example, does not join again."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.errors import FailedPrecondition
+from curve_storage.mds.view.builder import READWRITE
+from curve_storage.proto import mds_pb2
+from curve_storage.replica_server.disk.metadata_version import MetadataMark
+
+Cluster = Any
+HOUR = 3_600_000
+DAY = 24 * HOUR
+
+
+async def at(cluster: Cluster, now_ms: int, kept_ms: int) -> None:
+    """The cluster's time of day is `now_ms`, and the first disk has `kept_ms`."""
+    cluster.clock.ahead += now_ms / 1000 - cluster.clock.wall()
+    disk = cluster.disks[0]
+    disk.state = replace(disk.state, kept_ms=kept_ms)
+
+
+async def test_a_disk_that_was_set_back_is_refused(pooled: Cluster) -> None:
+    disk = pooled.disks[0]
+    await at(pooled, 10 * DAY, 10 * DAY)
+    await disk.beat()
+    await pooled.lead()  # another MDS knows it, too
+    await at(pooled, 10 * DAY, 9 * DAY)
+    with pytest.raises(FailedPrecondition, match=r"24\.0 hours older"):
+        await disk.register()
+    await disk.beat()  # its first heartbeats are no excuse
+    with pytest.raises(FailedPrecondition, match="forgotten writes"):
+        await disk.register()
+    await pooled.term.topology.set_state(disk.id, READWRITE)  # nothing better is left
+    await disk.register()
+
+
+async def test_a_disk_that_is_as_it_was_comes_back_whenever_it_likes(pooled: Cluster) -> None:
+    disk = pooled.disks[0]
+    for now, kept in ((DAY, DAY), (DAY + HOUR, DAY + HOUR), (90 * DAY, DAY + HOUR), (91 * DAY, 0)):
+        await at(pooled, now, kept)
+        await disk.register()
+        await disk.beat()
+
+
+@pytest.mark.parametrize("days", [(3, 1, 4), (3, 1, 3), (3, 900, 4), (3, 900, 4, 0, 5)])
+async def test_wrong_clocks_are_no_disk_that_was_set_back_and_hide_none(
+    days: tuple[int, ...], pooled: Cluster, tmp_path: Path
+) -> None:
+    """The cluster's time at each start of a chunkserver; 0: the file with the disk's age has rotted."""
+    disk, file = pooled.disks[0], tmp_path / "metadata.json"
+    with ThreadPoolExecutor(1) as io:
+        for day in days:
+            if not day:
+                file.write_bytes(b"rotten")
+                continue
+            mark = MetadataMark(file, io)
+            await at(pooled, day * DAY, mark.kept_ms)
+            await disk.register()
+            await mark.keep(mds_pb2.MetadataMark(term=1), day * DAY)
+            await at(pooled, day * DAY, mark.kept_ms)
+            await disk.beat()
+    await disk.register()
+    await at(pooled, days[-1] * DAY, mark.kept_ms - 2 * HOUR)
+    with pytest.raises(FailedPrecondition, match="hours older"):
+        await disk.register()

@@ -1,0 +1,72 @@
+"""File systems and mounts at the MDS."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from curve_storage.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
+from curve_storage.feature_level import LEVEL
+from curve_storage.mds.state.records import META, LevelRecord
+from curve_storage.proto import filesystems_pb2 as pb
+
+MOUNT = pb.Mount(id=77, node="node1", path="/mnt")
+
+
+async def with_metaservers(cluster: Any) -> Any:
+    await cluster.term.core.state.commit(LevelRecord(level=LEVEL))
+    await cluster.add_disks(3, kind=META)
+    await cluster.term.topology.create_pool("files", copysets=2, kind=META)
+    return cluster.term.filesystems
+
+
+async def test_what_is_missing_is_named(cluster: Any) -> None:
+    known = cluster.term.filesystems
+    with pytest.raises(FailedPrecondition, match="feature-level raise"):
+        await known.create("a", "/store", {}, "")
+    await cluster.term.core.state.commit(LevelRecord(level=LEVEL))
+    with pytest.raises(FailedPrecondition, match="no pool of metaservers"):
+        await known.create("a", "/store", {}, "")
+    for name, store in (("a/b", "/store"), ("", "/store"), ("a", ""), ("a", "relative"), ("a", "s3://")):
+        with pytest.raises(InvalidArgument):
+            await known.create(name, store, {}, "")
+
+
+async def test_a_creation_may_be_repeated_and_counts_when_it_is_finished(cluster: Any) -> None:
+    known = await with_metaservers(cluster)
+    first = await known.create("a", "/store", {}, "")
+    assert await known.create("a", "/store", {}, "") == first
+    with pytest.raises(FailedPrecondition, match="curve fs create a"):
+        await known.open_mount("a", MOUNT, again=False)
+    await known.finish_creation(first.id)
+    await known.cancel_creation(first.id)
+    with pytest.raises(AlreadyExists):
+        await known.create("a", "/other", {}, "")
+    assert (await known.create("b", "/store", {}, "")).partitions != first.partitions
+
+
+async def test_options_of_the_store_are_replaced_whole_and_only_of_the_one_meant(cluster: Any) -> None:
+    known = await with_metaservers(cluster)
+    first = await known.finish_creation((await known.create("a", "s3://b", {"region": "r", "key": "1"}, "")).id)
+    await known.set_store_options(first.id, {"key": "2"})
+    assert known.ready("a").store_options == {"key": "2"}
+    with pytest.raises(NotFound):
+        await known.set_store_options(first.id + 1, {})
+
+
+async def test_a_mount_keeps_it_from_being_deleted_and_never_meets_its_namesake(cluster: Any) -> None:
+    known = await with_metaservers(cluster)
+    first = await known.finish_creation((await known.create("a", "/store", {}, "")).id)
+    assert await known.open_mount("a", MOUNT, again=False) == await known.open_mount("a", MOUNT, again=True)
+    with pytest.raises(InUse, match="node1:/mnt"):
+        await known.delete("a")
+    await known.release_mount(MOUNT.id)
+    await known.delete("a")
+    with pytest.raises(FailedPrecondition, match="curve fs delete a"):
+        await known.create("a", "/store", {}, "")
+    await known.finish_deletion(first.id)
+    second = await known.finish_creation((await known.create("a", "/store", {}, "")).id)
+    assert second.id > first.id and second.prefix != first.prefix
+    with pytest.raises(NotFound, match="released"):
+        await known.open_mount("a", MOUNT, again=True)

@@ -1,0 +1,123 @@
+"""What the MDS says of the cluster's health: each reason when it is true, and not before."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from curve_storage.mds import health
+from curve_storage.mds.view.builder import PENDING, READWRITE
+from curve_storage.mds.view.reports import Online, Replica
+
+Cluster = Any
+
+
+async def test_what_does_not_report_after_the_grace_is_said(pooled: Cluster) -> None:
+    pooled.disks[2].up = False
+    await pooled.lead()
+    await pooled.beats(11)
+    word, codes = pooled.words()
+    assert word == "unavailable" or "chunkserver_unstable" in codes
+    assert pooled.term.core.monitor.online(3, pooled.clock.monotonic()) is Online.UNSTABLE
+
+
+async def test_health_words(pooled: Cluster) -> None:
+    assert pooled.words() == ("healthy", [])
+    for disk in pooled.disks[:2]:
+        disk.up = False
+    await pooled.beats(6)
+    word, codes = pooled.words()
+    assert word == "unavailable" and codes[0] == "copyset_unavailable"
+    for reason in health.judge(pooled.term.core):
+        assert len(reason.message) > 20
+    for disk in pooled.disks:
+        disk.up = True
+    await pooled.beats(1)
+    pooled.disks[0].used = 99 << 30
+    pooled.disks[1].used = pooled.disks[2].used = 90 << 30
+    await pooled.beats(1)
+    assert pooled.words() == ("degraded", ["pool_nearly_full"])
+
+
+async def test_a_drain_with_nowhere_to_go_is_said(pooled: Cluster) -> None:
+    """Three chunkservers in three zones: nothing would ever move, nor say why."""
+    await pooled.term.topology.set_state(2, PENDING)
+    await pooled.drive()
+    assert pooled.words() == ("degraded", ["drain_stuck"])
+    (reason,) = health.judge(pooled.term.core)
+    assert "chunkserver 2 " in reason.message and "curve chunkserver activate 2" in reason.message
+    await pooled.term.topology.set_state(2, READWRITE)
+    assert pooled.words() == ("healthy", [])
+
+
+async def test_a_machine_that_moves_to_another_zone_shares_no_copyset_with_it(cluster: Cluster) -> None:
+    await cluster.with_pool(disks=6, copysets=12)
+    moved = cluster.disks[0]
+    moved.zone = cluster.disks[1].zone
+    version = cluster.term.core.tables.address_version
+    await moved.register()
+    assert cluster.term.core.tables.address_version == version, "nobody has to be told of an address"
+    assert cluster.words() == ("degraded", ["zone_shared"])
+    await cluster.lead()  # another MDS sees it, too
+    await cluster.beats(12)
+    await cluster.drive(80)
+    assert cluster.words() == ("healthy", [])
+    zones = {disk.id: disk.zone for disk in cluster.disks}
+    assert all(len({zones[m] for m in members}) == 3 for _, members, _ in cluster.groups.values())
+
+
+async def test_a_lost_disk_that_is_drained_is_not_said_to_wait(cluster: Cluster) -> None:
+    await cluster.with_pool(disks=4, copysets=4)
+    cluster.disks[0].up = False
+    await cluster.beats(6)
+    await cluster.term.topology.set_state(1, PENDING)
+    (reason,) = health.judge(cluster.term.core)
+    assert reason.code == "chunkserver_unstable"
+    assert "is being drained" in reason.message and "begin to be copied" not in reason.message
+
+
+async def test_a_drain_that_gets_on_is_no_trouble(cluster: Cluster) -> None:
+    await cluster.with_pool(disks=6, copysets=12)
+    await cluster.term.topology.set_state(1, PENDING)
+    for _ in range(80):
+        assert cluster.words() == ("healthy", [])
+        await cluster.drive(1)
+    assert not cluster.term.core.tables.copysets_of.get(1)
+
+
+async def test_a_scheduler_that_was_left_off_is_said_when_it_is_needed(cluster: Cluster) -> None:
+    await cluster.with_pool(disks=4, copysets=8)
+    for name in ("recover", "copyset"):
+        await cluster.term.scheduling.switch(name, False)
+    assert cluster.words() == ("healthy", [])
+    lost = cluster.disks[0]
+    cluster.lose(lost)
+    await cluster.beats(6)
+    assert not any("copied elsewhere" in reason.message for reason in health.judge(cluster.term.core))
+    await cluster.beats(700)
+    reasons = {reason.code: reason.message for reason in health.judge(cluster.term.core)}
+    assert "not being moved" in reasons["chunkserver_offline"]
+    assert "curve scheduler enable recover" in reasons["scheduler_off"]
+    await cluster.term.scheduling.switch("recover", True)
+    assert "scheduler_off" not in cluster.words()[1]
+
+
+async def test_a_handover_is_no_outage(pooled: Cluster) -> None:
+    """The old leader reports first; the copyset is not called unavailable before the new one had time to."""
+    key = min(pooled.groups)
+    _, members, leader = pooled.groups[key]
+    old = next(d for d in pooled.disks if d.id == leader)
+    old.replicas[key] = Replica(leader=False, term=2, epoch=1, voters=members)
+    await old.beat(obey=False)
+    assert pooled.words() == ("healthy", [])
+    record = pooled.term.core.tables.copysets[key]
+    assert not pooled.term.core.monitor.available(record, pooled.clock.monotonic())  # no new chunks go there
+    for _ in range(6):
+        pooled.clock.advance(1.0)
+        for disk in pooled.disks:
+            await disk.beat(full=False, obey=False)
+    assert pooled.words()[0] == "unavailable"
+
+
+async def test_no_pool_is_a_reason(cluster: Cluster) -> None:
+    await cluster.add_disks(3)
+    assert cluster.words() == ("degraded", ["no_pool"])

@@ -1,0 +1,462 @@
+"""Registration, pools, heartbeats, orders, health: the services together on scripted chunkservers."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unauthenticated, Unavailable
+from curve_storage.feature_level import LEVEL
+from curve_storage.mds import health
+from curve_storage.mds.state.records import PoolRecord, decode
+from curve_storage.mds.topology.heartbeat import OrderKind
+from curve_storage.mds.topology.registry import Registration
+from curve_storage.mds.view import failing_disks
+from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
+from curve_storage.mds.view.model import StepKind
+from curve_storage.mds.view.operations import Change
+from curve_storage.mds.view.reports import Beat, Disk, Replica
+
+Cluster = Any
+
+
+# ---- registration
+
+
+async def test_registration_is_idempotent_and_guards_the_identity(cluster: Cluster) -> None:
+    await cluster.add_disks(1)
+    disk = cluster.disks[0]
+    first = disk.id
+    await disk.register()
+    assert disk.id == first
+    secret, disk.secret = disk.secret, "wrong"
+    with pytest.raises(Unauthenticated) as caught:
+        await disk.register()
+    assert "identity file" in caught.value.todo
+    with pytest.raises(Unauthenticated):
+        await disk.beat()
+    disk.secret = ""  # it has shown its secret before, so it must show it again
+    with pytest.raises(Unauthenticated):
+        await disk.register()
+    disk.secret = secret
+    await cluster.lead()
+    await disk.register()
+    assert disk.id == first
+
+
+async def test_a_lost_first_answer_can_be_asked_for_again(cluster: Cluster) -> None:
+    wish = Registration(uuid="u", secret="", address="h:1", server="s", zone="z")
+    first = await cluster.term.topology.register(wish)
+    assert (await cluster.term.topology.register(wish)) == first
+    with pytest.raises(Unauthenticated, match="does not know the uuid"):
+        await cluster.term.topology.register(replace(wish, uuid="other", secret="x"))
+
+
+async def test_addresses_move_with_their_chunkservers(pooled: Cluster) -> None:
+    one, two, _ = pooled.disks
+    one.address, two.address = two.address, "10.0.9.9:8200"
+    await one.beat()
+    assert pooled.term.core.tables.address_of(two.id) == ""  # its old one belongs to another now
+    await two.beat()
+    answer = await one.beat()
+    assert answer.addresses[two.id] == "10.0.9.9:8200"
+    assert answer.addresses[one.id] == one.address
+    await pooled.lead()
+    assert pooled.term.core.tables.address_of(two.id) == "10.0.9.9:8200"
+
+
+async def test_places_are_checked(cluster: Cluster) -> None:
+    register = cluster.term.topology.register
+    await register(Registration(uuid="a", secret="", address="h:1", server="s", zone="z1"))
+    with pytest.raises(FailedPrecondition, match="server s is in zone z1"):
+        await register(Registration(uuid="b", secret="", address="h:2", server="s", zone="z2"))
+    with pytest.raises(FailedPrecondition, match="belongs to poolset default"):
+        await register(Registration(uuid="c", secret="", address="h:3", server="t", zone="z2", poolset="fast"))
+
+
+# ---- pools
+
+
+async def test_pool_creation_names_what_is_missing_and_is_idempotent(cluster: Cluster) -> None:
+    topology = cluster.term.topology
+    await cluster.add_disks(2)
+    with pytest.raises(FailedPrecondition, match="3 zones"):
+        await topology.create_pool("p")
+    assert not cluster.term.core.tables.pools
+    await cluster.add_disks(1)
+    made = await topology.create_pool("p", copysets=5)
+    assert (await topology.create_pool("p", copysets=5)) == made
+    assert (await topology.create_pool("p")) == made
+    with pytest.raises(AlreadyExists, match="copysets 5, not 6"):
+        await topology.create_pool("p", copysets=6)
+    assert len(cluster.term.core.tables.copysets) == 5
+
+
+async def test_a_creation_cut_short_is_taken_up(cluster: Cluster) -> None:
+    await cluster.add_disks(3)
+    await cluster.term.topology.create_pool("p", copysets=250)
+    # As if the MDS had died after the first transaction of copysets.
+    for key in [k for k in cluster.pairs if k.startswith("state/copyset/")][100:]:
+        del cluster.pairs[key]
+    (pool_key,) = [k for k in cluster.pairs if k.startswith("state/pool/")]
+    pool = decode(pool_key, cluster.pairs[pool_key])
+    assert isinstance(pool, PoolRecord)
+    await cluster.lead()
+    await cluster.term.core.state.commit(msgspec.structs.replace(pool, complete=False))
+    await cluster.beats(2)
+    assert "pool_incomplete" in cluster.words()[1]
+    with pytest.raises(FailedPrecondition):
+        await cluster.term.namespace.create_volume("/a", 1 << 30)
+    again = await cluster.term.topology.create_pool("p", copysets=250)
+    assert again.id == pool.id and again.complete
+    assert len(cluster.term.core.tables.copysets) == 250
+
+
+# ---- orders
+
+
+async def test_create_is_ordered_until_it_is_reported(cluster: Cluster) -> None:
+    await cluster.add_disks(3)
+    await cluster.term.topology.create_pool("p", copysets=4)
+    disk = cluster.disks[0]
+    for _ in range(2):
+        answer = await disk.beat(obey=False)
+        assert [order.kind for order in answer.orders] == [OrderKind.CREATE] * 4
+        assert all(set(order.members) == {1, 2, 3} for order in answer.orders)
+    assert cluster.words()[0] == "degraded"
+    await cluster.beats(2)
+    assert not (await disk.beat(obey=False)).orders
+    assert cluster.words() == ("healthy", [])
+
+
+async def test_an_established_copyset_is_never_made_again(pooled: Cluster) -> None:
+    """A replica that vanished must not come back with a vote and an empty log."""
+    key = min(pooled.groups)
+    victim = next(d for d in pooled.disks if d.id != pooled.groups[key][2])
+    pooled.holders[key].discard(victim.id)
+    pooled.sync()
+    answer = await victim.beat(obey=False)
+    assert not [order for order in answer.orders if order.kind is OrderKind.CREATE]
+    assert "replica_lost" not in pooled.words()[1]  # it may still be loading
+    await pooled.beats(11)
+    assert "replica_lost" in pooled.words()[1]
+    await pooled.drive()
+    # It left, was made anew as an empty replica, and was added: two changes of configuration.
+    assert pooled.groups[key][:2] == (3, (1, 2, 3))
+    assert pooled.term.core.tables.copysets[key].epoch == 3
+    assert pooled.words() == ("healthy", [])
+
+
+async def test_membership_is_believed_only_from_a_newer_epoch(pooled: Cluster) -> None:
+    await pooled.add_disks(1)
+    key = min(pooled.groups)
+    _, members, leader = pooled.groups[key]
+    before = pooled.term.core.tables.copysets[key].members
+    disk = next(d for d in pooled.disks if d.id == leader)
+    disk.replicas[key] = Replica(leader=True, term=9, epoch=1, voters=(1, 2, 4))
+    await disk.beat(obey=False)
+    assert pooled.term.core.tables.copysets[key].members == before
+    other = next(d for d in pooled.disks if d.id in members and d.id != leader)
+    other.replicas[key] = Replica(leader=False, term=9, epoch=2, voters=(1, 2, 4))
+    await other.beat(obey=False)  # not from the leader
+    assert pooled.term.core.tables.copysets[key].members == before
+    disk.replicas[key] = Replica(leader=True, term=9, epoch=2, voters=(1, 2, 4))
+    await disk.beat(obey=False)
+    assert pooled.term.core.tables.copysets[key].members == (1, 2, 4)
+
+
+async def test_an_epoch_that_was_never_committed_is_taken_back(pooled: Cluster) -> None:
+    """Or no order would fit that copyset any more, and a lost member never be replaced."""
+    await pooled.add_disks(1)
+    key = min(pooled.groups)
+    first, second = pooled.disks[:2]
+    first.replicas[key] = Replica(leader=True, term=8, epoch=2, voters=(1, 2, 3))  # it has dropped a learner
+    await first.beat(obey=False)
+    second.replicas[key] = Replica(leader=True, term=9, epoch=1, voters=(1, 2, 3), learners=(4,))
+    await second.beat(obey=False)
+    assert pooled.term.core.tables.copysets[key].epoch == 1
+    second.replicas[key] = Replica(leader=True, term=9, epoch=2, voters=(1, 2, 4))
+    await second.beat(obey=False)
+    assert pooled.term.core.tables.copysets[key].members == (1, 2, 4)
+
+
+async def test_a_failure_before_those_that_are_kept_is_not_stored_with_each_heartbeat(pooled: Cluster) -> None:
+    record = msgspec.structs.replace(pooled.term.core.tables.chunkservers[1], disk_failures=(20, 30, 40))
+    assert failing_disks.failed(record, 10, "by a clock that was behind", 50) is record
+
+
+async def test_the_higher_term_is_the_leader(pooled: Cluster) -> None:
+    key = min(pooled.groups)
+    monitor = pooled.term.core.monitor
+    leader = monitor.leaders[key].leader
+    new, stale = next(d for d in pooled.disks if d.id != leader), next(d for d in pooled.disks if d.id == leader)
+    new.replicas[key] = Replica(leader=True, term=5, epoch=1, voters=(1, 2, 3))
+    await new.beat(full=False, obey=False)
+    await stale.beat(obey=False)  # still thinks that it leads, in term 1
+    assert monitor.leaders[key].leader == new.id
+    assert key not in monitor.servers[stale.id].leads
+
+
+async def test_ghosts_are_removed_only_when_the_leader_says_so(pooled: Cluster) -> None:
+    await pooled.add_disks(1)
+    key = min(pooled.groups)
+    ghost = pooled.disks[3]
+    ghost.replicas[key] = Replica(leader=False, term=1, epoch=1, voters=(1, 2, 3))
+    ghost.replicas[7, 7] = Replica(leader=False, term=1, epoch=1, voters=(1, 2, 4))  # of no known pool
+    answer = await ghost.beat(obey=False)
+    assert [(o.kind, o.copyset) for o in answer.orders] == [(OrderKind.REMOVE_REPLICA, key)]
+
+    await pooled.lead()  # a new leader has not heard this copyset's leader yet
+    ghost.replicas[key] = Replica(leader=False, term=1, epoch=1, voters=(1, 2, 3))
+    assert not (await ghost.beat(obey=False)).orders
+    leader = next(d for d in pooled.disks if d.id == pooled.groups[key][2])
+    leader.replicas[key] = Replica(
+        leader=True, term=1, epoch=1, voters=(1, 2, 3), learners=(4,), change=Change.RUNNING
+    )  # a change that the last MDS ordered is under way, and this is its new member
+    await leader.beat(obey=False)
+    assert not (await ghost.beat(obey=False)).orders
+    leader.replicas[key] = Replica(leader=True, term=1, epoch=1, voters=(1, 2, 3))
+    await leader.beat(obey=False)
+    assert [o.kind for o in (await ghost.beat(obey=False)).orders] == [OrderKind.REMOVE_REPLICA]
+
+
+# ---- recovery, draining, failover
+
+
+async def test_an_offline_chunkserver_is_replaced(cluster: Cluster) -> None:
+    await cluster.with_pool(disks=6, copysets=12)
+    lost = cluster.disks[0]
+    held = {key for key, (_, members, _) in cluster.groups.items() if lost.id in members}
+    cluster.lose(lost)
+    for _ in range(6):
+        await cluster.beats()
+    assert cluster.words() == ("degraded", ["chunkserver_unstable"])
+    assert not cluster.term.scheduling.round()  # it may come back
+    cluster.clock.advance(cluster.config.heartbeat.offline_after - 3)
+    await cluster.beats(5)
+    assert "chunkserver_offline" in cluster.words()[1]
+    await cluster.drive(80)
+    assert not any(lost.id in members for _, members, _ in cluster.groups.values())
+    assert not cluster.term.core.tables.copysets_of[lost.id]
+    lost.up = True
+    answer = await lost.beat(obey=False)
+    assert {o.copyset for o in answer.orders if o.kind is OrderKind.REMOVE_REPLICA} == held
+    await cluster.drive()
+    await cluster.lead()
+    zones = {d.id: d.zone for d in cluster.disks}
+    for record in cluster.term.core.tables.copysets.values():
+        assert len({zones[m] for m in record.members}) == 3
+
+
+async def test_a_replacement_whose_leader_died_is_completed_where_there_is_no_other_place(pooled: Cluster) -> None:
+    """Four chunkservers, one of them lost; the fourth holds the copy that a former leader had begun."""
+    await pooled.add_disks(1)
+    lost = next(d for d in pooled.disks if d.zone == pooled.disks[3].zone)
+    key, (_, members, leader) = next(item for item in sorted(pooled.groups.items()) if item[1][2] != lost.id)
+    lost.up = False
+    half = Replica(leader=False, term=2, epoch=1, voters=members, learners=(4,))
+    pooled.disks[3].replicas[key] = half
+    leads = next(d for d in pooled.disks if d.id == leader)
+    leads.replicas[key] = replace(half, leader=True)
+    pooled.clock.advance(pooled.config.heartbeat.offline_after)
+    for disk in pooled.disks:
+        if disk.up:
+            await disk.beat(obey=False)
+    steps = [step for step in pooled.term.scheduling.round() if step.copyset == key]
+    assert [(step.kind, step.target, step.old) for step in steps] == [(StepKind.CHANGE_PEER, 4, lost.id)]
+
+
+async def test_a_leader_of_release_0_1_is_not_waited_for_to_end_a_copy(pooled: Cluster) -> None:
+    """It takes no such order, and a member that is lost meanwhile could not be replaced."""
+    await pooled.add_disks(1)
+    key, (_, members, leader) = min(pooled.groups.items())
+    half = Replica(leader=False, term=2, epoch=1, voters=members, learners=(4,))
+    pooled.disks[3].replicas[key] = half
+    leads = next(d for d in pooled.disks if d.id == leader)
+    leads.replicas[key] = replace(half, leader=True)
+    for level, kinds in ((0, []), (LEVEL, [StepKind.REMOVE_PEER])):
+        leads.state = replace(leads.state, level=level)
+        for disk in pooled.disks:
+            await disk.beat(obey=False)
+        assert [step.kind for step in pooled.term.scheduling.round() if step.copyset == key] == kinds
+
+
+async def test_one_copy_at_a_time_to_a_chunkserver(cluster: Cluster) -> None:
+    await cluster.with_pool(disks=6, copysets=12)
+    lost = cluster.disks[0]
+    cluster.lose(lost)
+    await cluster.beats(6)
+    cluster.clock.advance(cluster.config.heartbeat.offline_after)
+    await cluster.beats(1)
+    steps = cluster.term.scheduling.round()
+    targets = [s.target for s in steps if s.kind is StepKind.CHANGE_PEER]
+    assert targets and len(targets) == len(set(targets))
+    assert not [s for s in cluster.term.scheduling.round() if s.kind is StepKind.CHANGE_PEER]
+
+
+async def test_a_disk_that_goes_on_failing_is_drained(cluster: Cluster) -> None:
+    """Its chunkserver says so before it ends and in its next life; one failure may pass."""
+    await cluster.with_pool(disks=4, copysets=8)
+    bad = cluster.disks[0]
+
+    async def fail(at: int) -> None:
+        bad.state = Beat(disk=Disk.ERROR, disk_message="I/O error", failed_ms=at, failure="I/O error")
+        await bad.beat(full=False)
+        bad.state = replace(bad.state, disk=Disk.NORMAL, disk_message="")
+        await cluster.drive()
+
+    def admin() -> int:
+        return int(cluster.term.core.tables.chunkservers[bad.id].admin)
+
+    week = 7 * 86_400_000
+    for at in (1, 2, 2, week + 2, week + 3):
+        cluster.clock.advance(max(0.0, at / 1000 - cluster.clock.wall()))
+        await fail(at)
+        assert admin() == READWRITE and cluster.words() == ("healthy", []), "the first ones are long past"
+    assert cluster.term.core.tables.copysets_of[bad.id]
+    await cluster.lead()  # another MDS knows the failures too
+    await fail(week + 4)
+    assert admin() == PENDING and not cluster.term.core.tables.copysets_of.get(bad.id)
+    (reason,) = health.judge(cluster.term.core)
+    assert reason.code == "disk_error" and "failed 3 times" in reason.message
+    assert f"curve chunkserver activate {bad.id}" in reason.message
+    await cluster.term.topology.retire_drained()
+    await bad.register()  # started again, by an upgrade for example: it is not refused
+    await cluster.term.topology.set_state(bad.id, READWRITE)
+    assert admin() == READWRITE
+
+
+async def test_what_makes_all_disks_fail_drains_none(cluster: Cluster) -> None:
+    """The storage behind them is away for a minute: each start of their processes fails anew."""
+    await cluster.with_pool(disks=6, copysets=8)
+    for at in (10_000, 25_000, 50_000):
+        for disk in cluster.disks:
+            disk.state = Beat(failed_ms=at + disk.number, failure="I/O error")
+            await disk.beat()
+    await cluster.drive()
+    core = cluster.term.core
+    assert {record.admin for record in core.tables.chunkservers.values()} == {READWRITE}
+    assert ["Others failed at the same time" in reason.message for reason in health.judge(core)] == [True] * 6
+    for at in (10_000_000, 20_000_000, 30_000_000):
+        cluster.disks[0].state = Beat(failed_ms=at, failure="I/O error")
+        await cluster.disks[0].beat()
+    assert core.tables.chunkservers[cluster.disks[0].id].admin == PENDING, "it goes on alone"
+    cluster.clock.advance(8 * 86_400 - cluster.clock.wall())
+    await cluster.drive()
+    assert len([reason for reason in health.judge(core) if "Others failed" in reason.message]) == 0, "long past"
+
+
+async def test_an_administrator_can_say_that_a_disk_is_good(cluster: Cluster) -> None:
+    await cluster.with_pool(disks=4, copysets=8)
+    bad = cluster.disks[0]
+    for at in (1, 2, 3):
+        bad.state = Beat(failed_ms=at, failure="I/O error")
+        await bad.beat()
+    record = cluster.term.core.tables.chunkservers[bad.id]
+    assert record.admin == PENDING and record.disk_failures == (1, 2, 3)
+    await cluster.term.topology.set_state(bad.id, READWRITE)
+    await cluster.drive()
+    assert cluster.words() == ("healthy", []), "the last failure is still shown by its heartbeats"
+    for at in (4, 5):
+        bad.state = Beat(failed_ms=at, failure="I/O error")
+        await bad.beat()
+    assert cluster.term.core.tables.chunkservers[bad.id].admin == READWRITE
+
+
+async def test_a_disk_that_failed_and_stays_away_is_replaced_at_once(cluster: Cluster) -> None:
+    await cluster.with_pool(disks=4, copysets=8)
+    bad = cluster.disks[0]
+    bad.state = Beat(disk=Disk.ERROR, disk_message="I/O error", failed_ms=1, failure="I/O error")
+    await bad.beat(full=False)
+    bad.up = False
+    for key, (epoch, members, leader) in list(cluster.groups.items()):
+        if leader == bad.id:
+            cluster.groups[key] = (epoch, members, next(m for m in members if m != bad.id))
+    cluster.sync()
+    await cluster.drive()
+    assert not cluster.term.core.tables.copysets_of.get(bad.id)
+    assert cluster.words() == ("degraded", ["disk_error"])
+
+
+async def test_a_new_mds_retires_nobody_before_it_has_heard_what_is_being_moved(pooled: Cluster) -> None:
+    await pooled.add_disks(1)
+    await pooled.term.topology.set_state(4, PENDING)
+    await pooled.lead()
+    assert await pooled.term.topology.retire_drained() == []
+    with pytest.raises(Unavailable, match="just taken over"):
+        await pooled.term.topology.set_state(4, RETIRED)
+    for disk in pooled.disks[:3]:
+        await disk.beat()
+    assert await pooled.term.topology.retire_drained() == [4]
+
+
+async def test_draining_empties_and_retires(cluster: Cluster) -> None:
+    await cluster.with_pool(disks=6, copysets=12)
+    await cluster.term.topology.set_state(1, PENDING)
+    with pytest.raises(FailedPrecondition, match="still holds"):
+        await cluster.term.topology.set_state(1, RETIRED)
+    await cluster.drive(80)
+    assert await cluster.term.topology.retire_drained() == [1]
+    for _ in range(3):  # told that it is retired, it is still told to delete what it has left
+        assert (await cluster.disks[0].beat()).retired
+    assert not cluster.disks[0].replicas
+    with pytest.raises(FailedPrecondition, match="retired"):
+        await cluster.disks[0].register()
+    with pytest.raises(FailedPrecondition, match="for good"):
+        await cluster.term.topology.set_state(1, 0)
+    with pytest.raises(NotFound) as unknown:
+        await cluster.term.topology.set_state(99, 0)
+    assert unknown.value.todo.endswith("curve chunkserver list"), "the list of servers has no numbers of chunkservers"
+
+
+async def test_who_drains_a_lost_disk_need_not_wait(pooled: Cluster) -> None:
+    """Three disks in three zones, and a new one in the place of one that has just gone."""
+    lost = pooled.disks[0]
+    lost.up = False
+    await pooled.add_disks(1)
+    for key, (epoch, members, leader) in list(pooled.groups.items()):
+        if leader == lost.id:
+            pooled.groups[key] = (epoch, members, pooled.disks[1].id)
+    pooled.sync()
+    await pooled.beats(12)
+    await pooled.drive()
+    assert len(pooled.term.core.tables.copysets_of[lost.id]) == 6, "it may come back"
+    await pooled.term.topology.set_state(lost.id, PENDING)
+    await pooled.drive(80)
+    assert not pooled.term.core.tables.copysets_of[lost.id]
+
+
+async def test_after_a_change_of_leader_nothing_is_rash(pooled: Cluster) -> None:
+    await pooled.lead()
+    assert pooled.words()[1] == ["collecting_reports"]
+    assert not pooled.term.scheduling.round()
+    pooled.clock.advance(6)  # longer than unhealthy_after, still within the grace period
+    assert pooled.words()[1] == ["collecting_reports"]
+    answer = await pooled.disks[0].beat(full=False)
+    assert answer.want_full
+    assert not (await pooled.disks[0].beat(full=True)).want_full
+    await pooled.beats(2)
+    assert pooled.words() == ("healthy", [])
+
+
+async def test_rapid_leader_and_switches(cluster: Cluster) -> None:
+    await cluster.with_pool(disks=3, copysets=12)
+    for key, (epoch, members, _) in list(cluster.groups.items()):
+        cluster.groups[key] = (epoch, members, 1)
+    cluster.sync()
+    await cluster.term.scheduling.switch("leader", False)
+    await cluster.beats(12)
+    assert not cluster.term.scheduling.round()
+    await cluster.lead()  # the switch is remembered
+    await cluster.beats(12)
+    assert not cluster.term.scheduling.enabled("leader")
+    assert not cluster.term.scheduling.round()
+    assert cluster.term.scheduling.rapid_leader(0) == 8
+    await cluster.beats(2)
+    led = [leader for _, _, leader in cluster.groups.values()]
+    assert [led.count(n) for n in (1, 2, 3)] == [4, 4, 4]
+    with pytest.raises(NotFound):
+        await cluster.term.scheduling.switch("nonsense", True)

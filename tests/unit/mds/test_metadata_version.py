@@ -1,0 +1,472 @@
+"""An MDS whose etcd went back in time, by a restored backup or lost data, does not serve; every other one does."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from curve_storage.clock import ManualClock
+from curve_storage.errors import FailedPrecondition, Fenced, NoSpace, Unauthenticated, Unavailable
+from curve_storage.feature_level import LEVEL
+from curve_storage.mds import leader_term as term
+from curve_storage.mds.config import MdsConfig
+from curve_storage.mds.health import judge
+from curve_storage.mds.state.store import MemoryStore
+from curve_storage.mds.topology.metadata_version import KEPT_TERMS, Mark, missing
+from curve_storage.mds.topology.registry import Registration
+from curve_storage.mds.view.builder import PENDING
+from curve_storage.mds.view.reports import Beat, Disk
+from curve_storage.units import GiB
+from curve_storage.wire.messages import MessageType
+
+if TYPE_CHECKING:
+    from conftest import MiniCluster as Cluster
+else:
+    Cluster = Any
+
+
+@pytest.fixture
+def mini(cluster: Cluster) -> type[Cluster]:
+    """The class, for a cluster with a clock of its own."""
+    return type(cluster)
+
+
+async def restore(cluster: Cluster, backup: dict[str, bytes]) -> None:
+    cluster.pairs.clear()
+    cluster.pairs.update(backup)
+    await cluster.lead()
+
+
+async def changed(cluster: Cluster) -> None:
+    """What the background work and the heartbeats do within some seconds of a change."""
+    await cluster.term.lineage.stamp()
+    await cluster.beats(2)  # the first ones after a change of leader confirm it
+
+
+async def refused(cluster: Cluster, path: str) -> None:
+    """No chunkserver is given orders, nothing is answered or changed, and the reason is told."""
+    for disk in cluster.disks:
+        with pytest.raises(Unavailable, match="older than the data"):
+            await disk.beat()
+    stored = dict(cluster.pairs)
+    for work in (
+        cluster.term.lineage.confirmed(0),
+        cluster.term.attachments.attach(path, 0, node="n9", read_only=False, force=True, timeout=1),
+        cluster.term.namespace.create_volume("/new", GiB),
+        cluster.term.namespace.delete(path, 0, force=True),
+    ):
+        with pytest.raises(Unavailable, match="older than the data"):
+            await work
+    assert cluster.pairs == stored
+    (reason,) = judge(cluster.term.core)
+    assert reason.critical
+    assert "newest data directory" in reason.message
+
+
+async def test_a_restored_backup_is_not_served(pooled: Cluster) -> None:
+    await pooled.term.namespace.create_volume("/a", GiB)
+    await changed(pooled)
+    backup = dict(pooled.pairs)
+    await pooled.term.attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=1)
+    await changed(pooled)
+    newest = dict(pooled.pairs)
+    await restore(pooled, backup)
+    await refused(pooled, "/a")
+    await pooled.lead()  # however often somebody else tries, and whoever reports first
+    await refused(pooled, "/a")
+    await restore(pooled, newest)
+    await pooled.beats()
+    await pooled.term.lineage.confirmed(0)
+    assert pooled.term.namespace.find_volume("/a", 0).attached_node == "n1"
+
+
+async def test_a_leader_that_stays_finds_the_newest_metadata_when_they_are_back(
+    pooled: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its lease is in the backup and in the newest data: etcd's exchange does not end its term."""
+    monkeypatch.setattr(term, "STAMP_INTERVAL", 0.01)
+    await changed(pooled)
+    backup = dict(pooled.pairs)
+    await pooled.term.namespace.create_volume("/a", GiB)
+    await changed(pooled)
+    newest = dict(pooled.pairs)
+    pooled.pairs.clear()
+    pooled.pairs.update(backup)
+    for disk in pooled.disks:
+        disk.up = False
+    leader = await pooled.lead(background=True)
+    with pytest.raises(Unavailable, match="older than the data"):
+        await pooled.disks[0].beat()
+    older = dict(pooled.pairs)
+    await asyncio.sleep(0.3)
+    assert pooled.pairs == older and not leader.ended.is_set(), "no term after the other on refused metadata"
+    pooled.pairs.clear()
+    pooled.pairs.update(newest)
+    async with asyncio.timeout(10):
+        await leader.ended.wait()
+    assert pooled.pairs == newest
+    await pooled.lead()
+    for disk in pooled.disks:
+        disk.up = True
+    await pooled.beats()
+    await pooled.term.lineage.confirmed(0)
+    assert pooled.term.namespace.find_volume("/a", 0)
+
+
+async def test_a_backup_that_lacks_nothing_is_served(pooled: Cluster) -> None:
+    await pooled.term.namespace.create_volume("/a", GiB)
+    await changed(pooled)
+    await restore(pooled, dict(pooled.pairs))
+    await changed(pooled)
+    await pooled.term.lineage.confirmed(0)
+
+
+async def test_a_backup_from_before_many_changes_of_leader_is_not_served(pooled: Cluster) -> None:
+    await pooled.term.namespace.create_volume("/a", GiB)
+    backup = dict(pooled.pairs)
+    for _ in range(3):
+        await pooled.lead()
+        await changed(pooled)
+    await restore(pooled, backup)
+    for _ in range(9):  # more terms than were lost
+        await pooled.lead()
+    await refused(pooled, "/a")
+
+
+async def test_a_chunkserver_that_was_away_comes_back(pooled: Cluster) -> None:
+    absent = pooled.disks[0]
+    absent.up = False
+    for number in range(5):
+        await pooled.lead()
+        await pooled.term.namespace.create_volume(f"/v{number}", GiB)
+        await changed(pooled)
+    absent.up = True
+    await pooled.beats()
+    await pooled.term.lineage.confirmed(0)
+
+
+def test_old_marks_are_told_from_foreign_ones_when_the_terms_before_are_forgotten() -> None:
+    terms = [(term, 10 * term) for term in range(100, 100 + KEPT_TERMS)]
+    newest = terms[-1][1] + 3
+    for mark, expected in (
+        (Mark("c", 100, 1000), False),
+        (Mark("c", 100, 1009), False),
+        (Mark("c", 100, 1010), True),  # in that term, but later than the next one began
+        (Mark("c", terms[-1][0], newest), False),
+        (Mark("c", terms[-1][0], newest + 1), True),
+        (Mark("c", 7, 999), False),  # of a term before those that are kept
+        (Mark("c", 7, 1000), True),
+    ):
+        assert missing(terms, newest, mark) is expected, mark
+    assert missing(terms[1:], newest, Mark("c", 7, 999)), "all terms are known: this is none of them"
+
+
+async def test_marks_of_other_clusters_and_older_versions_say_nothing(pooled: Cluster) -> None:
+    pooled.disks[0].mark = Mark()
+    pooled.disks[1].mark = Mark("another cluster", 5, 1 << 40)
+    await pooled.beats()
+    await pooled.term.lineage.confirmed(0)
+
+
+async def test_the_last_word_of_a_failed_disk_confirms_nothing(pooled: Cluster) -> None:
+    """It has no mark. The disk may have seen later metadata all the same."""
+    await pooled.term.namespace.create_volume("/a", GiB)
+    backup = dict(pooled.pairs)
+    await pooled.term.namespace.create_volume("/b", GiB)
+    await changed(pooled)
+    await restore(pooled, backup)
+    pooled.clock.advance(20.0)
+    for disk in pooled.disks[:2]:
+        beat = Beat(disk=Disk.ERROR, failed_ms=1, failure="I/O error", level=LEVEL)
+        await pooled.term.heartbeats.report(
+            disk.id, disk.secret, address=disk.address, full=False, beat=beat, replicas=()
+        )
+    with pytest.raises(Unavailable, match="0 of 3 chunkservers have reported"):
+        await pooled.term.lineage.confirmed(0)
+    await refused(pooled, "/a")
+
+
+async def test_a_new_leader_waits_for_chunkservers(pooled: Cluster) -> None:
+    await pooled.lead()
+    with pytest.raises(Unavailable, match="0 of 3 chunkservers have reported"):
+        await pooled.term.lineage.confirmed(0)
+    await pooled.disks[0].beat()
+    await pooled.disks[1].beat()
+    with pytest.raises(Unavailable, match="2 of 3"):
+        await pooled.term.lineage.confirmed(0)  # the third may have seen more
+    pooled.clock.advance(1.0)
+    await pooled.term.lineage.confirmed(0)  # it does not answer: two of three are enough
+
+
+async def test_most_chunkservers_lost_for_good_are_not_waited_for(pooled: Cluster) -> None:
+    await pooled.lead()
+    pooled.clock.advance(60.0)
+    with pytest.raises(Unavailable, match="0 of 3"):
+        await pooled.term.lineage.confirmed(0)  # nobody could say whether the metadata are the newest
+    await pooled.lead()
+    await pooled.disks[0].beat()
+    pooled.clock.advance(9.0)
+    with pytest.raises(Unavailable, match="1 of 3"):
+        await pooled.term.lineage.confirmed(0)
+    pooled.clock.advance(1.0)
+    await pooled.term.lineage.confirmed(0)  # the copies of the others are to be made anew
+
+
+async def test_without_any_old_disk_new_ones_may_join(pooled: Cluster) -> None:
+    """All were replaced. A new disk is no witness, however soon it comes."""
+    for disk in pooled.disks:
+        disk.up = False
+    await pooled.lead()
+    fresh = Registration("uuid-9", "", "10.0.0.9:8200", "server-9", "zone-9")
+    await pooled.term.topology.register(fresh)
+    pooled.clock.advance(pooled.config.heartbeat.offline_after - 1)
+    with pytest.raises(Unavailable, match="0 of 3"):
+        await pooled.term.lineage.confirmed(0)
+    pooled.clock.advance(1.0)
+    await pooled.term.lineage.confirmed(0)
+
+
+async def test_refused_metadata_leave_no_marks(pooled: Cluster) -> None:
+    """An old directory of etcd is tried first, and a chunkserver that was away is the first to report."""
+    absent = pooled.disks[0]
+    await changed(pooled)
+    absent.up = False
+    old = dict(pooled.pairs)
+    await pooled.term.namespace.create_volume("/a", GiB)
+    await changed(pooled)
+    newest = dict(pooled.pairs)
+    absent.up = True
+    await restore(pooled, old)
+    await absent.beat()
+    with pytest.raises(Unavailable, match="older than the data"):
+        await pooled.disks[1].beat()
+    await restore(pooled, newest)
+    await pooled.beats()
+    await pooled.term.lineage.confirmed(0)
+
+
+async def test_a_leader_that_has_no_space_for_its_stamp_serves(
+    pooled: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await pooled.term.namespace.create_volume("/a", GiB)
+    await changed(pooled)
+    before = [disk.mark for disk in pooled.disks]
+
+    async def full(*_: object) -> None:
+        raise NoSpace("etcd's database is full")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MemoryStore, "commit", full)
+        await pooled.lead()
+        await pooled.beats(2)
+        await pooled.term.lineage.confirmed(0)
+        with pytest.raises(NoSpace):
+            await pooled.term.namespace.create_volume("/b", GiB)
+        assert [disk.mark for disk in pooled.disks] == before
+    await pooled.term.namespace.create_volume("/b", GiB)
+    backup = dict(pooled.pairs)
+    await changed(pooled)
+    assert all(disk.mark.stamp > old.stamp for disk, old in zip(pooled.disks, before, strict=True))
+    await restore(pooled, backup)
+    await refused(pooled, "/a")
+
+
+async def test_sessions_have_their_time_from_the_confirmation_on(pooled: Cluster) -> None:
+    """Nobody could renew them before."""
+    entry = await pooled.term.namespace.create_volume("/a", GiB)
+    await pooled.term.attachments.open("/a", 0, epoch=0, write=True, client="database", timeout=1)
+    await pooled.lead()
+    pooled.clock.advance(2 * pooled.config.session_ttl)
+    await pooled.disks[0].beat()
+    await pooled.term.lineage.confirmed(0)
+    assert pooled.term.sessions.live_writers(entry.id)
+
+
+async def test_what_a_lost_moment_gave_out_is_not_given_again(mini: type[Cluster], config: MdsConfig) -> None:
+    """Too short a moment for any mark: epochs, generations and chunk ids go by the time."""
+    cluster = mini(config, ManualClock())
+    await cluster.lead()
+    await cluster.with_pool()
+    entry = await cluster.term.namespace.create_volume("/a", GiB)
+
+    async def use(node: str) -> tuple[int, int, int]:
+        attach = cluster.term.attachments.attach("/a", 0, node=node, read_only=False, force=True, timeout=1)
+        epoch = (await attach).epoch
+        open_ = cluster.term.attachments.open("/a", 0, epoch=epoch, write=True, client=node, timeout=1)
+        session = (await open_).session
+        allocate = cluster.term.segments.allocate(entry.id, 0, session=session.id, epoch=epoch, timeout=1)
+        return epoch, session.generation, (await allocate).first_chunk
+
+    await cluster.term.attachments.open("/a", 0, epoch=0, write=True, client="x", timeout=1)
+    lagging = dict(cluster.pairs)
+    lost = await use("n1")
+    await restore(cluster, lagging)
+    cluster.clock.advance(2.0)
+    await cluster.beats()
+    assert all(new > old for new, old in zip(await use("n2"), lost, strict=True))
+    cluster.clock.advance(2.6e9)  # an MDS in the next century: the numbers must go on for ever
+    await cluster.beats()
+    assert max((await use("n3"))[:2]) < 1 << 31
+
+
+async def test_a_session_newer_than_its_record(pooled: Cluster) -> None:
+    entry = await pooled.term.namespace.create_volume("/a", GiB)
+    old = dict(pooled.pairs)
+    opened = await pooled.term.attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1)
+    await restore(pooled, old)
+    with pytest.raises(Fenced, match="has not given out"):
+        await pooled.term.attachments.refresh(entry.id, opened.session.id)
+    await pooled.term.namespace.create_volume("/b", GiB)  # a client's word counts for its volume only
+
+
+async def test_older_metadata_are_served_on_request(pooled: Cluster) -> None:
+    old = dict(pooled.pairs)
+    await pooled.term.namespace.create_volume("/a", GiB)
+    await changed(pooled)
+    pooled.config = pooled.config.model_copy(update={"serve_older_metadata": True})
+    await restore(pooled, old)
+    await pooled.beats(2)
+    await pooled.term.lineage.confirmed(0)
+    pooled.config = pooled.config.model_copy(update={"serve_older_metadata": False})
+    await pooled.lead()
+    await pooled.beats()  # the disks have been told: these are the newest now
+
+
+async def test_older_metadata_take_in_disks_that_came_after_them(cluster: Cluster) -> None:
+    """Data have moved to them: without them copysets would have no quorum for good."""
+    await cluster.with_pool(disks=4, copysets=6)
+    old = dict(cluster.pairs)
+    await cluster.add_disks(2)
+    for number in (1, 2):
+        await cluster.term.topology.set_state(number, PENDING)
+    for _ in range(60):
+        cluster.term.scheduling.round()
+        await cluster.beats()
+    assert not any({1, 2} & set(members) for _, members, _ in cluster.groups.values())
+    for disk in cluster.disks[:2]:
+        disk.up = False
+    await changed(cluster)
+    cluster.config = cluster.config.model_copy(update={"serve_older_metadata": True})
+    await restore(cluster, old)
+    await cluster.add_disks(1)
+    assert cluster.disks[-1].id not in range(1, 7), "the ids of the others are taken"
+    for disk in cluster.disks[2:]:
+        await disk.register()  # started again
+    await cluster.beats(12)
+    assert not any(reason.critical for reason in judge(cluster.term.core))
+
+
+async def test_what_one_disk_has_seen_is_given_up_in_time(pooled: Cluster) -> None:
+    """The others have gone on without it: to stop for it would lose more than it could bring back."""
+    await changed(pooled)
+    old = dict(pooled.pairs)
+    await pooled.term.namespace.create_volume("/lost", GiB)
+    await pooled.term.lineage.stamp()
+    away = pooled.disks[0]
+    await away.beat()  # the only one that hears of it
+    away.up = False
+    await restore(pooled, old)
+    await pooled.beats(int(pooled.config.heartbeat.offline_after))
+    await changed(pooled)
+    away.up = True
+    for _ in range(2):
+        await pooled.beats(2)
+        await pooled.term.namespace.create_volume(f"/later{pooled.term_number}", GiB)
+        await pooled.lead()
+    await pooled.beats(2)
+    gone_on = dict(pooled.pairs)
+    await pooled.term.namespace.create_volume("/new", GiB)
+    await changed(pooled)
+    await restore(pooled, gone_on)
+    await refused(pooled, "/later3")
+
+
+async def test_nothing_is_given_up_while_most_disks_are_silent(pooled: Cluster) -> None:
+    await pooled.term.namespace.create_volume("/a", GiB)
+    backup = dict(pooled.pairs)
+    await pooled.term.namespace.create_volume("/b", GiB)
+    await changed(pooled)
+    await restore(pooled, backup)
+    pooled.clock.advance(10 * pooled.config.heartbeat.offline_after)
+    await pooled.term.lineage.confirmed(0)
+    await pooled.term.lineage.stamp()
+    for disk in pooled.disks:
+        with pytest.raises(Unavailable, match="older than the data"):
+            await disk.beat()
+
+
+async def test_after_older_metadata_were_served_nobody_brings_back_the_newer_ones(pooled: Cluster) -> None:
+    old = dict(pooled.pairs)
+    await pooled.term.namespace.create_volume("/a", GiB)
+    await changed(pooled)
+    pooled.disks[0].up = False
+    served = pooled.config
+    pooled.config = served.model_copy(update={"serve_older_metadata": True})
+    await restore(pooled, old)
+    await pooled.beats(2)
+    await pooled.term.lineage.confirmed(0)
+    await changed(pooled)
+    pooled.config = served
+    await pooled.lead()
+    pooled.disks[0].up = True
+    await pooled.beats(2)
+    await pooled.term.namespace.create_volume("/b", GiB)
+
+
+async def test_a_disk_that_the_metadata_do_not_know(pooled: Cluster) -> None:
+    cluster = pooled.term.core.tables.cluster
+    assert cluster is not None
+    wish = Registration("uuid-9", "secret", "10.0.0.9:8200", "server-9", "zone-9", mark=Mark("another"))
+    with pytest.raises(Unauthenticated, match="does not know"):
+        await pooled.term.topology.register(wish)
+    await pooled.beats()  # a disk put into the wrong machine harms nobody
+    wish = replace(wish, mark=Mark(cluster.cluster_id))
+    with pytest.raises(Unavailable, match="do not know that disk"):
+        await pooled.term.topology.register(wish)
+    with pytest.raises(Unavailable, match="do not know that disk"):
+        await pooled.term.namespace.create_volume("/a", GiB)
+
+
+async def test_a_registration_shows_the_mark_as_well(pooled: Cluster) -> None:
+    await pooled.term.namespace.create_volume("/a", GiB)
+    await pooled.lead()
+    for disk in pooled.disks:
+        await disk.register()
+    await pooled.term.lineage.confirmed(0)
+    backup = dict(pooled.pairs)
+    await pooled.term.namespace.create_volume("/b", GiB)
+    await changed(pooled)
+    await restore(pooled, backup)
+    with pytest.raises(Unavailable, match="older than the data"):
+        await pooled.disks[0].register()
+
+
+async def test_chunkservers_are_asked_to_report(pooled: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = []
+
+    async def call(address: str, type: int, meta: bytes, timeout: float) -> None:
+        asked.append((address, type))
+        raise Unavailable("not there")
+
+    monkeypatch.setattr(pooled.term.lineage, "_transport", type("Wire", (), {"call": staticmethod(call)}))
+    await pooled.term.lineage.ask()
+    assert sorted(asked) == [(disk.address, MessageType.REPORT) for disk in pooled.disks]
+
+
+async def test_a_copyset_that_knows_a_later_epoch_ends_the_attachment(pooled: Cluster) -> None:
+    """What no mark can show: a change of the last seconds before the loss."""
+    from curve_storage.errors import Fenced
+
+    entry = await pooled.term.namespace.create_volume("/a", GiB)
+    opened = await pooled.term.attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1)
+    await pooled.term.segments.allocate(entry.id, 0, session=opened.session.id, epoch=1, timeout=1)
+
+    def refuse(kind: int, key: tuple[int, int]) -> None:
+        raise Fenced("a newer writer has the volume (epoch 8)")
+
+    pooled.before_frame = refuse
+    with pytest.raises(FailedPrecondition, match="newer writer of the volume than the metadata"):
+        await pooled.term.attachments.attach("/a", 0, node="n1", read_only=False, force=True, timeout=1)

@@ -1,0 +1,108 @@
+"""Silence of nodes as the MDS counts it, and the fencing of a silent one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from curve_storage.errors import FailedPrecondition, Fenced, Unavailable
+from curve_storage.mds.api import convert
+from curve_storage.mds.state.records import MountRecord
+from curve_storage.mds.volumes.attachment import attached_by
+from curve_storage.units import GiB
+
+Cluster = Any  # conftest.MiniCluster
+
+
+async def written(cluster: Cluster, path: str, node: str) -> Any:
+    term = cluster.term
+    await term.namespace.create_volume(path, GiB)
+    await term.attachments.attach(path, 0, node=node, read_only=False, force=False, timeout=3, by="driver")
+    opened = await term.attachments.open(path, 0, epoch=0, write=True, client="c", timeout=3)
+    await term.segments.allocate(opened.entry.id, 0, session=opened.session.id, epoch=opened.session.epoch, timeout=3)
+    term.presence.hear_session(opened.entry, opened.session)
+    return opened
+
+
+async def test_only_the_named_volumes_of_a_silent_node_are_fenced(pooled: Cluster) -> None:
+    a, b, c = [await written(pooled, *each) for each in (("/a", "n1"), ("/b", "n1"), ("/c", "n2"))]
+    await pooled.beats(29)
+    with pytest.raises(FailedPrecondition, match="heard 29 s ago"):
+        await pooled.term.presence.fence("n1", 1, [a.entry.id], 3)  # never sooner than a session ends
+    await pooled.beats(1)
+    for _ in range(2):
+        await pooled.term.presence.fence("n1", 30, [a.entry.id, c.entry.id], 3)
+        assert {each[:2] for each in pooled.fences()} == {(a.entry.id, 2)}
+    term = await pooled.lead()
+    await pooled.beats(1)
+    with pytest.raises(Fenced):
+        await term.attachments.refresh(a.entry.id, a.session.id)
+    for other in (b, c):
+        await term.attachments.refresh(other.entry.id, other.session.id)
+    assert len(term.presence.holders()["n1"].volumes) == 2, "it stays the holder"
+
+
+async def test_a_new_leader_has_heard_no_silence(pooled: Cluster) -> None:
+    opened = await written(pooled, "/a", "n1")
+    await pooled.beats(40)
+    assert pooled.term.presence.holders()["n1"].silent == 40
+    term = await pooled.lead()
+    await pooled.beats(5)
+    assert term.presence.holders()["n1"].silent <= 5
+    with pytest.raises(FailedPrecondition):
+        await term.presence.fence("n1", 30, [opened.entry.id], 3)
+
+
+async def test_a_reader_elsewhere_or_a_new_attachment_is_no_sign_of_life(pooled: Cluster) -> None:
+    await written(pooled, "/a", "n1")
+    await pooled.beats(10)
+    term = pooled.term
+    reader = await term.attachments.open("/a", 0, epoch=0, write=False, client="c", timeout=3)
+    term.presence.hear_session(reader.entry, reader.session)
+    await term.namespace.create_volume("/b", GiB)
+    await term.attachments.attach("/b", 0, node="n1", read_only=False, force=False, timeout=3)
+    assert term.presence.holders()["n1"].silent == 10
+
+
+async def test_a_fence_that_failed_is_finished_by_the_next(pooled: Cluster) -> None:
+    opened = await written(pooled, "/a", "n1")
+    await pooled.beats(30)
+    for disk in pooled.disks:
+        disk.up = False
+    with pytest.raises(Unavailable):
+        await pooled.term.presence.fence("n1", 30, [opened.entry.id], 0.5)
+    for disk in pooled.disks:
+        disk.up = True
+    await pooled.term.presence.fence("n1", 30, [opened.entry.id], 3)
+    assert {each[:2] for each in pooled.fences()} == {(opened.entry.id, 2)}
+
+
+async def test_who_attached_is_known_only_of_that_attachment(pooled: Cluster) -> None:
+    assert attached_by((await written(pooled, "/a", "n1")).entry) == "driver"
+    attachments = pooled.term.attachments
+    assert (await attachments.release("/a", 0, node="n1")).labels == {}
+    assert attached_by(await attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=3)) == ""
+
+
+async def test_a_mount_of_a_file_system_that_is_not_adopted_yet(pooled: Cluster) -> None:
+    term = pooled.term
+    await term.core.state.commit(MountRecord(id=7, filesystem=9, node="", path=""))
+    (node,) = convert.nodes(term.core, term.presence.holders(), 0).nodes
+    assert (node.name, node.mounts[0].filesystem) == ("", "")
+
+
+async def test_a_node_that_was_lost_before_it_opened_cannot_take_the_volume_back(pooled: Cluster) -> None:
+    """Its kubelet goes on staging when it returns, perhaps with a certificate that names no node."""
+    term, attachments = pooled.term, pooled.term.attachments
+    await term.namespace.create_volume("/a", GiB)
+    old = await attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=3)
+    term.presence.holders()
+    await pooled.beats(30)
+    await term.presence.fence("n1", 30, [old.id], 3)
+    await attachments.release("/a", 0, node="n1")
+    new = await attachments.attach("/a", 0, node="n2", read_only=False, force=False, timeout=3)
+    opened = await attachments.open("/a", 0, epoch=new.epoch, write=True, client="c", timeout=3, host="two")
+    with pytest.raises(Fenced):
+        await attachments.open("/a", 0, epoch=old.epoch, write=True, client="c", timeout=3, host="one")
+    await attachments.refresh(old.id, opened.session.id)

@@ -1,0 +1,371 @@
+"""The schedulers on simulated clusters: from any start they end balanced, and they move nothing that need not move."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from curve_storage.mds.schedulers.copyset_balance import balance, drain
+from curve_storage.mds.schedulers.leader_balance import leaders
+from curve_storage.mds.schedulers.recover import recover, stuck
+from curve_storage.mds.schedulers.replica_count import replica
+from curve_storage.mds.topology.placement import Candidate, generate
+from curve_storage.mds.view.model import Group, Node, Step, StepKind, View
+
+Key = tuple[int, int]
+
+
+class Simulated:
+    """A cluster whose steps are all done between two rounds."""
+
+    def __init__(self, zones: list[int], per_node: int, seed: int) -> None:
+        self.rng = random.Random(seed)
+        nodes = [
+            Candidate(number, f"z{zone}", f"s{number}")
+            for number, zone in enumerate((z for z, count in enumerate(zones) for _ in range(count)), 1)
+        ]
+        made = generate(nodes, replicas=3, zones=3, count=len(nodes) * per_node // 3, rng=self.rng)
+        self.nodes = {n.id: Node(n.id, n.zone, n.server) for n in nodes}
+        self.groups: dict[Key, Group] = {
+            (1, number): Group((1, number), members, members[0]) for number, members in enumerate(made.copysets, 1)
+        }
+        self.moves = 0
+
+    def view(self) -> View:
+        return View(dict(self.nodes), dict(self.groups), per_node=2)
+
+    def do(self, steps: list[Step]) -> None:
+        copies: dict[int, int] = {}
+        for step in steps:
+            group = self.groups[step.copyset]
+            members = set(group.members)
+            match step.kind:
+                case StepKind.TRANSFER_LEADER:
+                    assert step.target in members and step.target != group.leader
+                    self.groups[step.copyset] = replace(group, leader=step.target)
+                    continue
+                case StepKind.ADD_PEER:
+                    members.add(step.target)
+                case StepKind.REMOVE_PEER:
+                    members.remove(step.target)
+                case StepKind.CHANGE_PEER:
+                    members.remove(step.old)
+                    assert step.target not in members
+                    members.add(step.target)
+            if step.kind is not StepKind.REMOVE_PEER:
+                copies[step.target] = copies.get(step.target, 0) + 1
+                assert self.nodes[step.target].takes_replicas
+            leader = group.leader if group.leader in members else min(m for m in members if self.nodes[m].online)
+            self.groups[step.copyset] = replace(group, members=tuple(sorted(members)), leader=leader)
+            self.moves += 1
+        assert all(count <= 2 for count in copies.values()), "more than two copies to one chunkserver at a time"
+
+    def settle(self, *schedulers: object, limit: int = 2000) -> int:
+        """Rounds until none wants anything any more."""
+        for number in range(limit):
+            view = self.view()
+            steps = [step for scheduler in schedulers for step in scheduler(view)]  # type: ignore[operator]
+            if not steps:
+                return number
+            self.do(steps)
+        raise AssertionError(f"no end after {limit} rounds")
+
+    def loads(self) -> dict[int, int]:
+        counts = dict.fromkeys((n.id for n in self.nodes.values() if n.takes_replicas), 0)
+        for group in self.groups.values():
+            for member in group.members:
+                if member in counts:
+                    counts[member] += 1
+        return counts
+
+    def led(self) -> dict[int, int]:
+        counts = dict.fromkeys((n.id for n in self.nodes.values() if n.takes_replicas), 0)
+        for group in self.groups.values():
+            counts[group.leader] = counts.get(group.leader, 0) + 1
+        return counts
+
+    def check_places(self) -> None:
+        for group in self.groups.values():
+            zones = {self.nodes[m].zone for m in group.members}
+            assert len(group.members) == len(zones) == 3, f"{group.key}: {group.members} in {zones}"
+
+
+def even(view: View) -> list[Step]:
+    return balance(view, 0.05)
+
+
+def lead(view: View) -> list[Step]:
+    return leaders(view, 1000)
+
+
+@pytest.mark.parametrize(("zones", "per_node"), [([1, 1, 1], 30), ([2, 2, 2], 24), ([70, 70, 70], 24), ([5] * 12, 12)])
+def test_a_fresh_pool_needs_no_moves(zones: list[int], per_node: int) -> None:
+    cluster = Simulated(zones, per_node, 1)
+    assert cluster.settle(recover, replica, drain, even) == 0
+    before = cluster.led()
+    cluster.settle(lead)
+    after = cluster.led()
+    assert max(after.values()) - min(after.values()) <= 1 or max(before.values()) == max(after.values())
+    assert cluster.settle(lead) == 0
+
+
+def test_leaders_even_out_from_the_worst_start() -> None:
+    cluster = Simulated([70, 70, 70], 24, 2)
+    for key, group in cluster.groups.items():
+        cluster.groups[key] = replace(group, leader=min(group.members))
+    cluster.settle(lead)
+    led = cluster.led()
+    assert max(led.values()) - min(led.values()) <= 1
+
+
+@settings(deadline=None, max_examples=40)
+@given(st.lists(st.integers(1, 4), min_size=3, max_size=5), st.integers(3, 12), st.integers(0, 1 << 30))
+def test_leaders_reach_the_best_that_memberships_allow(zones: list[int], per_node: int, seed: int) -> None:
+    cluster = Simulated(zones, per_node, seed)
+    for key, group in cluster.groups.items():
+        cluster.groups[key] = replace(group, leader=cluster.rng.choice(group.members))
+    worst = max(cluster.led().values())
+    cluster.settle(lead)
+    assert max(cluster.led().values()) <= worst
+    # No leader can move to a member with two less: the local optimum, which for this problem is the global one.
+    led = cluster.led()
+    for group in cluster.groups.values():
+        assert all(led[m] >= led[group.leader] - 1 for m in group.members)
+
+
+def test_leader_moves_are_limited_and_none_is_wasted() -> None:
+    cluster = Simulated([1, 1, 1], 60, 3)
+    for key, group in cluster.groups.items():
+        cluster.groups[key] = replace(group, leader=1)
+    steps = leaders(cluster.view(), 8)
+    assert len(steps) == 8 and all(step.target != 1 for step in steps)
+    needed = 60 - 20
+    total = 0
+    while steps:
+        total += len(steps)
+        cluster.do(steps)
+        steps = leaders(cluster.view(), 8)
+    assert total == needed and set(cluster.led().values()) == {20}
+
+
+def test_leaders_are_not_given_to_what_just_came_back_or_drains() -> None:
+    cluster = Simulated([1, 1, 1], 30, 3)
+    for key, group in cluster.groups.items():
+        cluster.groups[key] = replace(group, leader=1)
+    cluster.nodes[2] = replace(cluster.nodes[2], settled=False)
+    cluster.nodes[3] = replace(cluster.nodes[3], draining=True)
+    assert not lead(cluster.view())
+    cluster.nodes[1] = replace(cluster.nodes[1], draining=True)
+    cluster.nodes[3] = replace(cluster.nodes[3], draining=False)
+    cluster.settle(lead)
+    assert cluster.led()[3] == 30  # a draining chunkserver gives all its leaders away
+
+
+@pytest.mark.parametrize("zones", [[4, 4, 4], [40, 40, 40], [30] * 5])
+def test_recovery_of_a_lost_chunkserver(zones: list[int]) -> None:
+    cluster = Simulated(zones, 20, 4)
+    lost = 2
+    cluster.nodes[lost] = replace(cluster.nodes[lost], online=False, offline=True)
+    held = sum(1 for g in cluster.groups.values() if lost in g.members)
+    for key, group in cluster.groups.items():
+        if group.leader == lost:
+            cluster.groups[key] = replace(group, leader=next(m for m in group.members if m != lost))
+    cluster.settle(recover, replica)
+    assert cluster.moves == held  # exactly what was lost was copied
+    assert not any(lost in g.members for g in cluster.groups.values())
+    cluster.check_places()
+    cluster.settle(even)
+    loads = cluster.loads()
+    if len(zones) > 3:
+        assert max(loads.values()) - min(loads.values()) <= 3
+    for zone in {n.zone for n in cluster.nodes.values()}:  # with three zones none can help another
+        mine = [loads[n.id] for n in cluster.nodes.values() if n.zone == zone and n.id in loads]
+        assert max(mine) - min(mine) <= 2
+
+
+def test_recovery_takes_the_most_endangered_first_and_keeps_quorum() -> None:
+    cluster = Simulated([6, 6, 6], 12, 5)
+    for lost in (1, 7):
+        cluster.nodes[lost] = replace(cluster.nodes[lost], online=False, offline=True)
+    for key, group in cluster.groups.items():
+        alive = [m for m in group.members if m not in (1, 7)]
+        cluster.groups[key] = replace(group, leader=alive[0] if len(alive) >= 2 else 0)
+    without = {k for k, g in cluster.groups.items() if {1, 7} <= set(g.members)}
+    cluster.settle(recover)
+    for key, group in cluster.groups.items():
+        if key in without:
+            assert {1, 7} <= set(group.members)  # no quorum: nothing may be changed
+        else:
+            assert not {1, 7} & set(group.members)
+
+
+def test_nowhere_to_go_is_said() -> None:
+    cluster = Simulated([1, 1, 1], 6, 6)
+    cluster.nodes[2] = replace(cluster.nodes[2], online=False, offline=True)
+    for key, group in cluster.groups.items():
+        cluster.groups[key] = replace(group, leader=1)
+    assert not recover(cluster.view())
+    assert len(stuck(cluster.view())) == 6
+
+
+def test_a_lost_replica_makes_room_on_a_full_disk() -> None:
+    cluster = Simulated([1, 1, 1], 3, 7)
+    cluster.nodes[2] = replace(cluster.nodes[2], writable=False)
+    cluster.groups[1, 1] = replace(cluster.groups[1, 1], leader=1, lost=frozenset({2}))
+    (step,) = recover(cluster.view())
+    assert (step.kind, step.target) == (StepKind.REMOVE_PEER, 2)
+
+
+def test_a_lost_replica_leaves_and_comes_back() -> None:
+    cluster = Simulated([1, 1, 1], 3, 7)
+    key = (1, 1)
+    cluster.groups[key] = replace(cluster.groups[key], leader=1, lost=frozenset({2}))
+    (step,) = recover(cluster.view())
+    assert (step.kind, step.target) == (StepKind.REMOVE_PEER, 2)
+    cluster.do([step])
+    cluster.groups[key] = replace(cluster.groups[key], lost=frozenset(), ghosts=frozenset({2}))
+    assert not replica(cluster.view())  # its old replica has to be deleted first
+    cluster.groups[key] = replace(cluster.groups[key], ghosts=frozenset())
+    (step,) = replica(cluster.view())
+    assert (step.kind, step.target) == (StepKind.ADD_PEER, 2)
+    cluster.do([step])
+    cluster.check_places()
+
+
+def test_a_replacement_whose_leader_died_goes_on_with_the_copy_it_had_begun() -> None:
+    cluster = Simulated([2, 2, 2], 3, 7)
+    key, group = next(iter(cluster.groups.items()))
+    cluster.nodes[group.members[2]] = replace(cluster.nodes[group.members[2]], online=False, offline=True)
+    here = {cluster.nodes[m].zone for m in group.members[:2]}
+    learner = max(n.id for n in cluster.nodes.values() if n.zone not in here and n.online)
+    cluster.groups[key] = replace(group, leader=group.members[0], learners=frozenset({learner}))
+    assert not [step for step in replica(cluster.view()) if step.copyset == key]  # it will be needed
+    (step,) = [step for step in recover(cluster.view()) if step.copyset == key]
+    assert (step.kind, step.target, step.old) == (StepKind.CHANGE_PEER, learner, group.members[2])
+
+
+def test_a_copy_that_is_not_needed_any_more_goes() -> None:
+    cluster = Simulated([2, 2, 2], 3, 7)
+    key, group = next(iter(cluster.groups.items()))
+    learner = min(set(cluster.nodes) - set(group.members))
+    cluster.groups[key] = replace(group, learners=frozenset({learner}))
+    (step,) = replica(cluster.view())
+    assert (step.copyset, step.kind, step.target) == (key, StepKind.REMOVE_PEER, learner)
+
+
+def test_draining_empties_and_moves_nothing_else() -> None:
+    cluster = Simulated([5, 5, 5], 12, 8)
+    held = cluster.loads()[3]
+    cluster.nodes[3] = replace(cluster.nodes[3], draining=True)
+    for group in cluster.groups.values():  # a leader is never taken out of its copyset
+        if group.leader == 3:
+            steps = [s for s in drain(cluster.view()) if s.copyset == group.key]
+            assert all(s.kind is StepKind.TRANSFER_LEADER for s in steps)
+    cluster.settle(recover, replica, drain)
+    assert not any(3 in g.members for g in cluster.groups.values())
+    assert cluster.moves == held
+    cluster.check_places()
+
+
+def test_a_new_chunkserver_gets_its_share_and_no_more_is_moved() -> None:
+    cluster = Simulated([10, 10, 10], 30, 9)
+    for zone, number in (("z0", 101), ("z1", 102), ("z2", 103)):
+        cluster.nodes[number] = Node(number, zone, f"s{number}")
+    cluster.settle(even)
+    cluster.check_places()
+    loads = cluster.loads()
+    average = sum(loads.values()) / len(loads)
+    assert max(loads.values()) - min(loads.values()) <= max(2, 0.05 * average + 1)
+    new = sum(loads[n] for n in (101, 102, 103))
+    assert cluster.moves == new  # every move went to a new one
+    assert cluster.settle(even) == 0
+
+
+@settings(deadline=None, max_examples=25)
+@given(st.lists(st.integers(2, 5), min_size=3, max_size=5), st.integers(6, 16), st.integers(0, 1 << 30))
+def test_balance_ends_and_keeps_places_from_any_start(zones: list[int], per_node: int, seed: int) -> None:
+    cluster = Simulated(zones, per_node, seed)
+    by_zone: dict[str, list[int]] = {}
+    for node in cluster.nodes.values():
+        by_zone.setdefault(node.zone, []).append(node.id)
+    for key in cluster.groups:  # any start: random zones, random members, crowded on few
+        chosen = cluster.rng.sample(sorted(by_zone), 3)
+        members = tuple(sorted(min(cluster.rng.choices(by_zone[z], k=2)) for z in chosen))
+        cluster.groups[key] = Group(key, members, members[0])
+    before = cluster.loads()
+    cluster.settle(even)
+    cluster.check_places()
+    after = cluster.loads()
+    assert max(after.values()) <= max(before.values())
+    for ids in by_zone.values():  # inside a zone nothing hinders an even load
+        loads = [after[i] for i in ids]
+        assert max(loads) - min(loads) <= 1 + 0.05 * sum(after.values()) / len(after)
+
+
+def test_nothing_is_balanced_while_something_is_lost() -> None:
+    cluster = Simulated([3, 3, 3], 12, 10)
+    cluster.nodes[50] = Node(50, "z0", "s50")
+    assert even(cluster.view())
+    cluster.nodes[1] = replace(cluster.nodes[1], online=False, offline=True)
+    assert not even(cluster.view())
+
+
+def test_surplus_is_removed_where_it_is_missed_least() -> None:
+    cluster = Simulated([2, 2, 2], 6, 11)
+    key, group = next(iter(cluster.groups.items()))
+    twin = next(
+        n.id
+        for n in cluster.nodes.values()
+        if n.zone == cluster.nodes[group.members[0]].zone and n.id not in group.members
+    )
+    cluster.groups[key] = replace(group, members=(*group.members, twin), leader=group.members[1])
+    (step,) = replica(cluster.view())
+    assert step.kind is StepKind.REMOVE_PEER and cluster.nodes[step.target].zone == cluster.nodes[twin].zone
+    cluster.do([step])
+    cluster.check_places()
+
+
+def test_leadership_is_not_given_to_a_member_that_some_client_does_not_reach() -> None:
+    nodes = {number: Node(number, f"z{number}", f"s{number}") for number in (1, 2, 3)}
+    groups = {(1, n): Group((1, n), (1, 2, 3), 2, unreached=frozenset({1})) for n in range(1, 7)}
+    steps = leaders(View(nodes, groups), limit=10)
+    assert steps and {step.target for step in steps} == {3}
+
+
+@pytest.mark.parametrize(("zones", "target"), [(2, 4), (3, 3)])
+def test_a_disk_that_has_proved_too_small_yields_to_a_used_zone_where_the_pool_allows(zones: int, target: int) -> None:
+    nodes = [Node(1, "a", per_copyset=10), Node(2, "b"), Node(3, "c", free=5), Node(4, "a", free=100)]
+    group = Group((1, 1), (1, 2, 9), 1, zones=zones)
+    view = View({node.id: node for node in nodes}, {group.key: group}, tried={group.key: {3: 1000}})
+    assert [step.target for step in recover(view)] == [target]
+
+
+@pytest.mark.parametrize(("capacity", "targets"), [(20, [3]), (19, [])])
+def test_a_disk_as_large_as_the_full_ones_gets_its_last_replica(capacity: int, targets: list[int]) -> None:
+    nodes = [Node(1, "a", per_copyset=10), Node(2, "b", per_copyset=10), Node(3, "c", free=5, capacity=capacity)]
+    groups = [Group((1, 1), (1, 2, 3), 1), Group((1, 2), (1, 2, 9), 1)]
+    view = View({node.id: node for node in nodes}, {group.key: group for group in groups})
+    assert [step.target for step in recover(view)] == targets
+
+
+@pytest.mark.parametrize(("offline", "lost"), [(1, 2), (2, 1)])
+def test_a_damaged_replica_is_made_anew_in_its_place_beside_a_member_without_a_successor(
+    offline: int, lost: int
+) -> None:
+    nodes = {n: Node(n, f"z{n}", online=n != offline, offline=n == offline) for n in range(1, 6)}
+    group = Group((1, 1), (1, 2, 3, 4, 5), 3, replicas=5, zones=5, lost=frozenset({lost}))
+    steps = recover(View(nodes, {group.key: group}))
+    assert [(step.kind, step.target) for step in steps] == [(StepKind.REMOVE_PEER, lost)]
+
+
+@pytest.mark.parametrize(("chunks", "targets"), [(5, [3]), (6, [])])
+def test_a_replica_is_as_large_as_its_share_of_the_chunks(chunks: int, targets: list[int]) -> None:
+    nodes = [Node(n, f"z{n}", free=80, capacity=100, per_copyset=10, chunks=20) for n in (1, 2)]
+    nodes.append(Node(3, "z3", free=5, capacity=5))
+    group = Group((1, 1), (1, 2, 9), 1, chunks=chunks)
+    view = View({node.id: node for node in nodes}, {group.key: group})
+    assert [step.target for step in recover(view)] == targets

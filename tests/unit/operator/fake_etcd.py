@@ -1,0 +1,189 @@
+"""etcd's members and their kubelets, pretended around the operator's plans. It objects to whatever would lose data."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from datetime import datetime
+from typing import Any
+
+from curve_operator import names
+from curve_operator.components import etcd
+from curve_operator.components.base import Situation
+from curve_operator.components.disruption_budget import plan_budget
+from curve_operator.controllers.cluster.etcd_cleanup import plan_leftovers
+from curve_operator.controllers.cluster.plan import place
+from curve_operator.etcd.member_list import claim
+from curve_operator.etcd.member_sync import EMPTIED
+from curve_operator.model.actions import Apply, ChangeEtcd, Delete, Plan
+from curve_operator.model.etcd_status import NO_ETCD, Answer, EtcdView, Listed
+from curve_operator.model.observed import MdsView, Observed, PoolView
+from curve_operator.planning.rollout import keep
+
+
+class PretendedEtcd:
+    """data: members whose directory or claim has something. sizes: (size, used) of those that are not small."""
+
+    def __init__(self, world: Any) -> None:
+        self.world = world
+        self.members: dict[str, Listed] = {}
+        self.data: set[str] = set()
+        self.running: set[str] = set()
+        self.leader = ""
+        self.sizes: dict[str, tuple[int, int]] = {}
+        self.alarms: set[tuple[int, int]] = set()
+        self.broken: set[str] = set()
+        """Nodes on which etcd does not start."""
+        self.forgotten: set[str] = set()
+        """Members whose pod Kubernetes calls not ready until it is made anew."""
+        self.foreign: set[str] = set()
+        """Members whose directory or claim has the data of another etcd."""
+        self.unheard: set[str] = set()
+        """Nodes whose pods run on when they are not ready."""
+        self.started: dict[str, datetime] = {}
+        """When a member's container did."""
+        self.budgets = False
+        """Whether disruption budgets are planned, too."""
+        self.changes: list[tuple[str, str]] = []
+        self.foundings = 0
+        self.plan = Plan()
+        self._ids = 0
+        self.run(3)
+        world.resource["status"] = {"poolCreated": True, "clusterId": "c"}
+        world.mds = MdsView(cluster_id="c", pools=(PoolView("default", 3, 1, 1, 1, 0),))
+
+    @property
+    def voters(self) -> list[str]:
+        return [name for name, each in self.members.items() if not each.learner]
+
+    @property
+    def majority(self) -> bool:
+        return 2 * len(self.running.intersection(self.voters)) > len(self.voters)
+
+    def safe_without(self, member: str) -> bool:
+        return 2 * len(self.data.intersection(self.voters) - {member}) > len(self.voters)
+
+    def node_of(self, member: str) -> str:
+        workload = self.world.objects["StatefulSet", member]
+        return str(workload["metadata"]["annotations"].get(names.ANNOTATION_NODE, ""))
+
+    def nodes(self) -> list[str]:
+        return sorted(map(self.node_of, self.members))
+
+    def set_node(self, name: str, **fields: Any) -> None:
+        """A cordon is a drain."""
+        self.world.nodes = [replace(node, **fields) if node.name == name else node for node in self.world.nodes]
+
+    def edit(self, **fields: Any) -> None:
+        self.world.resource["spec"]["etcd"] = {**self.world.resource["spec"].get("etcd", {}), **fields}
+
+    def empty(self, member: str) -> None:
+        self.data.discard(member)
+        self.running.discard(member)
+
+    def run(self, rounds: int, seconds: float = 5) -> None:
+        for _ in range(rounds):
+            self.round(seconds)
+
+    def round(self, seconds: float = 5, dies: random.Random | None = None) -> None:
+        """dies: chooses the actions that fail, or that the operator does not live to do."""
+        world = self.world
+        world.later(seconds=seconds)
+        self._kubelets()
+        settings, observed = world.settings, self.observed()
+        here, self.plan = Situation(settings, observed, place(settings, observed), world.now), Plan()
+        if self.budgets:
+            keep(self.plan, etcd.objects(here), observed.get)
+            plan_budget(here, self.plan)
+        etcd.advance(here, self.plan, {})
+        plan_leftovers(settings, observed, here.roster, self.plan)
+        assert sum(isinstance(action, ChangeEtcd) for action in self.plan.actions) <= 1
+        for action in self.plan.actions:
+            if dies and dies.random() < 0.5:
+                continue
+            if isinstance(action, ChangeEtcd):
+                self._change(action)
+            elif isinstance(action, Delete) and action.kind == "PersistentVolumeClaim":
+                self._wipe(action.name.removeprefix("data-").removesuffix("-0"))
+            else:
+                world.carry_out(Plan([action]))
+            if isinstance(action, Apply) and action.manifest["kind"] == "Job":
+                self._wipe(action.manifest["metadata"]["name"].removesuffix("-wipe"))
+                world.objects["Job", action.manifest["metadata"]["name"]]["status"] = {"succeeded": 1}
+
+    def observed(self) -> Observed:
+        view = NO_ETCD
+        if self.majority:
+            self.leader = self.leader if self.leader in self.running else min(self.running.intersection(self.voters))
+            answers = {name: Answer(name, name == self.leader, *self.sizes.get(name, (0, 0))) for name in self.running}
+            view = EtcdView("", tuple(self.members.values()), answers, tuple(sorted(self.alarms)))
+        claims = tuple(map(claim, self.data)) if self.world.settings.etcd.claim is not None else ()
+        return replace(self.world.observed(), etcd=view, claims=claims)
+
+    def _kubelets(self) -> None:
+        world = self.world
+        usable = {node.name for node in world.nodes if node.ready and not node.unschedulable} - self.broken
+        usable |= self.unheard
+        there = {name: item for (kind, name), item in world.objects.items() if kind == "StatefulSet"}
+        placed = [
+            name for name, item in there.items() if item["spec"]["replicas"] and self.node_of(name) in {"", *usable}
+        ]
+        refused = [name for name in placed if name not in self.data and not self._begin(name)]
+        self.running = self.data.intersection(placed, self.members) - self.foreign
+        for name in there:
+            if there[name]["status"].get("observedGeneration") != there[name]["metadata"]["generation"]:
+                self.forgotten.discard(name)
+            world.run(name, ready=name in self.running.intersection(self.voters) - self.forgotten and self.majority)
+            if name in refused:
+                world.pods[-1]["status"]["containerStatuses"] = [
+                    {"name": "etcd", "state": {"terminated": {"message": EMPTIED}}}
+                ]
+            elif name in self.started and name in self.running:
+                state = {"running": {"startedAt": self.started[name].isoformat()}}
+                world.pods[-1]["status"]["containerStatuses"] = [{"name": "etcd", "state": state}]
+
+    def _begin(self, name: str) -> bool:
+        """Without data."""
+        files = self.world.objects.get(("ConfigMap", "demo-etcd"), {}).get("data", {})
+        peers = {peer.partition("=")[0] for peer in files.get(f"{name}.peers", "").split(",")}
+        if files.get(f"{name}.state") == "new" and name not in self.members:
+            self.foundings += 1
+            self.members = {peer: self._listed(peer, learner=False) for peer in sorted(peers)}
+        if name not in self.members or peers != set(self.members):
+            return False
+        if files[f"{name}.state"] == "existing" and not self.running.intersection(peers - {name}):
+            return False
+        listed = self.members[name]
+        assert listed.learner or not listed.started, f"{name} votes again without what it has promised"
+        self.members[name] = replace(listed, started=True)
+        self.data.add(name)
+        return True
+
+    def _listed(self, name: str, *, learner: bool) -> Listed:
+        self._ids += 1
+        return Listed(self._ids, name, learner, started=False)
+
+    def _wipe(self, name: str) -> None:
+        assert name not in self.members and self.majority
+        self.data.discard(name)
+
+    def _change(self, action: ChangeEtcd) -> None:
+        name = action.member
+        assert action.address in self.running.intersection(self.voters)
+        self.changes.append((action.step, name))
+        if action.step == "add":
+            assert self.running == set(self.members) == set(self.voters) and name not in self.data
+            self.members[name] = self._listed(name, learner=True)
+        elif action.step == "promote":
+            self.members[name] = replace(self.members[name], learner=False)
+        elif action.step == "remove":
+            assert name != self.leader and self.members.pop(name).id == action.id
+        elif action.step == "elect":
+            assert action.address == self.leader and name in self.running
+            self.leader = name
+        elif action.step == "defragment":
+            assert self.running == set(self.members) and (name != self.leader or len(self.members) == 1)
+            self.sizes[name] = (self.sizes[name][1],) * 2
+        else:
+            self.alarms.remove((action.id, action.alarm))
+        assert self.majority, f"{action.reason}: that has cost the majority"

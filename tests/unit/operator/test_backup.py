@@ -1,0 +1,95 @@
+"""`spec.etcd.backup`: the CronJobs, and what the status says of them."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_operator.clients.mds import look
+from curve_operator.controllers.cluster import backup
+from curve_storage.cli.backup_store import name_of, newest_of
+from curve_storage.errors import InvalidArgument, NotFound
+from curve_storage.proto import mds_pb2
+
+NOON, ONE, TWO = (f"2026-01-01T{hour}:00:00Z" for hour in (12, 13, 14))
+
+
+@pytest.fixture
+def backed(world: Any) -> Any:
+    world.resource["spec"].setdefault("etcd", {})["backup"] = {"volumeClaim": "safe"}
+    world.settle()
+    world.step()
+    return world
+
+
+def ended(world: Any, name: str, how: str, at: str, owner: str = "demo-backup") -> None:
+    world.objects["Job", name] = {
+        "kind": "Job",
+        "metadata": {"name": name, "creationTimestamp": at, "ownerReferences": [{"kind": "CronJob", "name": owner}]},
+        "status": {"conditions": [{"type": how, "status": "True", "lastTransitionTime": at, "message": "too often"}]},
+    }
+
+
+def said(world: Any) -> tuple[str, str, str]:
+    world.step()
+    status = world.status()
+    return status.health, next(c.status for c in status.conditions if c.type == "BackedUp"), status.last_backup
+
+
+def test_the_status_follows_the_last_attempt(backed: Any) -> None:
+    assert said(backed) == ("Healthy", "Unknown", "")
+    job = backed.objects["CronJob", "demo-backup"]
+    assert not job["spec"]["suspend"] and backed.objects["CronJob", "demo-restore"]["spec"]["suspend"]
+    job["status"] = {"lastSuccessfulTime": NOON}
+    ended(backed, "restore", "Failed", ONE, "demo-restore")
+    assert said(backed) == ("Healthy", "True", NOON)
+    ended(backed, "one", "Failed", ONE)
+    assert said(backed) == ("Degraded", "False", NOON) and "too often" in backed.status().message
+    ended(backed, "two", "Complete", TWO)
+    assert said(backed)[:2] == ("Healthy", "True")
+
+
+def test_a_job_with_a_pod_on_a_lost_node_holds_up_no_later_backup(backed: Any) -> None:
+    """Kubernetes does not end it. Nor may the next one replace it: one that is slow, or fails, would never tell."""
+    assert backed.objects["CronJob", "demo-backup"]["spec"]["concurrencyPolicy"] == "Allow"
+
+
+@pytest.mark.parametrize(("handle", "words"), [(None, "does not exist"), ("{}/7", "this very cluster"), ("nfs", "")])
+async def test_a_claim_that_is_no_good(backed: Any, handle: str | None, words: str) -> None:
+    observed = backed.observed()
+
+    async def get(api: str, kind: str, name: str, namespace: str = "") -> Any:
+        spec = {"volumeName": "pv", "csi": {"volumeHandle": (handle or "").format(observed.cluster_id)}}
+        return handle and {"spec": spec}
+
+    why = (await backup.with_claim(SimpleNamespace(get=get), backed.settings, observed)).backup_claim
+    assert words in why and bool(why) == bool(words)
+
+
+@pytest.mark.parametrize("code", ["metadata_restoring", "metadata_outdated"])
+async def test_disks_are_not_judged_by_the_list_of_a_backup(code: str) -> None:
+    async def servers(*_: Any, **__: Any) -> Any:
+        return mds_pb2.ListChunkServersReply(chunkservers=[mds_pb2.ChunkServer(id=3, address="10.0.0.1:8200")])
+
+    async def status(*_: Any, **__: Any) -> Any:
+        return mds_pb2.StatusReply(cluster_id="c", reasons=[mds_pb2.Reason(code=code, message="of a backup")])
+
+    mds = SimpleNamespace(topology=SimpleNamespace(ListChunkServers=servers), admin=SimpleNamespace(GetStatus=status))
+    view = await look(mds, want_names=False)
+    assert not view.known and view.error == "of a backup"
+
+
+def test_the_restore_takes_no_backup_of_another_cluster(backed: Any) -> None:
+    backed.step()
+    (container,) = backed.objects["CronJob", "demo-restore"]["spec"]["jobTemplate"]["spec"]["template"]["spec"][
+        "containers"
+    ]
+    assert "--cluster=c-1" in container["command"]
+    old, mine, other = (name_of(cluster, wall) for wall, cluster in enumerate(("c-1", "c-1", "c-2")))
+    assert newest_of([other, mine, old], "c-1", "here") == newest_of([mine, old, "notes"], "", "here") == mine
+    with pytest.raises(InvalidArgument, match="c-1, c-2"):
+        newest_of([mine, other], "", "here")
+    with pytest.raises(NotFound):
+        newest_of([other], "c-1", "here")

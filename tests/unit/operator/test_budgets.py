@@ -1,0 +1,137 @@
+"""Disruption budgets by failure domain: a drain ends on a node with several disks, and never takes two domains."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from curve_operator.model.observed import NO_MDS, PoolView
+
+TWO_DISKS = {"storage": {"useAllNodes": True, "directories": [{"path": "/d0"}, {"path": "/d1"}]}}
+
+
+@pytest.fixture
+def world(make_world: Any) -> Any:
+    made = make_world(TWO_DISKS, 4)
+    made.settle()
+    return made
+
+
+def on(world: Any, node: str) -> list[str]:
+    annotations = {name: world.objects["StatefulSet", name]["metadata"]["annotations"] for name in world.chunkservers()}
+    return [name for name in annotations if annotations[name][names.ANNOTATION_NODE] == node]
+
+
+def budget(world: Any, of: str = "-cs-") -> tuple[int, list[str]]:
+    world.step()
+    spec = world.objects["PodDisruptionBudget", "demo-chunkserver"]["spec"]
+    return spec["maxUnavailable"], [
+        name for name in spec["selector"]["matchExpressions"][0].get("values", []) if of in name
+    ]
+
+
+def cordon(world: Any, *nodes: str) -> None:
+    world.nodes = [replace(node, unschedulable=node.name in nodes) for node in world.nodes]
+
+
+def heard(world: Any, healthy: int, empty: str = "") -> None:
+    """The MDS knows who runs. empty: the node whose copies are elsewhere."""
+    world.register(pool=True, pools=(PoolView("default", 3, 24, healthy, 1, 1),))
+    views = (replace(each, copysets=0) if each.server == empty else each for each in world.mds.chunkservers)
+    world.mds = replace(world.mds, chunkservers=tuple(views))
+
+
+def test_a_drain_gets_all_disks_of_its_node_and_the_next_waits_until_all_is_whole(world: Any) -> None:
+    assert budget(world) == (1, [])
+    cordon(world, "n0", "n1")
+    world.run(on(world, "n0")[0], ready=False)
+    assert budget(world) == (0, on(world, "n0")), "also before the MDS has noticed"
+    heard(world, 15)
+    assert budget(world) == (0, on(world, "n0"))
+    cordon(world, "n1")
+    world.run_all()
+    heard(world, 12)
+    assert budget(world) == (0, []), "it is back, and catches up"
+    heard(world, 24)
+    assert budget(world) == (1, [])
+
+
+def test_whichever_daemon_is_evicted_first_gives_its_node_the_turn(world: Any) -> None:
+    """With a budget for each role, one drain could get etcd and another a chunkserver: neither would end."""
+    cordon(world, "n0", "n1")
+    world.run("demo-etcd-b", ready=False)
+    assert budget(world, of="") == (0, [*on(world, "n1"), "demo-etcd-b"])
+
+
+def test_budgets_of_an_earlier_version_go(world: Any) -> None:
+    world.objects["PodDisruptionBudget", "demo-etcd"] = world.objects["PodDisruptionBudget", "demo-mds"]
+    world.step()
+    assert sorted(name for kind, name in world.objects if kind == "PodDisruptionBudget") == [
+        "demo-chunkserver",
+        "demo-mds",
+    ]
+
+
+def test_a_disk_that_has_failed_frees_no_neighbour_on_a_node_in_use(world: Any) -> None:
+    world.run(on(world, "n0")[0], ready=False)
+    assert budget(world) == (0, [])
+
+
+def test_with_copies_away_in_two_places_nobody_goes(world: Any) -> None:
+    cordon(world, "n0")
+    for node in ("n0", "n1"):
+        world.run(on(world, node)[0], ready=False)
+    assert budget(world) == (0, [])
+
+
+def test_no_second_disk_goes_while_another_node_catches_up(world: Any) -> None:
+    cordon(world, "n0")
+    world.run(on(world, "n0")[0], ready=False)
+    heard(world, 10)
+    assert budget(world) == (0, on(world, "n0")[:1]), "its 9 copysets are not all that lack a copy"
+    heard(world, 15)
+    assert budget(world) == (0, on(world, "n0"))
+    world.mds = NO_MDS
+    assert budget(world) == (0, on(world, "n0")[:1])
+    world.later(minutes=10)
+    assert budget(world) == (0, on(world, "n0"))
+
+
+def test_a_failed_disk_whose_daemon_runs_is_a_copy_that_is_away(world: Any) -> None:
+    heard(world, 15)
+    first, *others = world.mds.chunkservers
+    world.mds = replace(world.mds, chunkservers=(replace(first, state="error"), *others))
+    cordon(world, first.server)
+    assert budget(world) == (0, on(world, first.server)), "the node can be drained to replace it"
+    cordon(world, elsewhere := next(each.server for each in others if each.server != first.server))
+    world.run(on(world, elsewhere)[0], ready=False)
+    assert budget(world) == (0, [])
+
+
+def test_a_lost_node_holds_up_drains_only_until_its_copies_are_elsewhere(world: Any) -> None:
+    lost = on(world, "n3")
+    world.nodes = world.nodes[:3]
+    for name in lost:
+        world.run(name, ready=False)
+    heard(world, 6)
+    assert budget(world) == (0, lost)
+    heard(world, 24, empty="n3")
+    assert budget(world) == (1, lost)
+    cordon(world, "n0")
+    world.run(on(world, "n0")[0], ready=False)
+    assert budget(world) == (0, on(world, "n0") + lost)
+
+
+def test_a_pool_of_metaservers_that_the_resource_does_not_have_keeps_nobody(world: Any) -> None:
+    world.mds = replace(world.mds, pools=(*world.mds.pools, PoolView("meta", 3, 3, 0, 1, 1, meta=True)))
+    assert budget(world) == (1, [])
+
+
+def test_without_an_mds_only_time_says_that_all_have_caught_up(world: Any) -> None:
+    world.mds = NO_MDS
+    assert budget(world) == (0, [])
+    world.later(minutes=10)
+    assert budget(world) == (1, [])

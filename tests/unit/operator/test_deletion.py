@@ -1,0 +1,195 @@
+"""Deletion: what blocks it, what goes in which order, and what a wipe leaves. Pure; see conftest.World."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from curve_operator.model.actions import ConfirmDeletion, Delete, Disown, Scale
+from curve_operator.model.observed import NO_MDS
+from curve_operator.status.publisher import transitions
+from tests.unit.operator.plan_view import applied
+
+
+class TestDeletion:
+    def delete(self, world: Any) -> None:
+        world.resource["metadata"]["deletionTimestamp"] = "2026-01-02T00:00:00Z"
+
+    def released(self, world: Any) -> bool:
+        return names.FINALIZER not in world.resource["metadata"]["finalizers"]
+
+    def go_on(self, world: Any) -> None:
+        """As many rounds as an end takes: it is confirmed, the objects go, the finalizer goes."""
+        for _ in range(3):
+            world.step()
+
+    def test_free_cluster_goes(self, world: Any) -> None:
+        """Once it has begun, that the MDS is gone brings nothing back."""
+        world.settle()
+        self.delete(world)
+        assert [type(action) for action in world.step().actions] == [ConfirmDeletion]
+        assert {type(action) for action in world.step().actions} == {Delete}
+        assert not world.mds.known and not self.released(world)
+        world.step()
+        assert self.released(world) and not world.objects
+        assert world.status().phase == "Deleting"
+
+    def test_nothing_goes_with_the_resource_before_the_operator_says_so(self, world: Any) -> None:
+        """Else a deletion in the foreground takes daemons and keys while the finalizer still holds the resource."""
+        world.settle()
+        assert not [key for key, item in world.objects.items() if item["metadata"].get("ownerReferences")]
+        for item in world.objects.values():
+            assert names.KEEP.items() <= item["metadata"]["annotations"].items()
+
+    @pytest.mark.parametrize("state", ["running", "paused", "invalid", "deleting"])
+    def test_objects_of_an_earlier_version_lose_their_owner(self, world: Any, state: str) -> None:
+        world.settle()
+        other = {"kind": "Team", "uid": "t"}
+        for item in world.objects.values():
+            item["metadata"]["ownerReferences"] = [{"kind": names.KIND, "uid": "uid-1"}, other]
+        if state == "paused":
+            world.resource["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
+        elif state == "invalid":
+            world.resource["spec"] = {**world.resource["spec"], "mds": {"port": 5, "httpPort": 5}}
+        elif state == "deleting":
+            world.register(pool=True, volumes=1, volume_names=("/a",))
+            self.delete(world)
+        plan = world.step()
+        assert {type(action) for action in plan.actions} == {Disown}
+        assert {str(item["metadata"]["ownerReferences"]) for item in world.objects.values()} == {str([other])}
+        assert not world.step().actions
+
+    def test_volumes_block_it_by_name_and_the_cluster_keeps_running(self, world: Any) -> None:
+        world.settle()
+        self.delete(world)
+        world.register(pool=True, volumes=2, volume_names=("/a", "/b"))
+        world.objects.pop(("Service", "demo-mds"))
+        plan = world.step()
+        assert not self.released(world)
+        assert applied(plan, "Service") == ["demo-mds"]
+        message = next(item.message for item in world.status().conditions if item.type == "DeletionBlocked")
+        assert "/a, /b" in message and f"{names.ANNOTATION_CONFIRM}=demo" in message
+        assert world.status().message == "deletion waits: 2 volume(s) exist: /a, /b"
+
+    def test_claims_block_it(self, world: Any) -> None:
+        world.settle()
+        self.delete(world)
+        world.volumes = ("pvc-1",)
+        self.go_on(world)
+        assert not self.released(world)
+        world.volumes = ()
+        self.go_on(world)
+        assert self.released(world)
+
+    def test_a_dead_mds_blocks_once_a_pool_was_made(self, world: Any) -> None:
+        world.settle()
+        self.delete(world)
+        world.mds = NO_MDS
+        self.go_on(world)
+        assert not self.released(world)
+        world.resource["metadata"]["annotations"] = {names.ANNOTATION_CONFIRM: "demo"}
+        self.go_on(world)
+        assert self.released(world)
+
+    def test_a_cluster_that_never_came_up_goes(self, world: Any) -> None:
+        world.step()
+        self.delete(world)
+        self.go_on(world)
+        assert self.released(world)
+
+    def test_an_invalid_one_goes(self, make_world: Any) -> None:
+        world = make_world({})
+        world.step()
+        self.delete(world)
+        self.go_on(world)
+        assert self.released(world)
+
+    def test_wipe_stops_pods_then_removes_data_then_goes(self, world: Any) -> None:
+        world.settle()
+        world.resource["spec"] = {**world.resource["spec"], "cleanupConfirm": "Confirm"}
+        world.register(pool=True, volumes=2)
+        self.delete(world)
+        plan = world.step()
+        assert {type(action) for action in plan.actions} == {Scale}
+        assert not self.released(world) and any("pods to end" in sentence for sentence in plan.waiting)
+        world.pods = []
+        jobs = applied(world.step(), "Job")
+        assert len(jobs) == 3
+        container = world.objects["Job", jobs[0]]["spec"]["template"]["spec"]["containers"][0]
+        assert {"name": "ETCD_SERVICE", "value": "demo-etcd.curve.svc"} in container["env"]
+        command = container["command"]
+        assert command[:5] == ["curve-operator", "disk", "wipe", "--cluster", "uid-1"]
+        assert not self.released(world)
+        for number, job in enumerate(jobs):
+            kind = "Failed" if number == 0 else "Complete"
+            world.objects["Job", job]["status"] = {"conditions": [{"type": kind, "status": "True", "message": "m"}]}
+        plan = world.step()
+        assert [finding for finding in plan.findings if finding.type == "DataRemoved" and not finding.ok]
+        world.step()
+        assert self.released(world)
+        assert {kind for kind, _ in world.objects} == {"Job"}  # those go with the resource
+
+    def test_wipe_takes_the_claims_of_etcd_before_the_objects_that_tell_of_it(self, make_world: Any) -> None:
+        storage = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
+        world = make_world({"storage": storage, "etcd": {"volumeClaim": {}}, "cleanupConfirm": "Confirm"})
+        world.settle()
+        world.claims = ("data-demo-etcd-a-0", "data-demo-etcd-b-0")
+        self.delete(world)
+        world.step()
+        assert len(world.claims) == 2, "the members run"
+        world.pods = []
+        world.nodes = []
+        plan = world.step()
+        assert world.claims == () and not self.released(world)
+        assert {action.kind for action in plan.actions} == {"PersistentVolumeClaim"}
+        self.go_on(world)
+        assert self.released(world)
+
+    def test_wipe_names_the_nodes_that_kept_their_data(self, world: Any) -> None:
+        """Once and in full, when the others are done: nobody would look there again."""
+        world.settle()
+        world.resource["spec"] = {**world.resource["spec"], "cleanupConfirm": "Confirm"}
+        self.delete(world)
+        world.nodes[1] = replace(world.nodes[1], ready=False)
+        world.step()
+        world.pods = []
+        world.step()
+        jobs = [item for (kind, _), item in world.objects.items() if kind == "Job"]
+        assert len(jobs) == 2 and "DataRemoved" not in {item.type for item in world.status().conditions}
+        for job in jobs:
+            job["status"] = {"conditions": [{"type": "Complete", "status": "True"}]}
+        before = world.resource["status"]
+        world.step()
+        events = {event.reason: event for event in transitions(before, world.status())}
+        event = events["DataRemovedNodeNotReady"]
+        assert (
+            event.type == "Warning"
+            and "n1" in event.message
+            and "/d0, /var/lib/curve/curve-demo/etcd-b" in event.message
+        )
+        world.step()
+        assert self.released(world)
+
+    def test_wipe_does_not_wait_for_dead_nodes(self, world: Any) -> None:
+        world.settle()
+        world.resource["spec"] = {**world.resource["spec"], "cleanupConfirm": "Confirm"}
+        self.delete(world)
+        world.nodes = [replace(node, ready=node.name != "n1") for node in world.nodes]
+        world.pods = [pod for pod in world.pods if pod["spec"]["nodeName"] == "n1"]
+        world.step()
+        assert len(applied(world.step(), "Job")) == 0  # those of the two live nodes exist already
+        assert len([name for kind, name in world.objects if kind == "Job"]) == 2
+
+    def test_operator_restart_in_between_changes_nothing(self, world: Any) -> None:
+        """Nothing is remembered between rounds: every step of the world is derived from objects alone."""
+        world.settle()
+        world.resource["spec"] = {**world.resource["spec"], "cleanupConfirm": "Confirm"}
+        self.delete(world)
+        world.resource["status"] = {}
+        world.step()
+        world.pods = []
+        world.resource["status"] = {}
+        assert len(applied(world.step(), "Job")) == 3

@@ -1,0 +1,53 @@
+"""What is taken for a blank device when reads and tools fail. A file stands for the device, scripts for the tools."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from curve_operator.disk_setup import main
+
+
+@pytest.fixture
+def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(main, "check_device", lambda _device: None)
+    path = tmp_path / "device"
+    path.write_bytes(bytes(3 * main.HEAD))
+    tool(path, "blkid", "exit 2")  # without a word, for a read error as for a blank device
+    return path
+
+
+def tool(device: Path, name: str, script: str) -> None:
+    device.with_name(name).write_text(f"#!/bin/sh\n{script}\n")
+    device.with_name(name).chmod(0o755)
+
+
+def test_a_device_whose_end_cannot_be_read_is_not_blank(device: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A member of a RAID may have its signature there, and zeros at its start."""
+    assert main.probe(device) == {}
+    pread = os.pread
+
+    def failing(descriptor: int, length: int, offset: int) -> bytes:
+        if offset + length == device.stat().st_size:
+            raise OSError(errno.EIO, "Input/output error")
+        return pread(descriptor, length, offset)
+
+    monkeypatch.setattr(os, "pread", failing)
+    with pytest.raises(main.Refused, match=r"cannot be examined.*Input/output error"):
+        main.probe(device)
+
+
+def test_nor_is_one_that_could_not_be_read_for_a_moment(device: Path) -> None:
+    tool(device, "blkid", 'test -e "$0.ran" || { touch "$0.ran"; exit 2; }; echo TYPE=linux_raid_member')
+    assert main.probe(device) == {"TYPE": "linux_raid_member"}
+
+
+def test_formatting_that_has_failed_is_tried_again(device: Path) -> None:
+    tool(device, "mkfs.ext4", f"printf half 1<> {device}; exit 1")
+    for _ in range(2):
+        with pytest.raises(main.Refused, match=r"mkfs\.ext4 .* failed"):
+            main._ours(device, wipe=False)

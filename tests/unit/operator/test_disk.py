@@ -1,0 +1,270 @@
+"""Directories of chunkservers: marked once, refused when they hold other things, wiped only when they are ours."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from curve_operator.disk_setup import main
+from curve_storage.replica_server.disk import identity
+
+
+@pytest.fixture(autouse=True)
+def termination(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    path = tmp_path / "termination-log"
+    path.write_text("")
+    monkeypatch.setattr(main, "TERMINATION_LOG", path)
+    monkeypatch.setattr(main, "OWNER", tmp_path / "owner.json")
+    monkeypatch.setenv("NODE_NAME", "node-7")
+    return path
+
+
+def prepare(folder: Path, cluster: str = "u1", name: str = "", cluster_id: str = "") -> int:
+    """name, cluster_id: what the operator has written for the pod; nothing by one of an older release."""
+    if name or cluster_id:
+        main.OWNER.write_text(json.dumps({"name": name, "clusterId": cluster_id}))
+    return main.main(["prepare", "--cluster", cluster, "--mount", str(folder)])
+
+
+def wipe(folder: Path, cluster: str = "u1", cluster_id: str = "") -> int:
+    return main.main(["wipe", "--cluster", cluster, "--cluster-id", cluster_id, "--directory", str(folder)])
+
+
+def register(folder: Path, cluster_id: str) -> None:
+    """As a chunkserver does on its first start."""
+    store = folder / "store"
+    new = identity.load(store)
+    identity.save(store, new.registered_as(7, "secret", cluster_id, where=str(store)))
+    (store / "chunk").write_text("data")
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    path = tmp_path / "data"
+    path.mkdir()
+    return path
+
+
+def test_an_empty_directory_is_marked_and_stays_ours(folder: Path) -> None:
+    (folder / "lost+found").mkdir()
+    assert prepare(folder) == 0
+    (folder / "store").mkdir()
+    assert prepare(folder) == 0
+    assert main.read_marker(folder) == "u1"
+
+
+def test_a_directory_with_other_things_is_refused_by_name(folder: Path, termination: Path) -> None:
+    (folder / "family-photos").mkdir()
+    assert prepare(folder) == 1
+    text = termination.read_text()
+    assert "family-photos" in text and "node-7" in text and "empty directory" in text
+    assert [entry.name for entry in folder.iterdir()] == ["family-photos"]
+
+
+def test_a_torn_marker_over_data_is_not_ours(folder: Path) -> None:
+    (folder / main.MARKER).write_text("{")
+    (folder / "store").mkdir()
+    assert prepare(folder) == 1
+
+
+@pytest.mark.parametrize("name", [main.MARKER, main.COPY])
+def test_any_flipped_bit_of_a_marker_leaves_the_disk_usable(folder: Path, name: str) -> None:
+    assert prepare(folder) == 0
+    (folder / "store").mkdir()
+    good = (folder / name).read_bytes()
+    for bit in range(8 * len(good)):
+        rotten = bytearray(good)
+        rotten[bit // 8] ^= 1 << bit % 8
+        (folder / name).write_bytes(rotten)
+        assert prepare(folder) == 0
+        assert (folder / name).read_bytes() == good
+
+
+def test_data_of_an_earlier_resource_is_taken_over(folder: Path) -> None:
+    """Of the same namespace and name: that one is gone, or the new one could not exist."""
+    assert prepare(folder, "u1", name="ns/demo") == 0
+    (folder / "store").mkdir()
+    assert prepare(folder, "u2", name="ns/demo") == 0
+    assert main.read_marker(folder) == "u2"
+    assert (folder / "store").is_dir()
+
+
+@pytest.mark.parametrize("name", ["", "ns/other"])
+def test_data_of_another_cluster_are_neither_taken_nor_wiped(folder: Path, termination: Path, name: str) -> None:
+    assert prepare(folder, "u1", name="ns/demo") == 0
+    register(folder, "c-1")
+    main.OWNER.unlink()
+    assert prepare(folder, "u2", name=name, cluster_id="c-2" if name else "") == 1
+    text = termination.read_text()
+    assert "belongs to another CurveCluster, ns/demo" in text and "node-7" in text and "spec.storage" in text
+    assert main.read_marker(folder) == "u1"
+    assert wipe(folder, "u2", "c-2") == 0
+    assert (folder / "store" / "chunk").read_text() == "data"
+
+
+def test_a_marker_without_a_name_gives_way_to_the_owner_of_the_data(folder: Path) -> None:
+    """Older releases wrote only the uid; the id that the MDS gave is as good."""
+    (folder / main.MARKER).write_text(json.dumps({"cluster": "u1"}))
+    register(folder, "c-1")
+    assert prepare(folder, "u2", name="ns/demo") == 1, "the MDS has not answered yet: nobody can tell"
+    assert prepare(folder, "u2", name="ns/demo", cluster_id="c-1") == 0
+    assert main.read_marker(folder) == "u2"
+
+
+def test_a_directory_of_an_earlier_release_that_never_had_data_is_taken(folder: Path) -> None:
+    """Its marker has no name to know the resource by that was made again; a chunkserver that starts there keeps it."""
+    (folder / main.MARKER).write_text(json.dumps({"cluster": "u1"}))
+    store = folder / "store"
+    identity.load(store)
+    (store / "lock").touch()
+    with (store / "lock").open() as running:
+        fcntl.flock(running, fcntl.LOCK_EX)
+        assert prepare(folder, "u2", name="ns/demo") == 1
+    (store / "copysets").mkdir()
+    assert prepare(folder, "u2", name="ns/demo") == 1, "there are data, whatever became of the identity"
+    (store / "copysets").rmdir()
+    assert prepare(folder, "u2", name="ns/demo") == 0
+    assert main.read_marker(folder) == "u2"
+    assert prepare(folder, "u3", name="ns/other") == 1, "now it has a name"
+
+
+def test_a_directory_that_was_emptied_under_a_running_pod_gets_its_marker_back(folder: Path) -> None:
+    """Its chunkserver registers as a new one; only the next pod prepares the directory."""
+    register(folder, "c-1")
+    assert prepare(folder, name="ns/demo", cluster_id="c-2") == 1
+    assert prepare(folder, name="ns/demo", cluster_id="c-1") == 0
+    assert main.read_marker(folder) == "u1"
+
+
+@pytest.mark.parametrize(("known", "code"), [("c-2", 0), ("", 1)])
+def test_a_marker_that_another_wrote_over_does_not_cost_the_data(
+    folder: Path, termination: Path, capsys: pytest.CaptureFixture[str], known: str, code: int
+) -> None:
+    """Older releases let a second cluster do that. known: the id of the one that is deleted, "" when it never ran."""
+    prepare(folder, "u2")
+    register(folder, "c-1")
+    assert wipe(folder, "u2", known) == code
+    assert "has data of cluster c-1" in capsys.readouterr().err + termination.read_text()
+    assert (folder / "store" / "chunk").exists()
+
+
+def test_a_live_chunkserver_keeps_its_data(folder: Path, termination: Path) -> None:
+    prepare(folder)
+    register(folder, "c-1")
+    held = identity.lock(folder / "store")
+    assert wipe(folder, cluster_id="c-1") == 1
+    assert "a chunkserver runs on" in termination.read_text()
+    assert (folder / "store" / "chunk").exists()
+    os.close(held)
+    assert wipe(folder, cluster_id="c-1") == 0
+    assert list(folder.iterdir()) == []
+
+
+def test_a_store_with_a_damaged_identity_is_nobodys_to_wipe(folder: Path, termination: Path) -> None:
+    prepare(folder)
+    register(folder, "c-1")
+    for path in (folder / "store").glob("identity*"):
+        path.write_text("{")
+    assert wipe(folder, cluster_id="c-1") == 1
+    assert "damaged identity" in termination.read_text() and (folder / "store" / "chunk").exists()
+
+
+def test_a_folder_of_others_inside_is_left(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Such as the directory of another cluster's etcd, when ours was named above it."""
+    prepare(folder)
+    register(folder, "c-1")
+    (folder / "other-demo" / "etcd-a").mkdir(parents=True)
+    assert wipe(folder, cluster_id="c-1") == 0
+    assert [entry.name for entry in folder.iterdir()] == ["other-demo"]
+    assert "other-demo on node-7" in capsys.readouterr().err
+
+
+def test_a_first_mark_that_was_cut_short_is_taken_up_again(folder: Path) -> None:
+    (folder / f"{main.MARKER}.new").write_text("{")
+    assert prepare(folder) == 0
+
+
+def test_wipe_removes_ours(folder: Path) -> None:
+    prepare(folder)
+    (folder / "store").mkdir()
+    (folder / "store" / "chunk").write_text("x")
+    (folder / "link").symlink_to(folder.parent)
+    assert wipe(folder) == 0
+    assert list(folder.iterdir()) == []
+    assert folder.parent.is_dir()
+    assert wipe(folder) == 0
+
+
+@pytest.mark.parametrize("marker", [None, "u2"])
+def test_wipe_leaves_others_alone(folder: Path, capsys: pytest.CaptureFixture[str], marker: str | None) -> None:
+    if marker:
+        (folder / main.MARKER).write_text(json.dumps({"cluster": marker}))
+    (folder / "precious").write_text("x")
+    assert wipe(folder) == 0
+    assert (folder / "precious").exists()
+    assert "left alone" in capsys.readouterr().err
+
+
+def test_one_refusal_does_not_keep_the_others_from_being_wiped(folder: Path, tmp_path: Path) -> None:
+    other = tmp_path / "other"
+    other.mkdir()
+    (other / "precious").write_text("x")
+    prepare(folder)
+    command = ["wipe", "--cluster", "u1", "--directory", str(other), "--directory", str(folder)]
+    assert main.main([*command, "--device", str(tmp_path / "gone")]) == 0
+    assert list(folder.iterdir()) == [] and (other / "precious").exists()
+
+
+def test_wipe_takes_the_folder_of_an_etcd_member(folder: Path) -> None:
+    database = folder / main.ETCD_DATABASE
+    database.parent.mkdir(parents=True)
+    database.write_text("keys")
+    command = ["wipe", "--cluster", "u1", "--etcd", str(folder)]
+    with database.open() as running:
+        fcntl.flock(running, fcntl.LOCK_EX)  # as etcd does
+        assert main.main(command) == 1 and database.exists()
+    assert main.main(command) == 0
+    assert list(folder.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("hosts", "gone"),
+    [
+        (["b-0.demo-etcd.ns.svc", "10.0.0.7"], True),
+        (["b-0.demo-etcd.ns.svc.cluster.local"], True),
+        (["b-0.demo-etcd.other.svc"], False),
+    ],
+)
+def test_an_etcd_member_is_ours_when_one_of_its_peers_is(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, hosts: list[str], gone: bool
+) -> None:
+    monkeypatch.setenv(main.ETCD_SERVICE, "demo-etcd.ns.svc")
+    database = folder / main.ETCD_DATABASE
+    database.parent.mkdir(parents=True)
+    database.write_text("".join(f'{{"id":1,"peerURLs":["https://{host}:2380"]}}' for host in hosts))
+    assert main.main(["wipe", "--cluster", "u1", "--etcd", str(folder)]) == 0
+    assert (list(folder.iterdir()) == []) == gone
+
+
+def test_an_etcd_that_was_named_as_a_disk_is_no_member_of_ours(folder: Path) -> None:
+    """/var/lib/etcd of a control plane has the same folder in it."""
+    (folder / "member").mkdir()
+    assert prepare(folder) == 1
+    assert wipe(folder) == 0
+    assert (folder / "member").exists()
+
+
+def test_a_missing_device_names_those_there_are(tmp_path: Path, termination: Path) -> None:
+    code = main.main(["prepare", "--cluster", "u", "--mount", str(tmp_path), "--device", str(tmp_path / "vdz")])
+    assert code == 1
+    assert "does not exist on node-7; block devices there:" in termination.read_text()
+
+
+def test_a_file_is_not_a_device(tmp_path: Path, termination: Path) -> None:
+    (tmp_path / "file").write_text("x")
+    assert main.main(["prepare", "--cluster", "u", "--mount", "/x", "--device", str(tmp_path / "file")]) == 1
+    assert "spec.storage.directories" in termination.read_text()

@@ -1,0 +1,40 @@
+"""What the operator does with etcd's refusals, against gRPC servers that answer as members do."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import grpc
+from aetcd import rpc
+from grpc import aio
+
+from curve_operator.clients import etcd
+from curve_operator.model.actions import ChangeEtcd
+from curve_operator.model.etcd_status import Answer, EtcdView, Listed
+
+
+async def test_a_member_that_takes_a_peer_for_unconnected_holds_no_change_up() -> None:
+    asked: list[str] = []
+    servers, answers = [], {}
+    for name in "abc":
+
+        async def add(request: bytes, context: Any, name: str = name) -> bytes:
+            asked.append(name)
+            if name == "a":
+                await context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: unhealthy cluster")
+            return bytes(rpc.MemberAddResponse().SerializeToString())
+
+        methods = {"MemberAdd": grpc.unary_unary_rpc_method_handler(add)}
+        servers.append(aio.server(handlers=[grpc.method_handlers_generic_handler("etcdserverpb.Cluster", methods)]))
+        answers[name] = Answer(f"127.0.0.1:{servers[-1].add_insecure_port('127.0.0.1:0')}")
+        await servers[-1].start()
+    view = EtcdView(members=tuple(Listed(number, name) for number, name in enumerate("abc")), answers=answers)
+    settings = SimpleNamespace(tls=False, etcd=SimpleNamespace(peer_port=1), etcd_url=lambda name, port: name)
+    action = ChangeEtcd("add", answers["a"].address, "d", 0, "")
+    try:
+        assert await etcd.change(cast(Any, settings), cast(Any, SimpleNamespace(etcd=view)), action)
+        assert asked == ["a", "b"]
+    finally:
+        for server in servers:
+            await server.stop(None)

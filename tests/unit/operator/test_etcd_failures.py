@@ -1,0 +1,179 @@
+"""What administrators and power cuts do to etcd's members, against a pretended etcd."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from curve_operator.etcd.member_list import recalled
+from curve_operator.model.observed import NO_MDS, MdsView
+from tests.unit.operator.fake_etcd import PretendedEtcd
+
+A, B, C = (f"demo-etcd-{letter}" for letter in "abc")
+
+
+@pytest.fixture
+def start(make_world: Any) -> Any:
+    def made(nodes: int = 3, **etcd: Any) -> PretendedEtcd:
+        spec = {"storage": {"directories": [{}]}, "nodes": [f"n{index}" for index in range(nodes)], "etcd": etcd}
+        return PretendedEtcd(make_world({**spec, "tls": {"enabled": False}}, nodes))
+
+    return made
+
+
+@pytest.mark.parametrize("spec", [{}, {"volumeClaim": {}}])
+def test_data_that_never_were_of_this_etcd_are_kept(start: Any, spec: Any) -> None:
+    """The cluster was made again: b and c have founded an empty etcd, and a alone has the metadata."""
+    etcd = start(**spec)
+    etcd.world.objects.clear()
+    etcd.members[A] = replace(etcd.members[A], started=False)
+    etcd.foreign.add(A)
+    status, etcd.world.resource["status"] = etcd.world.resource["status"], {}
+    etcd.run(3)
+    etcd.world.resource["status"] = status  # a pool on new disks
+    etcd.run(15, 120)
+    assert A not in etcd.members and len(etcd.running) == 3 and A in etcd.data
+    assert [(each.name, each.kept) for each in recalled(etcd.world.settings, etcd.observed()).former] == [(A, True)]
+
+
+def test_data_that_the_annotation_names_and_etcd_does_not_know_are_kept(start: Any) -> None:
+    etcd = start()
+    etcd.world.objects.clear()
+    etcd.data.add("demo-etcd-x")
+    named = "etcd-a=n0,etcd-b=n1,etcd-c=n2,etcd-x=n0"
+    etcd.world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: named}
+    status, etcd.world.resource["status"] = etcd.world.resource["status"], {}
+    etcd.run(3)
+    etcd.world.resource["status"] = status
+    etcd.run(8)
+    assert etcd.data == {A, B, C, "demo-etcd-x"}
+
+
+def test_a_resource_restored_without_status_and_before_its_statefulsets_finds_its_members(start: Any) -> None:
+    """In this order Velero restores."""
+    etcd = start()
+    for name in (B, C):
+        etcd.empty(name)
+        etcd.run(12)
+    members, world = set(etcd.members), etcd.world
+    world.objects = {key: item for key, item in world.objects.items() if key[0] == "ConfigMap"}
+    world.pods, world.resource["status"] = [], {}
+    etcd.run(4)
+    assert etcd.foundings == 1 and etcd.running == members
+
+
+def test_members_that_serve_on_nodes_whose_kubelets_have_stopped_are_not_removed_together(start: Any) -> None:
+    etcd = start()
+    etcd.unheard = {"n1", "n2"}
+    for node in etcd.unheard:
+        etcd.set_node(node, ready=False)
+    etcd.forgotten = {B, C}
+    etcd.run(8, 300)
+    assert etcd.voters == [A, B, C]
+    etcd.set_node("n1", ready=True)
+    etcd.run(12, 120)
+    assert C not in etcd.members and len(etcd.voters) == 3
+
+
+def test_a_member_that_serves_unheard_stays_until_a_dead_one_has_its_successor(start: Any) -> None:
+    etcd = start()
+    etcd.unheard, etcd.forgotten = {"n1"}, {B}
+    for node in ("n1", "n2"):
+        etcd.set_node(node, ready=False)
+    etcd.run(30, 120)
+    assert [step for step, _ in etcd.changes] == ["remove", "add", "promote"] * 2
+
+
+def test_a_power_cut_that_takes_the_operator_too_does_not_count(start: Any) -> None:
+    """It sees the first node go, and nothing more until most are back."""
+    etcd = start()
+    etcd.set_node("n2", ready=False)
+    etcd.run(2)
+    etcd.world.later(hours=3)
+    etcd.started = dict.fromkeys((A, B), etcd.world.now)
+    etcd.run(9, 60)
+    assert not etcd.changes
+    etcd.run(3, 60)
+    assert C not in etcd.members
+
+
+@pytest.mark.parametrize("end", ["level", "loss", "made by this release"])
+def test_members_of_the_release_before_move_only_when_the_way_back_is_closed(start: Any, end: str) -> None:
+    etcd = start(1)
+    world = etcd.world
+    world.mds = replace(world.mds, level=1)
+    world.nodes += [replace(world.nodes[0], name=name) for name in ("n1", "n2")]
+    world.resource["spec"]["nodes"] = ["n0", "n1", "n2"]
+    if end != "made by this release":
+        for name in (A, B, C):
+            del world.objects["StatefulSet", name]["spec"]["template"]["spec"]["containers"][0]["env"]
+        etcd.run(8, 600)
+        assert not etcd.changes and etcd.plan.held and not etcd.plan.waiting and not etcd.plan.spread
+    if end == "level":
+        world.mds = replace(world.mds, level=2)
+    elif end == "loss":
+        etcd.empty(B)
+    etcd.run(30, 120)
+    assert etcd.nodes() == ["n0", "n1", "n2"] and not etcd.plan.held
+
+
+def test_a_resource_made_again_without_the_annotation_says_what_to_do_and_then_finds_its_members(start: Any) -> None:
+    etcd = start()
+    for name in (B, C):
+        etcd.empty(name)
+        etcd.run(12)
+    world, members = etcd.world, dict(etcd.members)
+    named = ",".join(f"{name.removeprefix('demo-')}={etcd.node_of(name)}" for name in members)
+    world.objects, world.pods, world.resource["status"] = {}, [], {}
+    world.mds = MdsView(cluster_id="empty", lost=True)
+    etcd.members, etcd.foreign = {}, set(members)
+    etcd.run(15, 120)
+    assert etcd.foundings == 2 and etcd.data >= set(members)
+    assert names.ANNOTATION_ETCD_MEMBERS in etcd.plan.waiting[0] and "/curve-demo/etcd-*/" in etcd.plan.waiting[0]
+    empty = set(etcd.members)
+    world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: named}
+    etcd.run(2)
+    assert not etcd.running
+    etcd.members, etcd.foreign, world.mds = members, empty, NO_MDS
+    etcd.run(4)
+    assert etcd.running == set(members) and etcd.foundings == 2
+    assert {each.name for each in recalled(world.settings, etcd.observed()).former if each.kept} == empty
+
+
+@pytest.mark.parametrize(("spec", "budget"), [({}, "demo-chunkserver"), ({"volumeClaim": {}}, "demo-etcd")])
+def test_the_budget_is_closed_before_etcd_has_two_members(start: Any, spec: Any, budget: str) -> None:
+    etcd = start(**spec)
+    etcd.budgets = True
+
+    def allowed() -> int:
+        return int(etcd.world.objects["PodDisruptionBudget", budget]["spec"]["maxUnavailable"])
+
+    etcd.run(2)
+    for count in (1, 3):
+        etcd.edit(count=count)
+        for _ in range(16):
+            before = allowed()
+            etcd.round(60)
+            assert len(etcd.voters) != 2 or before == allowed() == 0
+        assert len(etcd.voters) == count and allowed() == 1
+
+
+def test_an_annotation_that_was_left_on_does_not_bring_back_replaced_members(start: Any) -> None:
+    """The resource is restored without its status, with the ConfigMap."""
+    etcd = start()
+    world = etcd.world
+    world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: "etcd-a=n0,etcd-b=n1,etcd-c=n2"}
+    world.objects.clear()
+    status, world.resource["status"] = world.resource["status"], {}
+    etcd.run(3)
+    world.resource["status"] = status
+    for name in (B, C):
+        etcd.empty(name)
+        etcd.run(12)
+    world.objects = {key: item for key, item in world.objects.items() if key[0] == "ConfigMap"}
+    world.pods, world.resource["status"], world.mds = [], {}, NO_MDS
+    etcd.run(4)
+    assert etcd.running == set(etcd.members)

@@ -1,0 +1,301 @@
+"""Members of etcd are replaced, counted, spread and defragmented, against a pretended etcd."""
+
+from __future__ import annotations
+
+import random
+import re
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from curve_operator.components import etcd as role
+from curve_operator.components.base import Situation
+from curve_operator.components.disruption_budget import budget
+from curve_operator.controllers.cluster.deletion import wipe_jobs
+from curve_operator.controllers.cluster.plan import place
+from curve_operator.controllers.cluster.status import _health
+from curve_operator.model.actions import Delete
+from curve_operator.model.etcd_status import CORRUPT, NOSPACE
+from curve_operator.model.observed import NO_MDS
+from curve_operator.model.placement import Node
+from curve_storage.units import GiB, MiB
+from tests.unit.operator.fake_etcd import PretendedEtcd
+
+A, B, C = (f"demo-etcd-{letter}" for letter in "abc")
+CLAIMS: dict[str, Any] = {"volumeClaim": {}}
+
+
+@pytest.fixture
+def start(make_world: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
+    render, rendered = role.workload, {}
+
+    def once(settings: Any, name: str, node: str, *more: str) -> Any:
+        """Templates take most of a round's time."""
+        key = (name, node, settings.etcd.image, *more)
+        if key not in rendered:
+            rendered[key] = render(settings, name, node, *more)
+        return rendered[key]
+
+    monkeypatch.setattr(role, "workload", once)
+
+    def made(nodes: int = 3, zones: Any = None, **etcd: Any) -> PretendedEtcd:
+        spec = {"storage": {"directories": [{}]}, "nodes": [f"n{index}" for index in range(6)], "etcd": etcd}
+        return PretendedEtcd(make_world({**spec, "tls": {"enabled": False}}, nodes, zones))
+
+    return made
+
+
+def steps(etcd: PretendedEtcd) -> list[str]:
+    return [step for step, _ in etcd.changes if step != "elect"]
+
+
+def said(etcd: PretendedEtcd) -> str:
+    return "; ".join(etcd.plan.waiting)
+
+
+@pytest.mark.parametrize("spec", [{}, CLAIMS])
+def test_an_emptied_member_is_replaced_at_once_and_the_others_do_not_restart(start: Any, spec: Any) -> None:
+    etcd = start(**spec)
+    etcd.empty(B)
+    etcd.run(15)
+    assert steps(etcd) == ["remove", "add", "promote"] and B not in etcd.members
+    assert etcd.running == etcd.data == set(etcd.voters) and etcd.foundings == 1
+    assert [etcd.world.objects["StatefulSet", name]["metadata"]["generation"] for name in (A, C)] == [1, 1]
+    assert {name for _, name in etcd.world.objects} == {*etcd.members, "demo-etcd"} and not said(etcd)
+
+
+def test_members_that_are_all_emptied_found_nothing(start: Any) -> None:
+    etcd = start()
+    for name in (A, B, C):
+        etcd.empty(name)
+    etcd.run(10, 600)
+    assert not etcd.data and not etcd.changes and "etcd has no majority" in said(etcd)
+    etcd.world.mds = NO_MDS
+    health, reasons = _health(etcd.world.observed(), etcd.plan, pool_created=True)
+    assert health == "Unavailable" and "kubectl annotate" in reasons[0], "the first reason becomes the message"
+
+
+@pytest.mark.parametrize(("nodes", "meanwhile"), [(4, ["n0", "n1", "n3"]), (3, ["n0", "n0", "n1"])])
+def test_a_dead_node_loses_its_member_in_time_and_is_cleaned_when_it_returns(
+    start: Any, nodes: int, meanwhile: Any
+) -> None:
+    etcd = start(nodes)
+    etcd.set_node("n2", ready=False)
+    etcd.run(10, 60)
+    assert not etcd.changes and f"{C} is replaced at 2026-01-01T00:11:15Z unless it is back" in said(etcd)
+    assert etcd.plan.findings[-1].reason == "SomeMissing"
+    etcd.edit(image="etcd:next")
+    etcd.run(15, 60)
+    assert etcd.nodes() == meanwhile and C in etcd.data
+    assert all("etcd:next" in str(etcd.world.objects["StatefulSet", name]) for name in etcd.members)
+    etcd.set_node("n2", ready=True)
+    jobs = wipe_jobs(etcd.world.settings, etcd.observed())
+    assert (
+        "/wipe/var/lib/curve/curve-demo/etcd-c"
+        in jobs[-1 if nodes == 3 else 2]["spec"]["template"]["spec"]["containers"][0]["command"]
+    )
+    etcd.run(15, 60)
+    assert len(set(etcd.nodes())) == 3 and etcd.data == set(etcd.members)
+
+
+def test_a_former_member_on_a_dead_node_holds_up_no_drain(start: Any) -> None:
+    etcd = start(4, replaceAfter=10)
+    etcd.set_node("n2", ready=False)
+    etcd.run(15)
+    world = etcd.world
+    world.objects["StatefulSet", C] = role.workload(world.settings, C, "n2")  # its pod does not end there
+    here = Situation(world.settings, etcd.observed(), place(world.settings, etcd.observed()), world.now)
+    assert C not in etcd.members and budget(here) == (1, ())
+
+
+def test_a_drain_moves_nothing_unless_it_lasts(start: Any) -> None:
+    etcd = start(4, replaceAfter=20)
+    etcd.set_node("n1", unschedulable=True)
+    etcd.run(11, 600)
+    etcd.set_node("n1", unschedulable=False, ready=False)  # it is about to start: its time begins anew
+    etcd.run(3)
+    etcd.set_node("n1", ready=True)
+    etcd.run(3)
+    assert not etcd.changes
+    etcd.set_node("n1", unschedulable=True)
+    etcd.run(25, 600)
+    assert etcd.nodes() == ["n0", "n2", "n3"]
+
+
+def test_a_member_that_serves_though_its_pod_is_called_not_ready_stays_and_holds_nothing_up(start: Any) -> None:
+    etcd = start()
+    etcd.forgotten.add(C)
+    etcd.edit(count=5)
+    etcd.run(12, 200)
+    assert steps(etcd) == ["add", "promote"] * 2
+    etcd.edit(image="etcd:next")
+    etcd.run(12)
+    assert all("etcd:next" in str(etcd.world.objects["StatefulSet", name]) for name in etcd.members)
+
+
+def test_the_time_without_a_majority_does_not_count(start: Any) -> None:
+    etcd = start()
+    for node in ("n2", "n1"):
+        etcd.set_node(node, ready=False)
+        etcd.run(2)
+    etcd.run(2, 3600)
+    etcd.set_node("n1", ready=True)
+    etcd.run(5, 60)
+    assert not etcd.changes
+
+
+@pytest.mark.parametrize("spec", [{}, CLAIMS])
+def test_the_count_changes(start: Any, spec: Any) -> None:
+    etcd = start(5, count=1, **spec)
+    for count in (3, 5, 3, 1):
+        etcd.edit(count=count)
+        etcd.run(15)
+        assert len(etcd.voters) == len(etcd.members) == len(etcd.data) == count
+        assert spec or len(set(etcd.nodes())) == count
+    assert steps(etcd) == ["add", "promote"] * 4 + ["remove"] * 4 and etcd.voters == [A]
+
+
+def test_members_spread_to_other_zones_and_each_leaves_after_its_successor_votes(start: Any) -> None:
+    etcd = start(1, lambda index: "x")
+    etcd.world.nodes += [
+        Node(f"n{index}", {"topology.kubernetes.io/zone": zone}) for index, zone in enumerate("xyyz", 1)
+    ]
+    etcd.run(2)
+    assert etcd.plan.spread
+    etcd.run(28)
+    assert not etcd.plan.spread
+    assert etcd.nodes() == ["n0", "n2", "n4"] and steps(etcd) == ["add", "promote", "remove"] * 2
+
+
+def test_a_member_leaves_a_node_that_the_resource_leaves_out(start: Any) -> None:
+    etcd = start(4)
+    assert etcd.nodes() == ["n0", "n1", "n2"]
+    etcd.world.resource["spec"]["nodes"] = ["n0", "n2", "n3"]
+    etcd.run(15)
+    assert etcd.nodes() == ["n0", "n2", "n3"] and steps(etcd) == ["add", "promote", "remove"]
+
+
+def test_a_single_member_leaves_a_node_when_the_mds_knows_its_successor(start: Any) -> None:
+    etcd = start(2, count=1)
+    etcd.world.resource["spec"]["nodes"] = ["n1"]
+    etcd.run(10)
+    assert etcd.nodes() == ["n0", "n1"] and "the MDS to learn" in said(etcd)
+    etcd.run(5, 60)
+    assert etcd.nodes() == ["n1"]
+
+
+def test_a_node_on_which_no_member_starts_is_passed_over(start: Any) -> None:
+    etcd = start(4)
+    etcd.broken.add("n2")
+    etcd.run(40, 60)
+    assert etcd.nodes() == ["n0", "n1", "n3"] and len(etcd.voters) == 3
+
+
+def test_a_damaged_member_is_replaced_and_its_alarm_disarmed(start: Any) -> None:
+    etcd = start()
+    etcd.alarms.add((etcd.members[A].id, CORRUPT))
+    etcd.run(12)
+    assert steps(etcd) == ["remove", "disarm", "add", "promote"] and A not in etcd.members
+
+
+def test_defragmentation_is_for_a_healthy_etcd_that_wastes_room(start: Any) -> None:
+    etcd = start()
+    etcd.sizes = {A: (200 * MiB, 10 * MiB), B: (200 * MiB, 10 * MiB), C: (GiB, 900 * MiB)}
+    etcd.set_node("n2", ready=False)
+    etcd.run(5)
+    assert not etcd.changes
+    etcd.set_node("n2", ready=True)
+    etcd.run(8)
+    assert etcd.changes == [("defragment", B)]
+    etcd.run(8, 60)
+    assert etcd.changes[1:] == [("elect", B), ("defragment", A)]
+
+
+@pytest.mark.parametrize("used", [6 * GiB, 8 * GiB])
+def test_the_alarm_of_a_full_etcd_is_disarmed_when_there_is_room(start: Any, used: int) -> None:
+    etcd = start()
+    etcd.sizes, etcd.alarms = dict.fromkeys(etcd.members, (8 * GiB, used)), {(1, NOSPACE)}
+    etcd.run(12)
+    if used < 8 * GiB:
+        assert steps(etcd) == ["defragment"] * 3 + ["disarm"]
+    else:
+        assert etcd.alarms and "raise quota-backend-bytes" in etcd.plan.findings[-1].message
+
+
+@pytest.mark.parametrize("spec", [{}, CLAIMS])
+def test_a_confirmation_starts_etcd_anew_once_and_old_data_stay(start: Any, spec: Any) -> None:
+    etcd = start(**spec)
+
+    def lose() -> str:
+        for name in etcd.voters[1:]:
+            etcd.empty(name)
+        etcd.run(5, 600)
+        return re.findall(rf"{names.ANNOTATION_ETCD_ANEW}=(\w+)", said(etcd))[0]
+
+    etcd.world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_ANEW: "yes"}
+    etcd.set_node("n2", ready=False)
+    word = lose()
+    assert etcd.foundings == 1
+    etcd.world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_ANEW: word}
+    etcd.run(10, 60)
+    assert etcd.foundings == 2 and len(etcd.running) == 3 and etcd.data == {A, *etcd.members}
+    assert ("StatefulSet", A) not in etcd.world.objects
+    assert lose() != word and etcd.foundings == 2
+
+
+def test_a_cluster_made_again_is_told_the_members_that_it_had(make_world: Any) -> None:
+    world = make_world({"storage": {"useAllNodes": True, "directories": [{}]}})
+    world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: "etcd-a"}
+    assert "write it like etcd-a=node-1" in world.settings.problems[0]
+    world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: "etcd-a=n2, etcd-3f09c1=n0,etcd-c=n1"}
+    for _ in range(2):
+        world.step()
+    assert world.observed().etcd_nodes() == {A: "n2", "demo-etcd-3f09c1": "n0", C: "n1"}
+    assert "new" not in world.objects["ConfigMap", "demo-etcd"]["data"].values()
+
+
+def test_an_mds_that_knows_no_present_member_is_restarted(world: Any) -> None:
+    world.settle()
+    ours = world.status().endpoints.etcd[0]
+    world.answers = {f"demo-mds-{index}": f"etcd does not answer at {at}: no" for index, at in enumerate((ours, "x:1"))}
+    assert [action.name for action in world.plan().actions if isinstance(action, Delete)] == ["demo-mds-1"]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_no_fault_and_no_end_of_the_operator_costs_the_majority_or_the_data(start: Any, seed: int) -> None:
+    """The pretended etcd objects to every such step. Faults leave most voters their data, at least for later."""
+    dice = random.Random(seed)
+    etcd = start(dice.choice((1, 3, 6)), count=dice.choice((1, 3, 5)), replaceAfter=60, **({} if seed % 4 else CLAIMS))
+    world = etcd.world
+    for _ in range(120):
+        node, member, fault = dice.choice(world.nodes).name, dice.choice(list(etcd.members)), dice.randrange(30)
+        if fault == 0 and etcd.safe_without(member) and etcd.members[member].started:
+            etcd.empty(member)
+        elif fault == 1:
+            etcd.set_node(node, ready=False)
+        elif fault == 2:
+            etcd.set_node(node, unschedulable=True)
+        elif fault < 9:
+            etcd.set_node(node, ready=True, unschedulable=False)
+        elif fault == 9:
+            etcd.edit(count=dice.choice((1, 3, 5)))
+        elif fault == 10 and len(world.nodes) < 6:
+            world.nodes.append(Node(f"n{len(world.nodes)}", {}))
+        elif fault == 11:
+            world.resource["spec"]["nodes"] = ["n0", *(f"n{index}" for index in range(1, 6) if dice.random() < 0.7)]
+        elif fault == 12:
+            world.objects.pop(("StatefulSet", member), None)
+        etcd.round(dice.choice((1, 5, 60, 400)), dice if dice.random() < 0.3 else None)
+        assert etcd.foundings == 1 and etcd.safe_without("")
+    for each in world.nodes:
+        etcd.set_node(each.name, ready=True, unschedulable=False)
+    world.later(hours=1)  # nodes on which a member did not start are tried again
+    for _ in range(20):
+        etcd.run(4, 900)
+        if not etcd.plan.actions and not etcd.plan.waiting:
+            break
+    count, wanted = world.settings.etcd.count, {each.name for each in world.nodes} & set(world.settings.nodes)
+    assert etcd.running == etcd.data == set(etcd.voters) and len(etcd.members) == count
+    assert not etcd.plan.actions and not etcd.plan.waiting
+    assert not seed % 4 or (set(etcd.nodes()) <= wanted and len(set(etcd.nodes())) == min(count, len(wanted)))

@@ -1,0 +1,250 @@
+"""Plans of a CurveFilesystem: above all, that no way leads to data that are gone unasked. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from curve_operator.controllers.filesystem.actions import Create, Remove, SetLimits
+from curve_operator.controllers.filesystem.observe import lies_in
+from curve_operator.controllers.filesystem.observed import Answers
+from curve_operator.model.actions import MarkClaim, SetFinalizers
+from curve_operator.runtime.watches import News
+from curve_storage.fs.protocol.model import Usage
+from tests.support.filesystem_harness import CLAIM, EMPTY, POD, RECORD, START, Place
+from tests.unit.operator.plan_view import applied
+
+
+@pytest.fixture
+def made() -> Place:
+    place = Place()
+    place.step()
+    place.run()
+    place.answers = EMPTY
+    place.step()
+    assert place.status.phase == "Ready"
+    return place
+
+
+def test_first_the_cluster_then_the_store_then_the_file_system() -> None:
+    place = Place()
+    place.answers = Answers(error="no pool yet")
+    assert not place.step().actions and (place.status.phase, place.status.message) == ("Pending", "no pool yet")
+    place.answers = Answers(cluster_id="c-1")
+    plan = place.step()
+    assert isinstance(plan.actions[0], SetFinalizers) and not plan.calls
+    assert "is not bound. It needs StorageClass curve-block" in place.status.message
+    assert not [item for item in place.objects.values() if item["metadata"].get("ownerReferences")]
+    assert not names.labels("curve").items() <= place.objects[POD]["metadata"]["labels"].items()
+    place.run()
+    (call,) = place.step().calls
+    assert isinstance(call, Create) and call.store == RECORD.store
+
+
+def test_nothing_is_begun_in_a_cluster_that_is_being_deleted() -> None:
+    place = Place()
+    place.cluster["metadata"]["deletionTimestamp"] = START.isoformat()
+    assert not place.step().actions
+
+
+def test_quota_and_usage(made: Place) -> None:
+    assert not made.step().actions and not made.step().calls
+    made.resource["spec"] = {"quota": {"size": "1Gi", "files": 10}}
+    made.answers = replace(EMPTY, usage=Usage(2048, 4))
+    assert made.step().calls == [SetLimits("shared", 1 << 30, 11, "its quota is not as wanted")]
+    assert (made.status.used, made.status.files) == ("2 KiB", 3)
+    made.answers = Answers(error="silence")
+    made.step()
+    assert (made.status.phase, made.status.files) == ("Unavailable", 3) and "holds 3 files" in made.status.in_use
+
+
+def test_growing_usage_wakes_nobody() -> None:
+    news, metadata = News(), {"uid": "u", "generation": 1}
+    assert news({"metadata": metadata}, deleted=False)
+    assert news({"metadata": metadata, "status": {"inUse": "it holds 1 files"}}, deleted=False)
+    more = {"status": {"inUse": "it holds 2 files", "usedBytes": 9}}
+    assert not news({"metadata": metadata, **more}, deleted=False)
+    confirmed = {"metadata": {**metadata, "annotations": {names.ANNOTATION_CONFIRM: "shared"}}, **more}
+    assert news(confirmed, deleted=False) and news(confirmed, deleted=True)
+
+
+def test_the_claim_grows_and_never_shrinks(made: Place) -> None:
+    made.resource["spec"] = {"objectServer": {"size": "1Ti"}}
+    assert applied(made.step(), CLAIM[0]) == [CLAIM[1]]
+    made.resource["spec"] = {"objectServer": {"size": "20Gi"}}
+    assert not made.step().actions and "cannot shrink" in made.status.notes[0]
+
+
+def test_its_pod_is_upgraded_after_the_cluster(made: Place) -> None:
+    made.cluster["spec"]["image"] = "curve:2"
+    made.cluster["status"]["phase"] = "Updating"
+    assert not made.step().actions
+    made.cluster["status"]["phase"] = "Ready"
+    assert applied(made.step()) == [POD[1]]
+
+
+def test_a_corrected_image_reaches_a_pod_that_never_became_ready(made: Place) -> None:
+    made.objects[POD]["status"] = {"currentRevision": "bad", "updateRevision": "good"}
+    made.pods = ({"metadata": {"name": "shared-objects-0", "labels": {"controller-revision-hash": "bad"}}},)
+    made.objects["Pod", "shared-objects-0"] = made.pods[0]
+    made.step()
+    assert ("Pod", "shared-objects-0") not in made.objects
+
+
+def test_a_claim_that_was_deleted_keeps_its_pod_and_gets_no_empty_successor(made: Place) -> None:
+    made.objects[CLAIM]["metadata"]["deletionTimestamp"] = START.isoformat()
+    made.cluster["spec"]["image"] = "curve:2"
+    assert not made.step().actions and "to Retain now" in made.status.message
+    del made.objects[CLAIM]
+    assert not made.step().actions and made.status.phase == "Unavailable"
+
+
+@pytest.mark.parametrize(
+    ("answers", "words"),
+    [
+        (Answers(cluster_id="c-1"), "was deleted at the MDS"),
+        (Answers(cluster_id="c-2"), "was made in cluster c-1"),
+        (replace(EMPTY, record=replace(RECORD, store="s3://other")), "use another name"),
+    ],
+)
+def test_one_that_is_lost_is_not_made_again(made: Place, answers: Answers, words: str) -> None:
+    made.answers = answers
+    assert not made.step().calls and made.status.phase == "Failed" and words in made.status.message
+    made.delete()
+    assert not made.step().calls, "somebody else's is deleted"
+
+
+def test_no_claim_is_made_while_nobody_knows_whether_there_were_data(made: Place) -> None:
+    """As after a restore from a backup, which brings finalizers and no status."""
+    del made.objects[CLAIM], made.resource["status"]
+    made.answers = Answers(error="silence")
+    made.step()
+    assert CLAIM not in made.objects
+
+
+@pytest.mark.parametrize("confirmed", [False, True])
+@pytest.mark.parametrize("spec", [{}, {"s3": {"bucket": "b"}}])
+def test_a_claim_kept_for_one_cluster_is_neither_used_nor_deleted_in_another(
+    made: Place, spec: Any, *, confirmed: bool
+) -> None:
+    """Both clusters number file systems and objects from the start: the second would write over the first."""
+    made.resource["spec"] = {"objectServer": {"size": "1Ti"}}
+    made.answers = Answers(error="silence")
+    made.step()  # growing must not lose whose it is
+    place = Place()
+    place.resource["spec"], place.answers = spec, Answers(cluster_id="c-2")
+    place.objects = {CLAIM: made.objects[CLAIM]}
+    place.step()
+    if not spec:
+        assert list(place.objects) == [CLAIM] and "has data of cluster c-1" in place.status.message
+    place.delete(confirmed=confirmed)
+    assert place.released() and list(place.objects) == [CLAIM]
+
+
+def test_a_kept_claim_serves_the_cluster_that_is_made_again_from_its_disks(made: Place) -> None:
+    place = Place()
+    place.objects, place.answers = {CLAIM: made.objects[CLAIM]}, EMPTY
+    place.step()
+    place.run()
+    place.step()
+    assert place.status.phase == "Ready"
+
+
+class TestDeletion:
+    def test_the_claim_stays_while_the_cluster_has_this_name_with_another_store(self, made: Place) -> None:
+        """As after a restore into another namespace: the store's address is another, the data are its own."""
+        made.answers = Answers(cluster_id="c-1", record=replace(RECORD, store="curve://shared-objects.old.svc:6900"))
+        made.delete()
+        assert made.released() and list(made.objects) == [CLAIM]
+
+    def test_an_empty_one_goes_before_its_store(self, made: Place) -> None:
+        made.delete()
+        plan = made.step()
+        assert plan.calls == [Remove("shared", True, False, "its resource is deleted")]
+        assert [type(action) for action in plan.actions] == [MarkClaim]
+        made.answers = Answers(cluster_id="c-1")
+        assert made.released() and not made.objects
+
+    @pytest.mark.parametrize(
+        ("answers", "volumes", "words"),
+        [
+            (EMPTY, ("pv-1",), "1 PersistentVolume(s) use it: pv-1"),
+            (replace(EMPTY, record=replace(RECORD, mounts=("n1:/m",))), (), "mounted at n1:/m"),
+            (replace(EMPTY, usage=Usage(0, 2)), (), "holds 1 files"),
+            (replace(EMPTY, sharing=(replace(RECORD, name="own"),)), (), "in its store: own"),
+            (Answers(cluster_id="c-1", sharing=(replace(RECORD, name="own"),)), (), "in its store: own"),
+            (replace(EMPTY, usage=None, usage_error="no leader"), (), "nobody knows what it holds (no leader)"),
+            (Answers(error="silence"), (), "nobody knows what it holds (silence)"),
+        ],
+    )
+    def test_what_blocks_it(self, made: Place, answers: Answers, volumes: tuple[str, ...], words: str) -> None:
+        made.answers, made.volumes = answers, volumes
+        made.delete()
+        made.now = START + timedelta(days=1)
+        plan = made.step()
+        assert not plan.calls and not plan.actions
+        said = next(item.message for item in made.status.conditions if item.type == "DeletionBlocked")
+        assert words in said and f"{names.ANNOTATION_CONFIRM}=shared" in said
+
+    @pytest.mark.parametrize("record", [None, replace(RECORD, state="creating")])
+    @pytest.mark.parametrize("lost", ["nothing else", "status", "mark"])
+    def test_data_that_the_mds_has_forgotten_go_only_when_confirmed(self, made: Place, record: Any, lost: str) -> None:
+        """As after a restore of etcd from before it was made; one of the resource brings no status."""
+        if lost == "status":
+            del made.resource["status"]
+        if lost == "mark":
+            del made.objects[CLAIM]["metadata"]["annotations"]
+        made.answers = Answers(cluster_id="c-1", record=record)
+        assert not made.step().calls and made.status.phase == "Failed"
+        assert "the MDS has no record" in made.status.in_use
+        made.delete()
+        assert not made.step().calls and not made.released() and CLAIM in made.objects
+        made.answers = Answers(cluster_id="c-1")
+        made.delete(confirmed=True)
+        assert made.released() and not made.objects
+
+    def test_one_that_was_filled_at_the_last_moment_is_protected_again(self, made: Place) -> None:
+        made.delete()
+        assert made.step().calls
+        made.answers = replace(EMPTY, usage=Usage(0, 2))
+        made.step()
+        made.answers = Answers(cluster_id="c-1")
+        assert not made.released() and CLAIM in made.objects
+
+    def test_one_that_was_never_made_takes_its_claim_along(self) -> None:
+        place = Place()
+        place.step()
+        place.delete()
+        assert place.released() and not place.objects
+
+    def test_without_its_cluster_the_claim_stays(self, made: Place) -> None:
+        made.cluster, made.answers = None, Answers(error="there is no cluster")
+        made.delete()
+        assert made.released() and list(made.objects) == [CLAIM]
+
+    def test_a_confirmed_one_gives_a_silent_cluster_time(self, made: Place) -> None:
+        made.answers = Answers(error="silence")
+        made.delete(confirmed=True)
+        assert not made.released() and CLAIM in made.objects
+        made.now += timedelta(minutes=3)
+        assert made.released() and not made.objects
+
+
+@pytest.mark.parametrize(
+    ("handle", "attributes", "expected"),
+    [
+        ("1.c-1/shared/claim", {}, True),
+        ("1.c-1/csi.claim", {"filesystem": "shared"}, True),
+        ("/shared/by-hand", {}, True),
+        ("1.c-2/shared/claim", {"filesystem": "shared"}, False),
+        ("1.c-1/other/shared", {}, False),
+        ("1.c-1.default.5", {}, False),
+    ],
+)
+def test_which_volumes_lie_in_it(handle: str, attributes: Any, expected: bool) -> None:
+    csi = {"driver": "fs.csi.curve.io", "volumeHandle": handle, "volumeAttributes": attributes}
+    assert lies_in({"spec": {"csi": csi}}, "c-1", "shared") is expected

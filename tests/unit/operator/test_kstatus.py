@@ -1,0 +1,68 @@
+"""`Reconciling` and `Stalled`, read as kstatus reads them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from curve_operator.api.cluster_status import ClusterStatus
+from curve_operator.controllers.cluster.plan import make_plan
+from curve_operator.controllers.cluster.status import make_status
+from curve_operator.status.publisher import interrupted, transitions, with_standing
+from curve_storage.errors import PermissionDenied
+
+
+def told(world: Any, error: Exception | None = None) -> str:
+    """A round; the one of the two conditions that is True after it."""
+    settings, observed = world.settings, world.observed()
+    plan, where = make_plan(settings, observed, world.now)
+    world.carry_out(plan)
+    made = make_status(settings, observed, plan, where, world.now)
+    status = with_standing(
+        world.resource, interrupted(ClusterStatus, world.resource, error, world.now) if error else made, world.now
+    )
+    events = transitions(world.resource.get("status", {}), status)
+    assert not [event for event in events if event.reason.startswith(("Reconciling", "Stalled"))]
+    world.resource["status"] = status.model_dump(mode="json", by_alias=True)
+    return " ".join(
+        each.type for each in status.conditions if each.type in ("Reconciling", "Stalled") and each.status == "True"
+    )
+
+
+def edit(world: Any, **spec: Any) -> None:
+    world.resource["spec"] = {**world.resource["spec"], **spec}
+    world.resource["metadata"]["generation"] += 1
+
+
+def test_a_new_cluster_is_reconciling_until_it_serves(world: Any) -> None:
+    assert told(world) == "Reconciling"
+    world.settle()
+    assert told(world) == ""
+
+
+def test_so_is_a_rollout_although_the_cluster_is_ready_all_the_time(world: Any) -> None:
+    world.settle()
+    edit(world, image="curve:next")
+    assert told(world) == "Reconciling"
+    assert {each.type: each.status for each in world.status().conditions}["Ready"] == "True"
+
+
+def test_a_change_counts_until_it_is_done_and_later_trouble_does_not(world: Any) -> None:
+    world.settle()
+    before = world.resource["spec"]["storage"]
+    edit(world, storage={**before, "useAllNodes": False, "nodes": ["n0", "n1", "n2", "n3"]})
+    assert [told(world), told(world)] == ["Reconciling"] * 2 and world.status().phase == "Ready"
+    edit(world, storage=before)
+    assert told(world) == ""
+    world.run(world.chunkservers()[0], ready=False)
+    world.mds = replace(world.mds, health="degraded")
+    assert told(world) == "" and world.status().waiting_for
+
+
+def test_what_no_waiting_mends_is_stalled(world: Any) -> None:
+    world.settle()
+    assert told(world, PermissionDenied("no")) == "Reconciling"
+    assert told(world, KeyError("surprise")) == "Stalled"
+    assert told(world) == ""
+    edit(world, etcd={"tlsSecretName": "s"})
+    assert told(world) == "Stalled"

@@ -1,0 +1,254 @@
+"""Metaservers: where they stand, when they start, their pool, restarts and end. Pure; see conftest.World."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import yaml
+
+from curve_operator import names
+from curve_operator.controllers.cluster import deletion, path_conflicts
+from curve_operator.controllers.cluster.plan import place
+from curve_operator.model.actions import CreatePool, Delete, RaiseFeatureLevel
+from curve_operator.model.observed import NO_MDS, FilesystemView, PoolView, StoreView
+from curve_operator.model.placement import Node
+from curve_storage.config import parse
+from curve_storage.fs.metaserver.config import MetaServerConfig
+from tests.unit.operator.plan_view import applied
+
+STORAGE = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
+SPEC = {"storage": STORAGE, "metaserver": {}}
+POOLS = (PoolView("default", 3, 24, 24, 3 << 40, 1 << 40), PoolView(names.META_POOL, 3, 6, 6, 5 << 40, 0, meta=True))
+
+
+def places(world: Any) -> list[tuple[str, str]]:
+    return [(slot.node, slot.zone) for slot in place(world.settings, world.observed()).metaservers]
+
+
+def serving(world: Any, **more: Any) -> None:
+    world.register(pool=True, level=2, pools=POOLS, **more)
+
+
+@pytest.fixture
+def files(make_world: Any) -> Any:
+    """A cluster with both pools."""
+    world = make_world(SPEC)
+    world.settle()
+    world.register(pool=True, level=2)
+    world.step()
+    world.run_all()
+    serving(world)
+    world.later(minutes=1)
+    world.step()
+    return world
+
+
+class TestPlaces:
+    def test_one_in_each_zone_beside_chunkservers(self, make_world: Any) -> None:
+        world = make_world(SPEC, nodes=6, zones=lambda index: f"z{index // 2}")
+        assert places(world) == [("n0", "z0"), ("n2", "z1"), ("n4", "z2")]
+
+    @pytest.mark.parametrize(
+        ("storage", "zones"),
+        [
+            ({**STORAGE, "pool": {"replicas": 1}}, ["n0"]),
+            ({**STORAGE, "directories": [{"path": f"/d{n}"} for n in range(3)]}, ["zone1", "zone2", "zone3"]),
+            ({**STORAGE, "pool": {"zones": 1}}, ["n0", "n0", "n0"]),
+            (STORAGE, ["zone1"]),  # the others are kept for the nodes that the pool of volumes waits for
+        ],
+    )
+    def test_one_node_has_what_its_pool_of_volumes_has(self, make_world: Any, storage: Any, zones: list[str]) -> None:
+        assert places(make_world({**SPEC, "storage": storage}, nodes=1)) == [("n0", zone) for zone in zones]
+
+    def test_a_named_node_that_is_missing_is_waited_for(self, make_world: Any) -> None:
+        world = make_world({**SPEC, "metaserver": {"nodes": ["n1", "n2", "late"]}})
+        assert places(world) == [("n1", "n1"), ("n2", "n2")]
+        assert any("node late: no such node" in sentence for sentence in world.plan().waiting)
+
+    def test_they_stay_when_nodes_come_and_settings_change(self, files: Any) -> None:
+        before = files.metaservers()
+        files.nodes.insert(0, Node("a-first", {}))
+        files.resource["spec"] = {**SPEC, "metaserver": {"directory": "/elsewhere"}}
+        assert not [name for name in applied(files.step()) if "-ms-" in name]
+        for name in before:
+            del files.objects["StatefulSet", name]
+        files.mds = NO_MDS
+        files.step()
+        assert files.metaservers() == before
+
+    def test_a_lost_node_gets_a_successor_but_not_beside_another(self, files: Any) -> None:
+        del files.nodes[0]
+        assert places(files) == [("n1", "n1"), ("n2", "n2")]
+        files.nodes.append(Node("n3", {}))
+        files.step()
+        assert [item.node for item in files.status().metaservers if item.state == "Removed"] == ["n0"]
+        assert len(files.metaservers()) == 4
+
+    def test_their_folders_are_claimed_against_other_clusters(self, files: Any) -> None:
+        claims = path_conflicts.claims(files.settings, files.observed())
+        assert path_conflicts.Claim("n1", "/var/lib/curve/curve_demo/meta0", held=True) in claims
+
+    @pytest.mark.parametrize(("disk", "more"), [("/var/lib/curve", {}), ("/data", {"dataDir": "/data/curve"})])
+    def test_a_cluster_whose_disk_is_its_data_dir_gets_them_beside_it(
+        self, make_world: Any, disk: str, more: Any
+    ) -> None:
+        """The chart adds `metaserver: {}` at an upgrade with unchanged values."""
+        spec = {"storage": {**STORAGE, "directories": [{"path": disk, "size": "4Gi"}]}, **more}
+        world = make_world(spec)
+        world.settle()
+        world.resource["spec"] = {**spec, "metaserver": {}}
+        world.register(pool=True, level=2)
+        assert applied(world.step()) == world.metaservers() != []
+        paths = [slot.disk.path for slot in place(world.settings, world.observed()).metaservers]
+        assert paths == ["/var/lib/curve-meta/curve_demo/meta0"] * 3
+        assert any(f"outside the disk {disk}" in note for note in world.status().notes)
+
+    @pytest.mark.parametrize(
+        ("metaserver", "words"),
+        [
+            ({"count": 2}, "less than the pool's 3 replicas"),
+            ({"directory": "/d0/inner"}, "overlap the disk /d0"),
+            ({"directory": "/etc"}, "belongs to the system"),
+            ({"port": 6801}, "give two ports"),
+            ({"pool": {"replicas": 2, "zones": 3}}, "exceeds replicas"),
+        ],
+    )
+    def test_bad_combinations(self, make_world: Any, metaserver: Any, words: str) -> None:
+        (problem,) = make_world({**SPEC, "metaserver": metaserver}).settings.problems
+        assert words in problem
+
+
+class TestStart:
+    def test_a_new_cluster_is_raised_before_it_gets_a_pool(self, make_world: Any) -> None:
+        world = make_world(SPEC)
+        for _ in range(4):
+            world.step()
+            world.run_all()
+        world.register(level=1, next_level=2)
+        kinds = {type(action) for action in world.step().actions}
+        assert RaiseFeatureLevel in kinds and CreatePool not in kinds and not world.metaservers()
+        world.register(level=2)
+        world.step()
+        assert len(world.metaservers()) == 3 and [pool.name for pool in world.pools_made] == ["default"]
+        world.run_all()
+        world.register(level=2, pool=True)
+        world.step()
+        assert replace(world.pools_made[1], reason="") == CreatePool(names.META_POOL, 3, 3, 0, 0, meta=True)
+
+    def test_a_cluster_in_use_keeps_its_way_back_and_its_health(self, world: Any) -> None:
+        world.settle()
+        world.resource["spec"] = SPEC
+        world.register(pool=True, level=1, next_level=2, level_note="rises in 23.0 h")
+        plan = world.step()
+        assert not applied(plan) and RaiseFeatureLevel not in {type(action) for action in plan.actions}
+        status = world.status()
+        assert (status.health, status.ready) == ("Healthy", "9/9")
+        assert "rises in 23.0 h" in next(item.message for item in status.conditions if item.type == "MetaserverReady")
+
+    def test_what_they_are_given_is_what_they_read(self, files: Any) -> None:
+        name = files.metaservers()[0]
+        text = files.objects["ConfigMap", name]["data"]["metaserver.yaml"]
+        config = parse(MetaServerConfig, yaml.safe_load(text), where=name)
+        assert (config.zone, config.physical_pool) == ("n0", names.META_POOL) and config.tls is not None
+        pod = files.objects["StatefulSet", name]["spec"]["template"]["spec"]
+        assert pod["initContainers"][0]["command"][:5] == ["curve-operator", "disk", "prepare", "--cluster", "uid-1"]
+        assert ("Secret", "demo-metaserver-tls") in files.objects
+
+    def test_status(self, files: Any) -> None:
+        status = files.status()
+        assert (status.health, status.ready, status.meta_pool_created) == ("Healthy", "12/12", True)
+        assert [item.state for item in status.metaservers] == ["Ready"] * 3
+        assert status.capacity.total == "3 TiB", "metadata are no room for volumes"
+        assert not files.step().actions
+
+
+def test_an_upgrade_takes_them_last_one_at_a_time_and_only_while_all_is_healthy(files: Any) -> None:
+    files.resource["spec"] = {**SPEC, "image": "curve:2"}
+    order = []
+    while changed := applied(files.step()):
+        order.append(changed)
+        files.run(changed[0])
+        serving(files, copysets_healthy=23)
+        files.later(minutes=1)
+        assert not applied(files.step())
+        serving(files)
+    assert order == [[name] for name in ("demo-mds", *files.chunkservers(), *files.metaservers())]
+
+
+class TestDeletion:
+    @pytest.fixture(autouse=True)
+    def deleted(self, files: Any) -> None:
+        files.resource["metadata"]["deletionTimestamp"] = files.now.isoformat()
+        serving(files, volumes=1, volume_names=("/csi/pvc-store",), filesystems=("shared",))
+        files.filesystems, files.stores = (FilesystemView("shared"),), (StoreView("pvc-store"),)
+
+    def released(self, world: Any) -> bool:
+        for _ in range(3):
+            world.step()
+        return names.FINALIZER not in world.resource["metadata"]["finalizers"]
+
+    def test_an_empty_file_system_goes_first_then_its_store_then_the_cluster(self, files: Any) -> None:
+        (action,) = files.plan().actions
+        assert isinstance(action, Delete) and (action.kind, action.name) == (names.FILESYSTEM_KIND, "shared")
+        serving(files, volumes=1)
+        files.filesystems, files.stores = (), (StoreView("pvc-store", leaving=True),)
+        assert not self.released(files) and "pvc-store" in files.status().message
+        serving(files)
+        files.stores = ()
+        assert self.released(files)
+
+    @pytest.mark.parametrize(("other", "said"), [((), "file systems to be"), (("/object-stores/b",), "1 volume(s)")])
+    def test_nor_does_the_volume_of_a_store_keep_it(self, files: Any, other: tuple[str, ...], said: str) -> None:
+        """But one that no CurveFilesystem would take along."""
+        paths = ("/object-stores/shared", *other)
+        files.mds = replace(files.mds, volumes=len(paths), volume_names=paths, store_volumes=paths)
+        files.filesystems, files.stores = (FilesystemView("shared", deleting=True),), ()
+        assert not self.released(files)
+        status = files.status()
+        assert said in status.message and paths[0] not in status.message and status.store_volumes == 1
+
+    def test_a_store_whose_driver_is_gone_is_named_and_not_waited_for(self, files: Any) -> None:
+        serving(files, volumes=1)
+        files.filesystems, files.stores = (), (StoreView("pvc-store", leaving=True, stranded=True),)
+        assert self.released(files)
+        assert "pvc-store" in next(item.message for item in files.status().conditions if item.type == "DataRemoved")
+
+    @pytest.mark.parametrize(
+        ("in_use", "mds", "words"),
+        [
+            ("it is mounted", {"filesystems": ("shared",)}, "file system shared is in use: it is mounted"),
+            ("", {"filesystems": ("by-hand", "shared")}, "without a CurveFilesystem exist: by-hand"),
+            ("", {"volumes": 2, "volume_names": ("/a", "/csi/pvc-store")}, "1 volume(s) exist: /a"),
+        ],
+    )
+    def test_what_blocks_it(self, files: Any, in_use: str, mds: Any, words: str) -> None:
+        serving(files, **mds)
+        files.filesystems = (FilesystemView("shared", in_use),)
+        assert not files.step().actions and files.status().message.endswith(words)
+
+    def test_data_that_the_mds_has_forgotten_count_for_the_api_server(self, files: Any) -> None:
+        serving(files, volumes=1, filesystems=())
+        files.filesystems = (FilesystemView("shared", "its store may hold its files"),)
+        files.step()
+        assert files.status().filesystems_in_use == 1
+
+    def test_a_confirmed_one_leaves_file_systems_with_data_to_the_next_cluster(self, files: Any) -> None:
+        files.filesystems = (FilesystemView("shared", "it holds 3 files"),)
+        files.resource["metadata"]["annotations"] = {names.ANNOTATION_CONFIRM: "demo"}
+        assert names.FILESYSTEM_KIND not in {action.kind for action in files.plan().actions}
+        assert self.released(files)
+
+    def test_a_confirmed_one_does_not_wait_for_ever(self, files: Any) -> None:
+        files.filesystems = (FilesystemView("shared", deleting=True),)
+        files.resource["metadata"]["annotations"] = {names.ANNOTATION_CONFIRM: "demo"}
+        assert not self.released(files)
+        files.later(minutes=4)
+        assert self.released(files)
+
+    def test_the_wipe_treats_their_folders_like_chunkservers(self, files: Any) -> None:
+        jobs = deletion.wipe_jobs(files.settings, files.observed())
+        commands = [" ".join(job["spec"]["template"]["spec"]["containers"][0]["command"]) for job in jobs]
+        assert len(jobs) == 3
+        assert all("--cluster-id c-1 --directory /wipe/var/lib/curve/curve_demo/meta0" in each for each in commands)

@@ -1,0 +1,117 @@
+"""Who may connect where under the NetworkPolicies of all three charts, with every port changed.
+
+No network here enforces them, so they are evaluated as Kubernetes specifies it, against the real pods."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from tests.support.chart_objects import rendered
+from tests.support.operator_pods import pod_of, role_of, workloads
+
+Manifest = dict[str, Any]
+SPEC = {  # some have the number that another one has by default
+    "etcd": {"clientPort": 6700, "peerPort": 2379},
+    "mds": {"port": 6701, "httpPort": 8200},
+    "storage": {"useAllNodes": True, "directories": [{"path": "/d0"}], "port": 8201, "httpPort": 6800},
+    "metaserver": {"port": 6801, "httpPort": 2380},
+}
+DRIVER = {"controller", "fs-controller", "node", "volumehost", "keeper"}
+DAEMONS = {"mds", "chunkserver", "metaserver"}
+
+
+def selects(selector: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
+    return selector.get("matchLabels", {}).items() <= labels.items() and all(
+        (labels.get(each["key"]) in each["values"]) == {"In": True, "NotIn": False}[each["operator"]]
+        for each in selector.get("matchExpressions", ())
+    )
+
+
+def is_peer(peer: Mapping[str, Any], pod: Manifest, home: str) -> bool:
+    namespace = pod["metadata"]["namespace"]
+    if "namespaceSelector" in peer:
+        there = selects(peer["namespaceSelector"], {"kubernetes.io/metadata.name": namespace})
+    else:
+        there = namespace == home
+    return there and selects(peer.get("podSelector", {}), pod["metadata"]["labels"])
+
+
+def admitted(policies: list[Manifest], source: Manifest, target: Manifest, port: Manifest) -> bool:
+    """A pod that no policy selects takes everything; a rule without peers or ports has all of them."""
+    home = target["metadata"]["namespace"]
+    own = [
+        each["spec"]
+        for each in policies
+        if each["metadata"]["namespace"] == home
+        and "Ingress" in each["spec"]["policyTypes"]
+        and selects(each["spec"]["podSelector"], target["metadata"]["labels"])
+    ]
+    return not own or any(
+        (not rule.get("ports") or any(one["port"] in (port["name"], port["containerPort"]) for one in rule["ports"]))
+        and (not rule.get("from") or any(is_peer(peer, source, home) for peer in rule["from"]))
+        for spec in own
+        for rule in spec.get("ingress") or ()
+    )
+
+
+def connections(policy: Manifest, cluster: Manifest, operator: str = "storage") -> dict[str, set[str]]:
+    """ROLE:PORT → who gets in. policy: values of all charts; cluster: more of that chart; operator: its namespace."""
+    on = {"enabled": True, **policy}
+    ports = {"controller": {"httpPort": 1}, "node": {"httpPort": 2}, "volumehost": {"httpPort": 4}}
+    documents = [
+        *rendered("curve-cluster", "storage", {"spec": SPEC, "networkPolicy": {**on, **cluster}}),
+        *rendered("curve-csi", "storage", {"networkPolicy": on, **ports}),
+        *rendered(
+            "curve-operator", operator, {"networkPolicy": on, "metrics": {"port": 5}, "crds": {"enabled": False}}
+        ),
+        *workloads(SPEC, "storage"),
+    ]
+    ours = {role_of(pod): pod for pod in (pod_of(each) for each in documents if "template" in each.get("spec", {}))}
+
+    def stranger(namespace: str, labels: Mapping[str, str]) -> Manifest:
+        return {"metadata": {"namespace": namespace, "labels": labels}}
+
+    sources = {
+        **ours,
+        **{f"false {role}": stranger("tenant", pod["metadata"]["labels"]) for role, pod in ours.items()},
+        **{f"a pod in {namespace}": stranger(namespace, {}) for namespace in ("storage", "monitoring", "tools")},
+        "another cluster": stranger("storage", names.labels("other", "mds")),
+    }
+    policies = [each for each in documents if each["kind"] == "NetworkPolicy"]
+    found = {}
+    for role, pod in ours.items():
+        unnamed = {"name": "any other", "containerPort": 22}
+        for port in (unnamed, *(port for each in pod["spec"]["containers"] for port in each.get("ports", ()))):
+            if inside := {name for name, source in sources.items() if admitted(policies, source, pod, port)}:
+                found[f"{role}:{port['name']}"] = inside
+    return found
+
+
+def expected(scrapers: set[str], clients: set[str]) -> dict[str, set[str]]:
+    users = {"curve-operator", "objectserver", *DRIVER, *clients}
+    alone = ("objectserver", "curve-operator", *(DRIVER - {"keeper"}))
+    found = {
+        "etcd:client": {"etcd", "mds", "curve-operator"},
+        "etcd:peer": {"etcd"},
+        **{key: {"backup", *DAEMONS, *users} for key in ("mds:rpc", "chunkserver:data", "metaserver:data")},
+        "objectserver:data": users,
+        **{f"{role}:http": {"curve-operator", *scrapers} for role in ("etcd", *DAEMONS)},
+        **dict.fromkeys(("node:fs-http", *(f"{role}:http" for role in alone)), scrapers),
+    }
+    return {port: inside for port, inside in found.items() if inside}
+
+
+def test_each_port_is_open_to_those_that_need_it_and_to_nobody_else() -> None:
+    assert connections({}, {}) == expected({"a pod in monitoring"}, set())
+
+
+@pytest.mark.parametrize("named", ["metricsFrom", "clientsFrom"])
+def test_values_say_who_else_comes_in_and_an_empty_list_is_nobody(named: str) -> None:
+    lists: dict[str, Any] = {"metricsFrom": [], "clientsFrom": []}
+    lists[named] = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "tools"}}}]
+    found = connections({"metricsFrom": lists["metricsFrom"]}, {**lists, "operatorNamespace": "operators"}, "operators")
+    assert found == expected(*({"a pod in tools"} if lists[each] else set() for each in lists))

@@ -1,0 +1,390 @@
+"""Plans: order of creation, gates of a rollout, pool, repair of drift. Pure; see conftest.World."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from curve_operator.model.actions import CreatePool, Delete, SetFinalizers
+from curve_operator.model.observed import NO_MDS, PoolView
+from tests.unit.operator.plan_view import applied
+
+
+def test_creation_in_order_and_then_nothing(world: Any) -> None:
+    first = world.step()
+    assert any(isinstance(action, SetFinalizers) for action in first.actions)
+    assert applied(first)[:3] == ["demo-etcd-a", "demo-etcd-b", "demo-etcd-c"]
+    assert len(world.chunkservers()) == 3  # they prepare their disks meanwhile
+    assert "demo-mds" not in applied(first)
+    assert any("etcd to have a quorum" in sentence for sentence in first.waiting)
+    assert all(action.reason for action in first.actions)
+
+    world.run("demo-etcd-a")
+    assert "demo-mds" not in applied(world.step())
+    world.run("demo-etcd-b")  # two of three: a quorum
+    assert applied(world.step()) == ["demo-mds"]
+
+    world.run_all()
+    world.register()
+    plan = world.step()
+    assert [action for action in plan.actions if isinstance(action, CreatePool)]
+    world.register(pool=True)
+    assert world.step().actions == []
+    assert world.status().phase == "Ready"
+    assert world.status().health == "Healthy"
+    assert world.plan().waiting == []
+
+
+def test_certificates_exist_before_anything_needs_them(world: Any) -> None:
+    for _ in range(3):
+        world.step()
+    found = {name for kind, name in world.objects if kind == "Secret"}
+    wanted = {
+        "ca",
+        "etcd-ca",
+        "etcd-client-tls",
+        "etcd-tls",
+        "mds-tls",
+        "chunkserver-tls",
+        "admin-tls",
+        "client-tls",
+        "keyring",
+    }
+    assert found == {f"demo-{name}" for name in wanted}
+
+
+def test_without_tls_there_are_no_certificates(make_world: Any) -> None:
+    world = make_world({"tls": {"enabled": False}, "storage": {"useAllNodes": True, "directories": [{"path": "/d"}]}})
+    for _ in range(3):
+        world.step()
+    assert {name for kind, name in world.objects if kind == "Secret"} == {"demo-keyring"}
+    assert "tls" not in world.objects["ConfigMap", "demo-client"]["data"]["client.yaml"]
+
+
+def test_existing_etcd_means_none_of_our_own(make_world: Any) -> None:
+    spec = {
+        "etcd": {"endpoints": ["https://e1:2379"], "tlsSecretName": "etcd-client"},
+        "storage": {"useAllNodes": True, "directories": [{"path": "/d"}]},
+    }
+    world = make_world(spec)
+    world.step()
+    assert not [name for _, name in world.objects if "etcd" in name]
+    config = world.objects["ConfigMap", "demo-mds"]["data"]["mds.yaml"]
+    assert "https://e1:2379" in config and "/curve/curve/demo/" in config and "/etc/curve-etcd-tls/ca.crt" in config
+    volumes = world.objects["StatefulSet", "demo-mds"]["spec"]["template"]["spec"]["volumes"]
+    assert {"secretName": "etcd-client", "defaultMode": 0o440} in [volume.get("secret") for volume in volumes]
+
+
+def test_problems_change_nothing_that_runs(world: Any) -> None:
+    world.settle()
+    before = {key: item["spec"] for key, item in world.objects.items() if "spec" in item}
+    world.resource["spec"] = {**world.resource["spec"], "mds": {"port": 5, "httpPort": 5}}
+    plan = world.step()
+    assert plan.actions == []
+    assert {key: item["spec"] for key, item in world.objects.items() if "spec" in item} == before
+    assert world.status().phase == "Failed"
+    assert "give two ports" in world.status().message
+
+
+@pytest.mark.parametrize("state", ["paused", "invalid"])
+def test_certificates_are_renewed_while_nothing_else_is_changed(world: Any, state: str) -> None:
+    world.settle()
+    if state == "paused":
+        world.resource["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
+    else:
+        world.resource["spec"] = {**world.resource["spec"], "mds": {"port": 5, "httpPort": 5}}
+    world.later(days=300)
+    renewed = {action.secret for action in world.step().actions}
+    assert renewed == {f"demo-{role}-tls" for role in ("etcd", "etcd-client", "mds", "chunkserver", "admin")}
+    assert world.step().actions == []
+    assert ("paused" in world.status().message) == (state == "paused")
+
+
+def test_paused(world: Any) -> None:
+    world.settle()
+    world.resource["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
+    world.objects.pop(("Service", "demo-mds"))
+    assert world.plan().actions == []
+    del world.resource["metadata"]["annotations"]
+    assert applied(world.plan(), "Service") == ["demo-mds"]
+
+
+@pytest.mark.parametrize(
+    ("key", "path", "value"),
+    [
+        (("Service", "demo-mds"), ("spec", "ports"), []),
+        (("StatefulSet", "demo-mds"), ("spec", "replicas"), 1),
+        (("ConfigMap", "demo-client"), ("data", "client.yaml"), "mds: []"),
+        (("PodDisruptionBudget", "demo-mds"), ("spec", "maxUnavailable"), 3),
+    ],
+)
+def test_hand_made_changes_are_put_back(world: Any, key: Any, path: Any, value: Any) -> None:
+    world.settle()
+    node = world.objects[key]
+    for part in path[:-1]:
+        node = node[part]
+    node[path[-1]] = value
+    plan = world.step()
+    assert [action.manifest["metadata"]["name"] for action in plan.actions] == [key[1]]
+    assert ".".join(path)[:6] in plan.actions[0].reason
+    world.run_all()
+    world.register(pool=True)
+    assert world.step().actions == []
+
+
+def test_the_next_cluster_of_a_name_has_an_etcd_of_its_own(world: Any) -> None:
+    """But one that runs keeps its token, also that of an older release: a member without data needs the same."""
+
+    def tokens() -> set[str]:
+        members = [world.objects["StatefulSet", f"demo-etcd-{letter}"] for letter in "abc"]
+        commands = [item["spec"]["template"]["spec"]["containers"][0]["command"] for item in members]
+        return {flag for command in commands for flag in command if "cluster-token" in flag}
+
+    world.settle()
+    assert tokens() == {"--initial-cluster-token=curve-demo-uid-1"}
+    world.resource["metadata"]["uid"] = "uid-2"  # only to see where the token comes from
+    del world.objects["StatefulSet", "demo-etcd-b"]
+    world.step()
+    assert tokens() == {"--initial-cluster-token=curve-demo-uid-1"}
+    for letter in "abc":
+        del world.objects["StatefulSet", f"demo-etcd-{letter}"]
+    world.step()
+    assert tokens() == {"--initial-cluster-token=curve-demo-uid-2"}
+
+
+def test_a_deleted_workload_comes_back(world: Any) -> None:
+    world.settle()
+    name = world.chunkservers()[1]
+    del world.objects["StatefulSet", name]
+    assert applied(world.step()) == [name]
+
+
+class TestRollout:
+    def test_one_failure_domain_at_a_time_in_role_order(self, world: Any) -> None:
+        world.settle()
+        world.resource["spec"] = {**world.resource["spec"], "image": "curve:next"}
+        order: list[str] = []
+        for _ in range(12):
+            plan = world.step()
+            changed = applied(plan)
+            assert len(changed) <= 1, "two daemons at once"
+            if changed:
+                assert world.status().phase == "Updating"
+            order += changed
+            for name in changed:
+                world.run(name, ready=False)
+                assert applied(world.step()) == [], "nothing else may restart while one is down"
+                world.run(name)
+            world.register(pool=True)
+            if changed and changed != ["demo-mds"] and changed != world.chunkservers()[2:]:
+                waiting = world.step().waiting
+                assert any("catch up first" in sentence for sentence in waiting), waiting
+            world.later(seconds=15)
+        assert order == ["demo-mds", *world.chunkservers()]
+        assert world.step().actions == []
+        assert world.status().phase == "Ready"
+
+    def test_unhealthy_copysets_hold_it_and_the_status_says_so(self, world: Any) -> None:
+        world.settle()
+        world.resource["spec"] = {
+            **world.resource["spec"],
+            "storage": {**SPEC["storage"], "config": {"open_chunks": "99"}},
+        }
+        world.register(pool=True, copysets_healthy=23, health="degraded", reasons=("copyset 7 lacks a member",))
+        plan = world.step()
+        assert applied(plan) == []
+        assert any("1 of 24 copysets" in sentence for sentence in plan.waiting)
+        world.register(pool=True)
+        assert len(applied(world.step())) == 1
+
+    def test_an_unreachable_mds_holds_it(self, world: Any) -> None:
+        world.settle()
+        world.resource["spec"] = {
+            **world.resource["spec"],
+            "storage": {**SPEC["storage"], "config": {"open_chunks": "99"}},
+        }
+        world.mds = replace(NO_MDS, error="connection refused")
+        assert applied(world.step()) == []
+        assert world.status().health == "Unavailable"
+
+    def test_a_broken_daemon_takes_the_cure_at_once(self, world: Any) -> None:
+        world.settle()
+        name = world.chunkservers()[2]
+        world.run(name, ready=False)
+        world.register(pool=True, copysets_healthy=20, health="degraded")
+        world.resource["spec"] = {
+            **world.resource["spec"],
+            "storage": {**SPEC["storage"], "config": {"open_chunks": "99"}},
+        }
+        assert applied(world.step()) == [name]
+
+    def test_a_pod_that_never_became_ready_is_deleted_for_the_cure(self, world: Any) -> None:
+        """Kubernetes waits for it to be ready before it brings it the new template. One that is ready is its affair."""
+        world.settle()
+        broken = ["demo-etcd-b", world.chunkservers()[2]]
+        for name in broken:
+            world.run(name, ready=False)
+        assert [each.manifest["kind"] for each in world.step().actions] == ["PodDisruptionBudget"], "settings stay"
+        for name in (*broken, world.chunkservers()[0]):
+            world.objects["StatefulSet", name]["status"].update(updateRevision="s", updatedReplicas=0)
+        deleted = [action for action in world.step().actions if isinstance(action, Delete)]
+        assert [(action.kind, action.name) for action in deleted] == [("Pod", f"{name}-0") for name in broken]
+        assert not world.step().actions
+
+    @pytest.mark.parametrize("back", [False, True])
+    def test_nodes_that_do_not_answer_may_have_running_daemons(self, world: Any, back: bool) -> None:
+        """Kubernetes calls all their pods not ready, also for some seconds after the nodes are back."""
+        world.settle()
+        world.nodes = [replace(node, ready=back, ready_since=world.now if back else None) for node in world.nodes]
+        for kind, name in world.objects:
+            if kind == "StatefulSet":
+                world.run(name, ready=False)
+        for pod in world.pods:
+            pod["status"]["conditions"].append({"type": "ContainersReady", "status": str(back)})
+        for name in ("demo-etcd-a", world.chunkservers()[0]):  # they were on their way to new settings
+            world.objects["StatefulSet", name]["status"].update(updateRevision="s", updatedReplicas=0)
+        world.resource["spec"] = {**world.resource["spec"], "image": "curve:next", "etcd": {"image": "etcd:next"}}
+        plan = world.step()
+        assert [each.manifest["kind"] for each in plan.actions] == ["PodDisruptionBudget", "ConfigMap"]
+        assert any("whether demo-etcd-" in sentence for sentence in plan.waiting), plan.waiting
+
+    def test_a_pod_that_kubernetes_forgot_as_not_ready_takes_the_new_settings(self, world: Any) -> None:
+        """Its node has been back for a while, and never says again that the pod is ready."""
+        world.settle()
+        world.nodes = [replace(node, ready_since=world.now) for node in world.nodes]
+        world.run("demo-etcd-b", ready=False)
+        pod = next(pod for pod in world.pods if pod["owner"] == "demo-etcd-b")
+        pod["status"]["conditions"].append({"type": "ContainersReady", "status": "True"})
+        world.resource["spec"] = {**world.resource["spec"], "etcd": {"image": "etcd:next"}}
+        assert applied(world.step()) == []
+        world.later(minutes=2)
+        assert applied(world.step()) == ["demo-etcd-b"]
+
+    def test_one_node_that_is_away_does_not_keep_the_mds_from_their_cure(self, world: Any) -> None:
+        world.settle()
+        world.run("demo-mds", ready=False)
+        for pod, node in zip([pod for pod in world.pods if pod["owner"] == "demo-mds"], world.nodes, strict=True):
+            pod["spec"]["nodeName"] = node.name
+        world.mds = NO_MDS
+        world.resource["spec"] = {**world.resource["spec"], "mds": {"config": {"recycle_retention": "99"}}}
+        nodes = world.nodes
+        world.nodes = [replace(node, ready=False) for node in nodes]
+        assert applied(world.step()) == []
+        world.nodes = [replace(nodes[0], ready=False), *nodes[1:]]
+        assert applied(world.step()) == ["demo-mds"]
+
+    def test_the_only_chunkserver_that_fails_its_probes_takes_the_cure_at_once(self, world: Any) -> None:
+        """A bad setting slows it: the MDS hears it, and its copysets are not healthy before it is cured."""
+        world.settle()
+        name = world.chunkservers()[2]
+        world.objects["StatefulSet", name]["status"]["readyReplicas"] = 0
+        world.register(pool=True, copysets_healthy=20, health="degraded")
+        world.resource["spec"] = {**world.resource["spec"], "storage": {**SPEC["storage"], "config": {"a": "1"}}}
+        assert applied(world.step()) == [name]
+
+    def test_nobody_restarts_beside_one_that_fails_its_probe_for_a_moment(self, world: Any) -> None:
+        world.settle()
+        name = world.chunkservers()[2]
+        world.objects["StatefulSet", name]["status"]["readyReplicas"] = 0
+        world.resource["spec"] = {**world.resource["spec"], "storage": {**SPEC["storage"], "config": {"a": "1"}}}
+        assert applied(world.step()) == [name]
+
+    def test_all_disks_of_one_node_take_the_cure_at_once(self, make_world: Any) -> None:
+        """A bad setting came to them together, and their copysets are not healthy before it is gone."""
+        storage = {"useAllNodes": True, "directories": [{"path": f"/d{disk}", "size": "4Gi"} for disk in (0, 1)]}
+        world = make_world({"storage": storage})
+        world.settle()
+        names = world.chunkservers()[:2]
+        for name in names:
+            world.objects["StatefulSet", name]["status"]["readyReplicas"] = 0
+        world.register(pool=True, copysets_healthy=12, health="degraded")
+        world.resource["spec"] = {**world.resource["spec"], "storage": {**storage, "config": {"a": "1"}}}
+        assert applied(world.step()) == names
+
+    def test_pods_that_kubernetes_forgot_as_not_ready_take_turns(self, world: Any) -> None:
+        world.settle()
+        world.nodes = [replace(node, ready_since=world.now) for node in world.nodes]
+        for name in ("demo-etcd-a", "demo-etcd-b", "demo-etcd-c"):
+            world.run(name, ready=False)
+            pod = next(pod for pod in world.pods if pod["owner"] == name)
+            pod["status"]["conditions"].append({"type": "ContainersReady", "status": "True"})
+        world.later(minutes=2)
+        world.resource["spec"] = {**world.resource["spec"], "etcd": {"image": "etcd:next"}}
+        assert applied(world.step()) == ["demo-etcd-a"]
+
+    def test_chunkservers_that_fail_only_their_probes_take_turns(self, world: Any) -> None:
+        """On busy nodes, say: the MDS hears them, and volumes are served."""
+        world.settle()
+        for name in world.chunkservers():
+            world.objects["StatefulSet", name]["status"]["readyReplicas"] = 0
+        world.resource["spec"] = {**world.resource["spec"], "storage": {**SPEC["storage"], "config": {"a": "1"}}}
+        assert applied(world.step()) == world.chunkservers()[:1]
+
+    def test_a_workload_keeps_the_policy_that_earlier_versions_gave_it(self, world: Any) -> None:
+        """It cannot change, so that with another one neither version could change the other's daemons."""
+        world.settle()
+        found = {name: item["spec"].get("podManagementPolicy") for (_, name), item in world.objects.items()
+                 if item["kind"] == "StatefulSet"}  # fmt: skip
+        assert found.pop("demo-mds") == "Parallel" and set(found.values()) == {None}
+
+    def test_new_certificates_restart_nothing(self, world: Any) -> None:
+        world.settle()
+        world.later(days=300)
+        plan = world.step()
+        assert plan.actions and not applied(plan)
+
+
+SPEC = {"storage": {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}}
+
+
+class TestPool:
+    def start(self, world: Any) -> None:
+        for _ in range(4):
+            world.step()
+            world.run_all()
+
+    def test_waits_for_every_chunkserver(self, world: Any) -> None:
+        self.start(world)
+        world.register(only=2)
+        plan = world.step()
+        assert not world.pools_made
+        assert any("2 of 3 chunkservers registered" in sentence for sentence in plan.waiting)
+        world.register()
+        world.step()
+        assert world.pools_made == [CreatePool("default", 3, 3, 0, 0, "3 chunkservers in 3 zones are registered")]
+
+    def test_after_a_while_those_that_are_there_suffice(self, make_world: Any) -> None:
+        world = make_world(SPEC, nodes=4)
+        self.start(world)
+        world.register(only=3)
+        world.step()
+        assert not world.pools_made
+        world.later(minutes=11)
+        world.step()
+        assert len(world.pools_made) == 1
+
+    def test_too_few_is_said_with_what_to_do(self, make_world: Any) -> None:
+        world = make_world(SPEC, nodes=2)
+        self.start(world)
+        world.register()
+        plan = world.step()
+        assert not world.pools_made
+        assert any("add disks or nodes" in sentence for sentence in plan.waiting)
+        world.resource["spec"] = {"storage": {**SPEC["storage"], "pool": {"replicas": 2}}}
+        world.step()
+        assert [(pool.replicas, pool.zones) for pool in world.pools_made] == [(2, 2)], "the advice does not help"
+
+    def test_copysets_per_chunkserver(self, make_world: Any) -> None:
+        world = make_world({"storage": {**SPEC["storage"], "copySets": 100}})
+        self.start(world)
+        world.register()
+        world.step()
+        assert world.pools_made[0].copysets == 100
+
+    def test_never_twice(self, world: Any) -> None:
+        world.settle()
+        world.register(pools=(PoolView("default", 3, 24, 3, 1, 1),), copysets=24, copysets_healthy=3)
+        assert not [action for action in world.plan().actions if isinstance(action, CreatePool)]

@@ -1,0 +1,69 @@
+"""What the pods that need their node have of it. That all others need nothing, a real API server confirms."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from curve_operator import names
+from curve_operator.model.actions import Apply
+from curve_operator.planning import manifests
+from tests.support.chart_objects import rendered
+from tests.support.operator_pods import pod_of, role_of, workloads
+
+DIRECTORY = {"storage": {"useAllNodes": True, "directories": [{"path": "/d0"}]}, "metaserver": {}}
+FILES = {"DAC_OVERRIDE", "FOWNER"}
+
+
+def rights(items: list[dict[str, Any]]) -> dict[str, set[str]]:
+    """role → what its pods have beyond the least."""
+    found: dict[str, set[str]] = {}
+    for pod in (pod_of(item) for item in items if "template" in item.get("spec", {})):
+        spec, has = pod["spec"], found.setdefault(role_of(pod), set())
+        has |= {key for key in ("hostPID", "hostIPC", "hostNetwork") if spec.get(key)}
+        has |= {"token"} if spec.get("automountServiceAccountToken", True) else set()
+        has |= {
+            "/dev" if one["hostPath"]["path"] == "/dev" else "folder" for one in spec["volumes"] if "hostPath" in one
+        }
+        for container in (*spec.get("initContainers", ()), *spec["containers"]):
+            context = {**spec.get("securityContext", {}), **container["securityContext"]}
+            if context.get("privileged"):
+                has.add("privileged")
+                continue
+            assert context["capabilities"]["drop"] == ["ALL"] and context["allowPrivilegeEscalation"] is False
+            assert context["readOnlyRootFilesystem"] and context["seccompProfile"] == {"type": "RuntimeDefault"}
+            has |= {*context["capabilities"].get("add", ()), *([] if context.get("runAsNonRoot") else ["root"])}
+    return found
+
+
+def test_with_directories_no_daemon_is_privileged() -> None:
+    assert rights(workloads(DIRECTORY, "storage")) == {
+        "etcd": {"root", "folder"},
+        **{role: {"root", "folder", *FILES} for role in ("chunkserver", "metaserver", "wipe")},
+        **{role: set() for role in ("mds", "objectserver", "backup")},
+    }
+
+
+def test_only_who_mounts_is_privileged() -> None:
+    spec = {"storage": {"useAllNodes": True, "devices": [{"name": "vdc"}]}, "etcd": {"volumeClaim": {}}}
+    assert rights([*workloads(spec, "storage"), *rendered("curve-csi", "storage")]) == {
+        **{role: {"privileged", "/dev"} for role in ("chunkserver", "wipe")},
+        **{role: set() for role in ("etcd", "mds", "objectserver", "backup")},
+        **{role: {"token"} for role in ("controller", "fs-controller")},
+        "node": {"privileged", "/dev", "folder", "token"},
+        "volumehost": {"privileged", "/dev", "folder", "hostPID"},
+        "keeper": {"root", "folder"},
+    }
+
+
+def test_a_member_of_etcd_whose_claim_has_files_of_root_stays_root(make_world: Any) -> None:
+    """Not every driver gives a volume to the pod's group."""
+    world = make_world({"storage": DIRECTORY["storage"], "etcd": {"volumeClaim": {}}})
+    world.settle()
+    older = world.objects["StatefulSet", "demo-etcd-a"]
+    del older["spec"]["template"]["spec"]["securityContext"]
+    manifests.complete(world.settings, older)
+    assert not world.plan().updating
+    world.resource["spec"]["etcd"]["image"] = "etcd:next"
+    (change,) = [each.manifest for each in world.plan().actions if isinstance(each, Apply)]
+    assert change["metadata"]["name"] == "demo-etcd-a" and "securityContext" not in change["spec"]["template"]["spec"]
+    assert change["metadata"]["annotations"][names.ANNOTATION_TEMPLATE]

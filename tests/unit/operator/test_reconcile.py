@@ -1,0 +1,421 @@
+"""Whole rounds over a Kubernetes API in memory: errors reach the resource, clusters keep out of each other's disks."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import AsyncIterator, Mapping
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from curve_operator.clients.mds import MdsConnection
+from curve_operator.controllers.cluster.dependents import with_dependents
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.controllers.filesystem.observe import observe
+from curve_operator.controllers.filesystem.settings import read
+from curve_operator.kube.client import Kube
+from curve_operator.kube.work_queue import Outcome
+from curve_operator.model.observed import Observed
+from curve_operator.runtime import namespaces
+from curve_operator.runtime.ownership import Ownership
+from curve_operator.status.publisher import Teller
+from curve_storage.errors import Aborted, NotFound, PermissionDenied, Unavailable
+
+DIRECTORY = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
+
+
+class ApiInMemory(Kube):
+    """Objects as they are applied, by kind, namespace and name. refuse: what a list of that kind is answered with."""
+
+    def __init__(self) -> None:
+        self.objects: dict[tuple[str, str, str], dict[str, Any]] = {}
+        self.refuse: dict[str, Exception] = {}
+        for index in range(3):
+            ready = {"conditions": [{"type": "Ready", "status": "True"}]}
+            self.put({"kind": "Node", "metadata": {"name": f"n{index}"}, "status": ready})
+
+    def put(self, item: Mapping[str, Any]) -> dict[str, Any]:
+        stored = copy.deepcopy(dict(item))
+        metadata = stored["metadata"]
+        self.objects[stored["kind"], metadata.get("namespace", ""), metadata["name"]] = stored
+        return copy.deepcopy(stored)
+
+    def cluster(self, namespace: str, name: str, spec: Any, created: int = 0) -> None:
+        metadata = {
+            "name": name,
+            "namespace": namespace,
+            "uid": f"uid-{namespace}/{name}",
+            "generation": 1,
+            "resourceVersion": "1",
+            "creationTimestamp": f"2026-01-01T00:00:{created:02}Z",
+        }
+        self.put({"kind": names.KIND, "metadata": metadata, "spec": spec})
+
+    def status(self, namespace: str, name: str) -> dict[str, Any]:
+        return dict(self.objects[names.KIND, namespace, name].get("status", {}))
+
+    def condition(self, namespace: str, name: str, type_: str) -> dict[str, Any]:
+        return next(item for item in self.status(namespace, name)["conditions"] if item["type"] == type_)
+
+    async def get(self, api: str, kind: str, name: str, namespace: str = "") -> dict[str, Any] | None:
+        return copy.deepcopy(self.objects.get((kind, namespace, name)))
+
+    async def list(
+        self, api: str, kind: str, namespace: str = "", selector: str = "", **_: Any
+    ) -> list[dict[str, Any]]:
+        if kind in self.refuse:
+            raise self.refuse[kind]
+        wanted = dict(part.split("=") for part in selector.split(",") if part)
+        return [
+            copy.deepcopy(item)
+            for (its_kind, its_namespace, _), item in self.objects.items()
+            if its_kind == kind
+            and namespace in ("", its_namespace)
+            and wanted.items() <= (item["metadata"].get("labels") or {}).items()
+        ]
+
+    async def apply(self, manifest: dict[str, Any], manager: str) -> dict[str, Any]:
+        return self.put(manifest)
+
+    async def create(self, manifest: dict[str, Any]) -> dict[str, Any]:
+        return self.put(manifest)
+
+    async def patch(
+        self, api: str, kind: str, name: str, namespace: str, body: Any, *, subresource: str = ""
+    ) -> dict[str, Any]:
+        item = self.objects.get((kind, namespace, name))
+        if item is None:
+            raise NotFound("gone")
+        for key, value in body.items():
+            item[key] = {**item.get(key, {}), **value}
+        return copy.deepcopy(item)
+
+
+@pytest.fixture
+def api() -> ApiInMemory:
+    return ApiInMemory()
+
+
+def reconciler(api: ApiInMemory) -> Reconciler:
+    return Reconciler(api, "curve:test", "test", lambda: True)
+
+
+def workloads(api: ApiInMemory, namespace: str) -> list[str]:
+    return [name for kind, its, name in api.objects if kind == "StatefulSet" and its == namespace]
+
+
+async def test_an_unexpected_error_is_told_and_the_next_good_round_clears_it(api: ApiInMemory) -> None:
+    """nodeAffinity is handed on unseen, so that a wrong one surprises the code that adds to it."""
+    bad = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": "node-1"}}
+    api.cluster("a", "demo", {"storage": DIRECTORY, "placement": bad})
+    operator = reconciler(api)
+    with pytest.raises(AttributeError):
+        await operator.round("a", "demo")
+    found = api.condition("a", "demo", "Reconciled")
+    assert (found["status"], found["reason"]) == ("False", "InternalError")
+    assert "AttributeError" in found["message"] and api.status("a", "demo")["message"] == found["message"]
+    events = [item for (kind, _, _), item in api.objects.items() if kind == "Event"]
+    assert [item["reason"] for item in events if item["type"] == "Warning"] == ["ReconciledInternalError"]
+    api.objects[names.KIND, "a", "demo"]["spec"].pop("placement")
+    await operator.round("a", "demo")
+    assert api.condition("a", "demo", "Reconciled")["status"] == "True"
+    await operator.close()
+
+
+async def test_a_refusal_of_the_api_server_is_told_and_a_hiccup_is_not(api: ApiInMemory) -> None:
+    api.cluster("a", "demo", {"storage": DIRECTORY})
+    operator = reconciler(api)
+    api.refuse["Secret"] = Unavailable("the API server restarts")
+    with pytest.raises(Unavailable):
+        await operator.round("a", "demo")
+    assert api.status("a", "demo") == {}
+    api.refuse["Secret"] = PermissionDenied("secrets is forbidden")
+    with pytest.raises(PermissionDenied):
+        await operator.round("a", "demo")
+    assert "secrets is forbidden" in api.condition("a", "demo", "Reconciled")["message"]
+    await operator.close()
+
+
+async def test_a_second_cluster_on_the_same_directory_starts_nothing(api: ApiInMemory) -> None:
+    """Whatever the order of the rounds; it goes on when the first one is gone."""
+    api.cluster("a", "demo", {"storage": DIRECTORY}, created=1)
+    api.cluster("b", "demo", {"storage": DIRECTORY}, created=2)
+    operator = reconciler(api)
+    await operator.round("b", "demo")
+    await operator.round("a", "demo")
+    await operator.round("b", "demo")
+    accepted = api.condition("b", "demo", "Accepted")
+    assert accepted["status"] == "False"
+    assert accepted["message"].startswith("/d0 on n0, n1, n2 belongs to CurveCluster a/demo: name another path")
+    assert api.condition("a", "demo", "Accepted")["status"] == "True"
+    assert workloads(api, "b") == [] and len(workloads(api, "a")) == 6
+    for key in [key for key in api.objects if key[1] == "a"]:
+        del api.objects[key]
+    await operator.round("b", "demo")
+    assert len(workloads(api, "b")) == 6
+    await operator.close()
+
+
+async def test_a_refused_cluster_wipes_nothing_when_it_goes(api: ApiInMemory) -> None:
+    """Nor does one that was accepted wipe more than its own daemons had."""
+    api.cluster("a", "demo", {"storage": DIRECTORY, "cleanupConfirm": "Confirm"}, created=1)
+    api.cluster("b", "demo", {"storage": DIRECTORY, "cleanupConfirm": "Confirm"}, created=2)
+    operator = reconciler(api)
+    for namespace in "ab":
+        await operator.round(namespace, "demo")
+        api.objects[names.KIND, namespace, "demo"]["metadata"]["deletionTimestamp"] = "2026-01-02T00:00:00Z"
+        await operator.round(namespace, "demo")
+    jobs = {key: item for key, item in api.objects.items() if key[0] == "Job"}
+    assert {namespace for _, namespace, _ in jobs} == {"a"} and len(jobs) == 3
+    pod = next(iter(jobs.values()))["spec"]["template"]["spec"]
+    command = " ".join(pod["containers"][0]["command"])
+    assert "--directory /wipe/d0 --etcd /wipe/var/lib/curve/a-demo/etcd-a" in command
+    assert [volume["hostPath"]["path"] for volume in pod["volumes"]] == ["/d0", "/var/lib/curve/a-demo/etcd-a"]
+    await operator.close()
+
+
+async def test_who_has_a_directory_keeps_it_from_an_older_cluster(api: ApiInMemory) -> None:
+    api.cluster("a", "demo", {"storage": {**DIRECTORY, "directories": [{"path": "/mine"}]}}, created=1)
+    api.cluster("b", "demo", {"storage": DIRECTORY}, created=2)
+    operator = reconciler(api)
+    await operator.round("a", "demo")
+    await operator.round("b", "demo")
+    api.objects[names.KIND, "a", "demo"]["spec"] = {"storage": {**DIRECTORY, "directories": [{"path": "/d0/inner"}]}}
+    await operator.round("a", "demo")
+    assert "/d0/inner on n0, n1, n2 overlaps /d0 of CurveCluster b/demo" in api.status("a", "demo")["message"]
+    await operator.round("b", "demo")
+    assert api.condition("b", "demo", "Accepted")["status"] == "True"
+    await operator.close()
+
+
+async def test_folders_of_etcd_are_told_apart_too(api: ApiInMemory) -> None:
+    """`x-y` of namespace `a` and `y` of namespace `a-x` have one name for them."""
+    api.cluster("a", "x-y", {"storage": DIRECTORY}, created=1)
+    api.cluster("a-x", "y", {"storage": {**DIRECTORY, "directories": [{"path": "/d1"}]}}, created=2)
+    operator = reconciler(api)
+    await operator.round("a", "x-y")
+    await operator.round("a-x", "y")
+    assert "/var/lib/curve/a-x-y/etcd-a on n0 belongs to CurveCluster a/x-y" in api.status("a-x", "y")["message"]
+    assert workloads(api, "a-x") == []
+    await operator.close()
+
+
+async def test_clusters_that_name_no_directory_do_not_meet(api: ApiInMemory) -> None:
+    spec = {"storage": {"useAllNodes": True, "directories": [{"percentage": 50}]}}
+    operator = reconciler(api)
+    for number, namespace in enumerate("ab"):
+        api.cluster(namespace, "demo", spec, created=number)
+        await operator.round(namespace, "demo")
+        assert len(workloads(api, namespace)) == 6
+    await operator.close()
+
+
+async def test_a_directory_is_kept_from_the_cluster_of_another_operator(api: ApiInMemory) -> None:
+    """Although that one is older, and its operator sees nothing of the first but spec and status."""
+    api.cluster("a", "demo", {"storage": DIRECTORY}, created=2)
+    first, second = (Reconciler(api, "curve:test", "test", lambda: True, namespaces=[each]) for each in "ab")
+    await first.round("a", "demo")
+    api.objects[names.KIND, "a", "demo"]["status"]["clusterId"] = "c-1"
+    api.cluster("b", "demo", {"storage": DIRECTORY}, created=1)
+    await second.round("b", "demo")
+    assert "belongs to CurveCluster a/demo" in api.status("b", "demo")["message"] and workloads(api, "b") == []
+    await first.close()
+    await second.close()
+
+
+class TestTwoOperators:
+    @staticmethod
+    def operator(api: ApiInMemory, me: str, rounds: list[str], kind: str = names.KIND) -> Ownership:
+        async def run(namespace: str, name: str) -> Outcome:
+            rounds.append(me)
+            return Outcome(1)
+
+        return Ownership(Teller(api, kind, me, lambda: True, lambda: 0.0), me, run)
+
+    async def test_of_two_that_take_a_cluster_at_once_one_acts(self, api: ApiInMemory, monkeypatch: Any) -> None:
+        async def too_late(_api: str, _kind: str, _name: str, _namespace: str, body: Any) -> None:
+            assert body["metadata"]["resourceVersion"] == "1"
+            raise Aborted("changed")
+
+        api.cluster("a", "demo", {})
+        monkeypatch.setattr(api, "patch", too_late)
+        rounds: list[str] = []
+        await self.operator(api, "one/lease", rounds).round("a", "demo")
+        assert rounds == []
+
+    async def test_a_file_system_goes_with_its_cluster_and_the_other_says_so_once(self, api: ApiInMemory) -> None:
+        api.cluster("a", "demo", {})
+        metadata = {"name": "files", "namespace": "a", "annotations": {names.ANNOTATION_OPERATOR: "two/lease"}}
+        api.put({"kind": names.FILESYSTEM_KIND, "metadata": metadata, "spec": {"clusterName": "demo"}})
+        rounds: list[str] = []
+        for me in ("one/lease", "two/lease"):
+            operator = self.operator(api, me, rounds)
+            for _ in range(2):
+                await operator.round("a", "demo")
+                events = [api.objects.pop(key) for key in list(api.objects) if key[0] == "Event"]
+                rounds += [item["reason"] for item in events]
+            await self.operator(api, me, rounds, names.FILESYSTEM_KIND).round("a", "files")
+        assert rounds == [*["one/lease"] * 3, "OfAnotherOperator"]
+
+
+def test_left_behind_are_clusters_elsewhere_that_were_ours_or_of_a_nameless_operator() -> None:
+    def cluster(namespace: str, operator: str, *finalizers: str) -> dict[str, Any]:
+        marks = {"annotations": {names.ANNOTATION_OPERATOR: operator}, "finalizers": finalizers}
+        return {"metadata": {"namespace": namespace, "name": "c", **marks}}
+
+    started = [cluster(*each, names.FINALIZER) for each in (("own", "me"), ("a", "me"), ("b", ""), ("c", "other"))]
+    assert namespaces.left_behind([*started, cluster("d", "")], "me", ["own"]) == ["a/c", "b/c"]
+
+
+async def test_an_operator_without_any_rights_does_not_take_that_for_all_namespaces(api: ApiInMemory) -> None:
+    api.refuse[names.KIND] = PermissionDenied("no")
+    with pytest.raises(PermissionDenied):
+        await namespaces.reachable(api, ["a", "b"])
+
+
+async def test_the_watches_begin_anew_when_a_namespace_goes(api: ApiInMemory, monkeypatch: Any) -> None:
+    """Not when the API server is merely away."""
+    answers = iter([None, Unavailable("restarts"), None, PermissionDenied("no")])
+    listing = api.list
+
+    async def refusing(group: str, kind: str, namespace: str = "", selector: str = "") -> list[dict[str, Any]]:
+        if namespace == "b" and (error := next(answers)):
+            raise error
+        return await listing(group, kind, namespace, selector)
+
+    monkeypatch.setattr(api, "list", refusing)
+    monkeypatch.setattr(namespaces, "LOOK_EVERY", 0)
+    await namespaces.follow(Teller(api, "Lease", "test", lambda: True, lambda: 0.0), "a/lease", "ab", "ab")
+    assert list(answers) == []
+
+
+class TestRunningClusterMeetsAnother:
+    """One that has daemons goes on with them, whatever else its spec comes to ask for."""
+
+    @pytest.fixture
+    async def operator(self, api: ApiInMemory) -> AsyncIterator[Reconciler]:
+        """a/demo has /d0 on three nodes; b/demo is older and asks for the same, on any node."""
+        api.cluster("a", "demo", {"storage": DIRECTORY}, created=5)
+        found = reconciler(api)
+        await found.round("a", "demo")
+        api.objects[names.KIND, "a", "demo"]["status"]["clusterId"] = "c-1"
+        api.cluster("b", "demo", {"storage": DIRECTORY}, created=1)
+        yield found
+        await found.close()
+
+    async def test_only_the_disk_in_conflict_is_left_out(self, api: ApiInMemory, operator: Reconciler) -> None:
+        api.put({"kind": "Node", "metadata": {"name": "n3"}, "status": {}})
+        del api.objects["Secret", "a", "demo-keyring"]
+        api.objects[names.KIND, "a", "demo"]["spec"]["image"] = "curve:next"
+        await operator.round("a", "demo")
+        assert ("Secret", "a", "demo-keyring") in api.objects, "the cluster is frozen"
+        images = [
+            item["spec"]["template"]["spec"]["containers"][0]["image"]
+            for (kind, namespace, name), item in api.objects.items()
+            if kind == "StatefulSet" and "-cs-" in name
+        ]
+        assert images == ["curve:next"] * 3
+        assert api.condition("a", "demo", "Accepted")["status"] == "True"
+        refused = api.condition("a", "demo", "DisksRefused")
+        assert refused["status"] == "True" and "/d0 on n3 belongs to CurveCluster b/demo" in refused["message"]
+        assert {item["node"] for item in api.status("a", "demo")["disks"]} == {"n0", "n1", "n2"}
+
+    @pytest.mark.parametrize("component", ["-cs-", "-etcd-", "-"])
+    async def test_deleted_workloads_come_back_to_their_data(
+        self, api: ApiInMemory, operator: Reconciler, component: str
+    ) -> None:
+        before = workloads(api, "a")
+        for name in before:
+            if component in name:
+                del api.objects["StatefulSet", "a", name]
+        await operator.round("b", "demo")
+        assert "belongs to CurveCluster a/demo" in api.status("b", "demo")["message"]
+        await operator.round("a", "demo")
+        assert sorted(workloads(api, "a")) == sorted(before)
+
+    async def test_disks_it_never_had_are_not_remembered_as_its_own(
+        self, api: ApiInMemory, operator: Reconciler
+    ) -> None:
+        cluster = api.objects[names.KIND, "a", "demo"]
+        cluster["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
+        api.put({"kind": "Node", "metadata": {"name": "n3"}, "status": {}})
+        await operator.round("a", "demo")
+        cluster = api.objects[names.KIND, "a", "demo"]
+        assert {item["node"] for item in cluster["status"]["disks"]} == {"n0", "n1", "n2"}
+
+
+@pytest.mark.parametrize("protected", [False, True], ids=["before-the-finalizer", "finalizer-taken-by-hand"])
+@pytest.mark.parametrize("again", [False, True], ids=["gone", "made-again"])
+async def test_nothing_is_made_for_a_resource_that_goes_meanwhile(
+    api: ApiInMemory, monkeypatch: pytest.MonkeyPatch, protected: bool, again: bool
+) -> None:
+    """Nothing has an owner, so that it would stay for good."""
+    api.cluster("a", "demo", {"storage": DIRECTORY})
+    if protected:
+        api.objects[names.KIND, "a", "demo"]["metadata"]["finalizers"] = [names.FINALIZER]
+    look = api.list
+
+    async def deleted(self: ApiInMemory, *arguments: Any, **_: Any) -> list[dict[str, Any]]:
+        resource = self.objects.pop((names.KIND, "a", "demo"), None)
+        if again and resource:
+            resource["metadata"].update(uid="uid-2", creationTimestamp="2026-01-02T00:00:00Z")
+            self.put(resource)
+        return await look(*arguments)
+
+    monkeypatch.setattr(ApiInMemory, "list", deleted)
+    operator = reconciler(api)
+    await operator.round("a", "demo")
+    assert {kind for kind, _, _ in api.objects} <= {"Node", "Event", names.KIND}
+    await operator.close()
+
+
+async def test_without_the_finalizer_nothing_is_made(api: ApiInMemory, monkeypatch: pytest.MonkeyPatch) -> None:
+    api.cluster("a", "demo", {"storage": DIRECTORY})
+    patch = api.patch
+
+    async def changed_meanwhile(*arguments: Any, **more: Any) -> dict[str, Any]:
+        if "finalizers" in arguments[4].get("metadata", {}):
+            raise Aborted("the object has been modified")
+        return await patch(*arguments, **more)
+
+    monkeypatch.setattr(api, "patch", changed_meanwhile)
+    operator = reconciler(api)
+    await operator.round("a", "demo")
+    assert {kind for kind, _, _ in api.objects} <= {"Node", "Event", names.KIND}
+    monkeypatch.undo()
+    await operator.round("a", "demo")
+    assert len(workloads(api, "a")) == 6
+    await operator.close()
+
+
+def store_claim(api: ApiInMemory, cluster: str, cluster_id: str) -> None:
+    metadata = {"name": "curve-objects-shared", "namespace": "a", "labels": names.store_labels(cluster, "shared")}
+    annotations = {f"{names.GROUP}/cluster-id": cluster_id}
+    api.put({"kind": "PersistentVolumeClaim", "metadata": {**metadata, "annotations": annotations}, "spec": {}})
+
+
+@pytest.mark.parametrize("more", [{}, {"metaserver": {}}])
+async def test_a_volume_with_the_store_of_another_clusters_file_system_keeps_its_cluster(more: Any) -> None:
+    api = ApiInMemory()
+    store_claim(api, "files", "c-2")
+    spec = {
+        "csi": {"driver": "block.csi.curve.io", "volumeHandle": "1.c-1.default.1"},
+        "persistentVolumeReclaimPolicy": "Delete",
+        "claimRef": {"namespace": "a", "name": "curve-objects-shared"},
+    }
+    api.put({"kind": "PersistentVolume", "metadata": {"name": "pv"}, "spec": spec})
+    api.cluster("a", "blocks", {"storage": DIRECTORY, **more})
+    cluster = api.objects[names.KIND, "a", "blocks"] | {"status": {"clusterId": "c-1"}}
+    cluster["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
+    found = await with_dependents(api, interpret(cluster, default_image=""), Observed(cluster, {}))
+    assert (found.persistent_volumes, found.stores) == (("pv",), ())
+
+
+async def test_a_claim_kept_for_a_cluster_of_another_name_is_seen_and_so_not_taken_over() -> None:
+    api = ApiInMemory()
+    store_claim(api, "earlier", "c-1")
+    resource = {"metadata": {"name": "shared", "namespace": "a"}, "spec": {"clusterName": "later"}}
+    seen = await observe(api, MdsConnection(), read(resource), resource, "")
+    assert seen.get("PersistentVolumeClaim", "curve-objects-shared") is not None

@@ -1,0 +1,274 @@
+"""Disks that leave the resource, or are replaced: what is drained, what goes, and above all what does not."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from curve_operator.model.actions import Delete, SetAdminState
+from curve_operator.model.observed import NO_MDS, ChunkserverView
+from curve_operator.model.placement import Node
+from tests.unit.operator.plan_view import applied
+
+DISK = {"path": "/d0", "size": "4Gi"}
+ALL = ["n0", "n1", "n2", "n3"]
+LAST = names.chunkserver_name("demo", "n3", "/d0")
+"""Number 4."""
+TiB = 1 << 40
+
+
+def spec(nodes: list[str], **storage: Any) -> dict[str, Any]:
+    return {"storage": {"nodes": nodes, "directories": [DISK], **storage}}
+
+
+def serving(world: Any) -> Any:
+    world.settle()
+    for item in world.mds.chunkservers:
+        world.change(item.id, capacity=2 * TiB, copysets=18)
+    return world
+
+
+@pytest.fixture
+def four(make_world: Any) -> Any:
+    return serving(make_world(spec(ALL), nodes=5))
+
+
+def rounds(world: Any) -> list[tuple[Any, str]]:
+    """What is drained, activated, retired or deleted, now and when the grace is over."""
+    actions = world.step().actions
+    world.later(minutes=6)
+    actions += world.step().actions
+    return [
+        (each.name, each.kind) if isinstance(each, Delete) else (each.id, each.state)
+        for each in actions
+        if isinstance(each, Delete | SetAdminState)
+    ]
+
+
+def said(world: Any) -> str:
+    return str(next(item.message for item in world.status().conditions if item.type == "DisksRemoved"))
+
+
+def join(world: Any, name: str, number: int) -> None:
+    """Its pod starts, and registers with this number."""
+    world.run(name)
+    address = next(pod for pod in world.pods if pod["owner"] == name)["status"]["podIP"]
+    zone = world.objects["StatefulSet", name]["metadata"]["annotations"][names.ANNOTATION_ZONE]
+    view = ChunkserverView(
+        number, f"{address}:8200", "", zone, "default", True, "normal", 100, "", "", capacity=9 * TiB
+    )
+    world.mds = replace(world.mds, chunkservers=(*world.mds.chunkservers, view))
+
+
+def die(world: Any, name: str, number: int, *, lost: bool) -> None:
+    world.run(name, ready=False)
+    world.change(number, silent=True, online=not lost)
+
+
+GONE = [(LAST, "ConfigMap"), (LAST, "StatefulSet")]
+
+
+def test_a_node_taken_out_is_drained_and_goes_when_the_mds_has_retired_it(four: Any) -> None:
+    four.resource["spec"] = spec(ALL[:3])
+    assert four.step().actions == [] and four.step().actions == [], "neither drained at once, nor restarted"
+    assert rounds(four) == [(4, "draining")]
+    assert "/d0 on n3: number 4 is drained, 18 copysets are left" in said(four)
+    four.change(4, copysets=0)
+    assert rounds(four) == []
+    four.retire(4)
+    assert rounds(four) == GONE
+    assert [disk.node for disk in four.status().disks] == ALL[:3] and four.step().actions == []
+
+
+@pytest.mark.parametrize("by_hand", [False, True])
+def test_put_back_it_is_activated_unless_somebody_else_drained_it(four: Any, by_hand: bool) -> None:
+    four.change(4, draining=by_hand)
+    four.resource["spec"] = spec(ALL[:3])
+    rounds(four)
+    four.resource["spec"] = spec(ALL)
+    assert rounds(four) == ([] if by_hand else [(4, "active")])
+    four.change(4, draining=True)
+    assert rounds(four) == []
+
+
+def test_put_back_too_late_it_says_what_to_do(four: Any) -> None:
+    four.retire(4)
+    assert rounds(four) == []
+    assert "retired: empty the disk" in four.status().disks[3].message
+
+
+@pytest.mark.parametrize(
+    ("wanted", "words"),
+    [
+        (spec(ALL[:2]), "needs 3 disks in 3 zones, and 2 in 2 would be left"),
+        (spec([*ALL[:3], "m3"]), "the node m3, which does not exist"),
+        (spec(ALL, directories=[{"path": "/same/by/a/link"}]), "same disk by another name"),
+        (spec([], useAllNodes=True, nodeSelector={"typo": "x"}), "and 0 in 0 would be left"),
+    ],
+)
+def test_a_typo_drains_nothing(four: Any, wanted: Any, words: str) -> None:
+    four.resource["spec"] = wanted
+    assert rounds(four) == [] and words in said(four)
+
+
+def test_copies_are_not_gathered_on_one_node_with_three_zones(four: Any) -> None:
+    before = four.chunkservers()
+    four.resource["spec"] = spec(["n4"], directories=[{"path": f"/d{n}"} for n in range(3)])
+    four.step()
+    for number, name in enumerate(sorted(set(four.chunkservers()) - set(before)), 5):
+        join(four, name, number)
+    assert rounds(four) == [] and "3 copies would share 1 node" in said(four)
+
+
+@pytest.mark.parametrize(
+    ("other", "words"),
+    [({"capacity": TiB}, "no room"), ({"silent": True}, "2 in 2"), ({"draining": True}, "2 in 2")],
+)
+def test_the_others_must_be_able_to_take_the_copies(four: Any, other: Any, words: str) -> None:
+    four.change(1, **other)
+    four.resource["spec"] = spec(ALL[:3])
+    assert rounds(four) == [] and words in said(four)
+
+
+@pytest.mark.parametrize("retired", [False, True])
+@pytest.mark.parametrize("doubt", ["silence", "another", "no pool", "forgotten", "paused", "deleting"])
+def test_nothing_happens_in_doubt(four: Any, doubt: str, retired: bool) -> None:
+    four.resource["spec"] = spec(ALL[:3])
+    if retired:
+        four.retire(4)
+    match doubt:
+        case "silence":
+            four.mds = NO_MDS
+        case "another":
+            four.mds = replace(four.mds, cluster_id="c-2")
+        case "no pool":
+            four.mds = replace(four.mds, pools=())
+        case "forgotten":
+            four.mds = replace(four.mds, chunkservers=four.mds.chunkservers[:3], retired=frozenset())
+        case "paused":
+            four.resource["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
+        case "deleting":
+            four.resource["metadata"]["deletionTimestamp"] = "2026-01-01T00:01:00Z"
+            four.volumes = ("pv-1",)
+    assert rounds(four) == []
+    assert four.status().disks[3].id == 4
+
+
+def test_a_deleted_node_is_waited_for_until_it_counts_as_lost(make_world: Any) -> None:
+    world = serving(make_world(spec([], useAllNodes=True), nodes=4))
+    del world.nodes[3]
+    die(world, LAST, 4, lost=False)
+    assert rounds(world) == []
+    world.change(4, online=False)
+    assert rounds(world) == [(4, "draining")]
+    world.change(4, copysets=0)
+    world.mds = replace(world.mds, copysets_available=23)
+    assert rounds(world) == []
+    world.mds = replace(world.mds, copysets_available=24)
+    assert rounds(world) == [(4, "retired"), *GONE]
+
+
+def test_a_dead_one_whose_number_was_never_seen_stays_while_any_is_unexplained(four: Any) -> None:
+    die(four, LAST, 4, lost=True)
+    four.resource["status"]["disks"][3]["id"] = 0
+    four.resource["spec"] = spec(ALL[:3])
+    assert rounds(four) == [] and "No daemon is known of 4" in said(four)
+    four.retire(4)
+    assert rounds(four) == GONE
+
+
+def test_a_dead_one_is_not_taken_for_the_one_that_has_its_address_now(four: Any) -> None:
+    die(four, LAST, 4, lost=True)
+    address = four.mds.chunkservers[0].address.split(":")[0]
+    next(pod for pod in four.pods if pod["owner"] == LAST)["status"]["podIP"] = address
+    four.resource["spec"] = spec(ALL[:3])
+    assert rounds(four) == [(4, "draining")]
+
+
+def test_one_that_was_retired_and_has_registered_anew_stays(four: Any) -> None:
+    four.retire(4)
+    join(four, LAST, 5)
+    four.run(LAST, ready=False)
+    four.resource["spec"] = spec(ALL[:3])
+    assert rounds(four) == []
+
+
+def test_until_it_goes_it_gets_new_settings_but_keeps_its_node_and_disk(make_world: Any) -> None:
+    world = serving(make_world(spec(ALL, devices=[{"name": "vdc", "percentage": 70}]), nodes=4))
+    placement = {"nodeSelector": {"disks": "new"}}
+    world.nodes[:3] = [Node(name, {"disks": "new"}) for name in ALL[:3]]
+    world.resource["spec"] = spec(ALL[:3], placement=placement, wipeDevices=True, config={"log_level": "debug"})
+    restarted = []
+    for _ in range(5):
+        restarted.append(applied(world.step()))
+        world.run_all()
+        world.register(pool=True)
+        world.later(minutes=1)
+    device = names.chunkserver_name("demo", "n3", "/dev/vdc")
+    assert sorted(name for each in restarted for name in each) == world.chunkservers() and not restarted[-1]
+    for name, size in ((LAST, "4Gi"), (device, "70%")):
+        pod = world.objects["StatefulSet", name]["spec"]["template"]["spec"]
+        config = world.observed().configuration(name, "chunkserver")
+        assert (config["log_level"], config["pool"]["size"]) == ("debug", size)
+        assert not pod.get("nodeSelector") and "--wipe" not in pod["initContainers"][0]["command"]
+        assert ("--device" in pod["initContainers"][0]["command"]) == (name == device)
+
+
+def test_a_name_that_has_served_is_wiped_no_more(make_world: Any) -> None:
+    world = serving(make_world(spec(ALL[:3], devices=[{"name": "vdc"}], wipeDevices=True), nodes=4))
+    world.resource["spec"]["storage"]["nodes"] = ALL
+    world.step()
+    owners = [
+        world.objects["ConfigMap", names.chunkserver_name("demo", n, "/dev/vdc")]["data"]["owner.json"] for n in ALL
+    ]
+    assert ['"served": true' in each for each in owners] == [True, True, True, False]
+
+
+def test_the_chunkserver_that_a_blank_disk_replaces_is_drained_and_retired(four: Any) -> None:
+    die(four, LAST, 4, lost=False)
+    assert rounds(four) == []
+    join(four, LAST, 5)
+    assert rounds(four) == [(4, "draining")]
+    assert (four.status().disks[3].id, four.status().disks[3].replaces) == (5, [4])
+    four.change(4, copysets=0, online=False)
+    assert rounds(four) == [(4, "retired")] and four.status().disks[3].replaces == []
+
+
+def test_a_disk_that_only_was_not_mounted_is_used_again(four: Any) -> None:
+    old = four.mds.chunkservers[3]
+    die(four, LAST, 4, lost=False)
+    join(four, LAST, 5)
+    rounds(four)
+    four.change(4, silent=False, address=four.mds.chunkservers[4].address)
+    four.change(5, silent=True, address="")
+    assert rounds(four) == [(old.id, "active"), (5, "draining")]
+
+
+def test_disks_that_swap_their_names_replace_nothing(four: Any) -> None:
+    first = four.chunkservers()[0]
+    die(four, LAST, 4, lost=False)
+    four.change(4, silent=False, address=four.mds.chunkservers[0].address)
+    four.change(1, silent=True, address="")
+    assert rounds(four) == []
+    assert {disk.name: disk.id for disk in four.status().disks if disk.name in (first, LAST)} == {first: 4, LAST: 1}
+
+
+@pytest.mark.parametrize("blank_first", [False, True])
+def test_a_replaced_disk_is_drained_although_the_names_have_shifted(four: Any, blank_first: bool) -> None:
+    """Number 1 died. After the reboot its name leads to number 4, and the name of that to the new disk."""
+    first = four.chunkservers()[0]
+    die(four, first, 1, lost=False)
+    die(four, LAST, 4, lost=False)
+    if blank_first:
+        join(four, LAST, 5)
+        four.step()
+    four.run(first)
+    four.change(4, silent=False, address=f"{four.pods[-1]['status']['podIP']}:8200")
+    if not blank_first:
+        four.step()
+        join(four, LAST, 5)
+    rounds(four)
+    assert [view.id for view in four.mds.chunkservers if view.draining] == [1]

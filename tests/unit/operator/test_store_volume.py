@@ -1,0 +1,301 @@
+"""Plans of a CurveFilesystem on a volume of its cluster: two pods, and never an empty volume in place of data. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+import yaml
+
+from curve_operator import names
+from curve_operator.controllers.filesystem.actions import (
+    Create,
+    GrowVolume,
+    MakeVolume,
+    MarkVolume,
+    Remove,
+    RemoveVolume,
+)
+from curve_operator.controllers.filesystem.observed import DELETED, Answers, Volume
+from curve_operator.model.placement import Node
+from curve_storage.units import GiB
+from tests.support.filesystem_harness import CLAIM, EMPTY, POD, RECORD, START, Place
+from tests.unit.operator.plan_view import applied
+
+PAIR = ("Deployment", "shared-objects")
+PATH = "/object-stores/shared"
+NEW = Volume(7, PATH, 10 * GiB, "shared")
+VOLUME = replace(NEW, data="5", holder="objects@10.0.0.1:6900/ab")
+NOTHING = Answers(cluster_id="c-1")
+HERE = {"stores": "here"}
+
+
+def run(place: Place, ready: int = 2) -> None:
+    place.objects[PAIR]["status"] = {"readyReplicas": ready, "updatedReplicas": 2}
+
+
+def calls(place: Place) -> list[type]:
+    return [type(call) for call in place.step().calls]
+
+
+def pod(number: int, node: str = "n0", **metadata: str) -> Any:
+    ready = {"type": "Ready", "status": "True", "lastTransitionTime": START.isoformat()}
+    return {
+        "metadata": {"name": f"p{number}", "creationTimestamp": START.isoformat(), **metadata},
+        "spec": {"nodeName": node},
+        "status": {"podIP": f"10.0.0.{number}", "conditions": [ready]},
+    }
+
+
+@pytest.fixture
+def made() -> Place:
+    place = Place({})
+    place.answers = replace(EMPTY, volume=VOLUME)
+    place.step()
+    run(place)
+    plan = place.step()
+    assert (place.status.phase, place.status.volume_id, plan.actions, plan.calls) == ("Ready", 7, [], [])
+    return place
+
+
+def test_first_the_pool_then_the_volume_then_the_pods_then_the_file_system() -> None:
+    place = Place({"objectServer": {"size": "1500Mi"}})
+    place.cluster["status"]["poolCreated"] = False
+    assert not calls(place) and "waits for the pool" in place.status.message
+    place.cluster["status"]["poolCreated"] = True
+    assert place.step().calls == [MakeVolume("shared", 2 * GiB, "it does not exist yet")] and not place.objects
+    place.answers = replace(NOTHING, volume=replace(NEW, size=2 * GiB))
+    assert not calls(place) and not place.status.notes
+    assert {kind for kind, _ in place.objects} == {"ConfigMap", "Service", "PodDisruptionBudget", "Deployment"}
+    assert "clusterIP" not in place.objects["Service", PAIR[1]]["spec"]
+    run(place, 1)
+    assert calls(place) == [Create]
+    place.answers = replace(EMPTY, volume=place.answers.volume)
+    assert place.step().calls == [MarkVolume("shared", 7, "5", "it must tell that it has data")]
+
+
+def test_one_pod_is_enough_and_is_told(made: Place) -> None:
+    run(made, 1)
+    made.step()
+    (told,) = (each for each in made.status.conditions if each.type == "StoreReady")
+    assert (made.status.phase, told.status) == ("Ready", "True") and "1/2 object servers" in told.message
+    run(made, 0)
+    made.step()
+    assert made.status.phase == "Unavailable"
+
+
+def test_a_cluster_without_chunkservers_says_what_to_do() -> None:
+    place = Place({})
+    place.cluster |= {"kind": names.CURVEFS_KIND, "spec": {}}
+    assert not calls(place) and not place.objects
+    assert "has no chunkservers" in place.status.message and "objectServer.storageClassName" in place.status.message
+
+
+def test_it_grows_and_never_shrinks(made: Place) -> None:
+    made.resource["spec"] = {"objectServer": {"size": "20G"}}
+    assert made.step().calls == [GrowVolume("shared", 7, 19 * GiB, "it is to hold 19 GiB")]
+    made.resource["spec"] = {"objectServer": {"size": "1Gi"}}
+    assert not calls(made) and "cannot shrink" in made.status.notes[0]
+
+
+def test_new_pods_come_after_the_cluster_and_avoid_each_other_above_all(made: Place) -> None:
+    old = made.objects[PAIR]["spec"]["template"]["metadata"]["labels"]
+    made.cluster["spec"]["image"] = "curve:2"
+    made.cluster["status"]["phase"] = "Updating"
+    assert not made.step().actions
+    made.cluster["status"]["phase"] = "Ready"
+    assert applied(made.step(), PAIR[0]) == [PAIR[1]]
+    spec = made.objects[PAIR]["spec"]
+    assert spec["strategy"]["rollingUpdate"] == {"maxSurge": 1, "maxUnavailable": 0}
+    (terms,) = spec["template"]["spec"]["affinity"]["podAntiAffinity"].values()
+
+    def weight(labels: Any) -> int:
+        return sum(t["weight"] for t in terms if t["podAffinityTerm"]["labelSelector"]["matchLabels"].items() <= labels)
+
+    assert weight(spec["template"]["metadata"]["labels"].items()) > 2 * weight(old.items()) > 0
+
+
+def test_a_toleration_that_is_given_wins(made: Place) -> None:
+    own = {"key": "node.kubernetes.io/unreachable", "operator": "Exists"}
+    made.resource["spec"] = {"objectServer": {"placement": {"tolerations": [own]}}}
+    made.step()
+    given, ours = made.objects[PAIR]["spec"]["template"]["spec"]["tolerations"]
+    assert (given, ours["key"], ours["tolerationSeconds"]) == (own, "node.kubernetes.io/not-ready", 30)
+
+
+@pytest.mark.parametrize(
+    ("second", "came", "cordoned", "moves"),
+    [("n0", 1, False, True), ("n0", -1, False, False), ("n0", 1, True, False), ("n2", 1, False, False)],
+)
+def test_the_one_that_stands_by_moves_to_a_new_node(
+    made: Place, second: str, came: int, *, cordoned: bool, moves: bool
+) -> None:
+    made.now, made.pods = START + timedelta(minutes=5), (pod(1), pod(2, second))
+    made.nodes = (Node("n0", {}), Node("n1", {}, unschedulable=cordoned, ready_since=START + timedelta(minutes=came)))
+    made.objects["Pod", "p2"] = made.pods[1]
+    made.step()
+    assert (("Pod", "p2") not in made.objects) == moves
+
+
+def test_pods_that_a_shutdown_has_left_listed_do_not_count(made: Place) -> None:
+    ended = pod(3, "n1") | {"status": {"phase": "Succeeded"}}
+    made.now, made.pods = START + timedelta(minutes=5), (pod(1), pod(2), ended)
+    made.nodes = (Node("n0", {}), Node("n1", {}, ready_since=START + timedelta(minutes=1)))
+    made.objects["Pod", "p2"] = made.pods[1]
+    made.step()
+    assert ("Pod", "p2") not in made.objects
+
+
+@pytest.mark.parametrize("second", ["n0", ""])
+@pytest.mark.parametrize(
+    ("others", "away"),
+    [
+        ((), 2),
+        ((Node("n1", {}),), 2),
+        ((Node("n1", HERE, ({"key": "gpu", "effect": "NoSchedule"},)),), 2),
+        ((Node("n1", HERE, ({"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"},), True, False),), 1),
+    ],
+)
+def test_a_drain_of_the_only_node_for_them_ends(made: Place, second: str, others: tuple[Node, ...], away: int) -> None:
+    made.resource["spec"] = {"objectServer": {"placement": {"nodeSelector": HERE}}}
+    made.pods, made.nodes = (pod(1), pod(2, second)), (Node("n0", HERE, unschedulable=True), *others)
+    made.step()
+    budget = made.objects["PodDisruptionBudget", PAIR[1]]["spec"]
+    assert (budget["maxUnavailable"], budget["unhealthyPodEvictionPolicy"]) == (away, "AlwaysAllow")
+
+
+def test_a_rollout_that_stands_still_is_told(made: Place) -> None:
+    waiting = {"name": "objectserver", "state": {"waiting": {"reason": "ImagePullBackOff"}}}
+    made.pods = (pod(1), pod(2, "n1"), pod(3) | {"status": {"containerStatuses": [waiting]}})
+    made.step()
+    assert made.status.phase == "Ready" and "ImagePullBackOff" in "".join(made.status.notes)
+
+
+@pytest.mark.parametrize("record", [RECORD, None])
+def test_an_earlier_volume_that_a_restore_has_put_at_its_path_is_not_served(made: Place, record: Any) -> None:
+    before = made.objects["ConfigMap", PAIR[1]]["data"]
+    assert yaml.safe_load(before["objectserver.yaml"])["volume"]["id"] == VOLUME.id
+    stray = replace(VOLUME, path="/lost+found/7")
+    made.answers = replace(EMPTY, record=record, volume=replace(VOLUME, id=3, data="2"), stray=stray, found=(7,))
+    assert not calls(made) and f"rename the other volume at {PATH}" in made.status.message
+    made.answers = Answers(error="silence")
+    assert not made.step().actions
+    del made.resource["status"]
+    assert not made.step().actions
+
+
+@pytest.mark.parametrize("record", [RECORD, None])
+def test_a_resource_without_a_class_stays_on_the_claim_that_it_finds(record: Any) -> None:
+    earlier = Place()
+    earlier.step()
+    earlier.run()
+    place = Place({"objectServer": {"size": "1Ti"}})
+    place.objects, place.answers = {CLAIM: earlier.objects[CLAIM]}, replace(EMPTY, record=record)
+    assert not calls(place) and POD in place.objects and PAIR not in place.objects
+    assert place.objects[CLAIM]["spec"]["storageClassName"] == "curve-block"
+    del place.objects[CLAIM]
+    assert not calls(place) and CLAIM not in place.objects and PAIR not in place.objects
+
+
+@pytest.mark.parametrize("status", [True, False])
+@pytest.mark.parametrize(
+    ("answers", "words"),
+    [
+        (EMPTY, "is gone"),
+        (replace(EMPTY, stray=replace(VOLUME, recycled=True)), f"curve volume recover {PATH}"),
+        (replace(EMPTY, stray=replace(VOLUME, path="/x")), f"curve volume rename /x {PATH}"),
+        (replace(EMPTY, stray=Volume(7, "/lost+found/7", GiB), found=(7,)), f"curve metadata adopt 7 {PATH}"),
+        (replace(NOTHING, stray=Volume(7, "/lost+found/7", GiB), found=(7,), found_filesystems=(5,)), "adopt"),
+        (replace(NOTHING, volume=VOLUME), "still has its objects"),
+        (Answers(error="silence"), "silence"),
+    ],
+)
+def test_no_empty_one_takes_the_place_of_data(made: Place, answers: Answers, words: str, *, status: bool) -> None:
+    if not status:
+        del made.resource["status"]
+    made.answers = answers
+    assert not calls(made) and words in made.status.message and made.status.phase != "Ready"
+
+
+def test_an_adopted_volume_gets_its_size_and_then_its_label_before_the_file_system_is_adopted(made: Place) -> None:
+    made.answers = replace(NOTHING, volume=Volume(7, PATH, GiB))
+    assert calls(made) == [GrowVolume]
+    made.answers = replace(NOTHING, volume=Volume(7, PATH, 10 * GiB))
+    assert calls(made) == [MarkVolume] and made.status.phase == "Failed"
+
+
+def test_a_volume_of_somebody_else_is_neither_used_nor_deleted_unless_it_is_named() -> None:
+    place = Place({})
+    place.answers = replace(NOTHING, volume=Volume(9, PATH, 10 * GiB))
+    assert not calls(place) and not place.objects and f"{names.ANNOTATION_STORE_VOLUME}=9" in place.status.message
+    place.resource["metadata"]["annotations"] = {names.ANNOTATION_STORE_VOLUME: "9"}
+    assert calls(place) == [MarkVolume]
+    place.delete(confirmed=True)  # and without that annotation
+    assert not calls(place) and place.released()
+
+
+def test_a_found_volume_gets_no_empty_file_system_in_place_of_the_found_one() -> None:
+    place = Place({})
+    place.resource["metadata"]["annotations"] = {names.ANNOTATION_STORE_VOLUME: "7"}
+    place.answers = replace(NOTHING, volume=Volume(7, PATH, 10 * GiB))
+    (mark,) = place.step().calls
+    assert isinstance(mark, MarkVolume) and place.status.in_use
+    place.answers = replace(NOTHING, volume=replace(NEW, data=mark.data))
+    place.step()
+    run(place)
+    assert not calls(place) and "adopt it" in place.status.message and place.status.in_use
+    place.answers = replace(EMPTY, volume=place.answers.volume)
+    assert calls(place) == [MarkVolume] and place.status.phase == "Ready"
+
+
+def test_a_new_resource_serves_data_that_the_mds_has_forgotten_and_can_delete_them() -> None:
+    """Who adopts the file system asks its store; who wants an empty one has been told to delete the resource."""
+    place = Place({})
+    place.answers = replace(NOTHING, volume=VOLUME)
+    assert not calls(place) and place.status.phase == "Failed" and PAIR in place.objects
+    place.delete(confirmed=True)
+    assert not calls(place) and calls(place) == [RemoveVolume]
+
+
+class TestDeletion:
+    def test_file_systems_that_a_restore_has_found_may_be_dedicated_claims(self, made: Place) -> None:
+        made.answers = replace(made.answers, found_filesystems=(6,))
+        made.delete()
+        assert not calls(made) and "a restore has found" in made.status.in_use
+
+    def test_the_file_system_then_the_pods_then_the_volume(self, made: Place) -> None:
+        made.delete()
+        made.pods = (pod(1),)
+        assert calls(made) == [MarkVolume, Remove] and PAIR in made.objects
+        made.answers = replace(NOTHING, volume=replace(VOLUME, data=DELETED))
+        assert not calls(made) and not made.objects
+        made.pods = (pod(1, deletionTimestamp=(START + timedelta(seconds=30)).isoformat()),)
+        assert not calls(made) and "pods to end: p1" in made.status.message
+        made.now += timedelta(minutes=1)  # its node is lost
+        assert calls(made) == [RemoveVolume] and not made.released()
+        made.answers = replace(NOTHING, stray=replace(VOLUME, recycled=True))
+        assert made.released()
+
+    @pytest.mark.parametrize("lost", ["status", "mark"])
+    def test_data_that_the_mds_has_forgotten_go_only_when_confirmed(self, made: Place, lost: str) -> None:
+        if lost == "status":
+            del made.resource["status"]
+        made.answers = replace(NOTHING, volume=NEW if lost == "mark" else VOLUME)
+        made.delete()
+        assert not calls(made) and not calls(made) and "the MDS has no record" in made.status.in_use
+        made.delete(confirmed=True)
+        assert not calls(made) and calls(made) == [RemoveVolume]
+
+    @pytest.mark.parametrize(
+        "answers",
+        [
+            Answers(cluster_id="c-2", volume=VOLUME),
+            replace(EMPTY, record=replace(RECORD, store="curve://shared-objects.old.svc:6900"), volume=VOLUME),
+        ],
+    )
+    def test_what_may_be_another_file_systems_stays(self, made: Place, answers: Answers) -> None:
+        made.answers = answers
+        made.delete()
+        assert not calls(made) and not calls(made) and made.released()

@@ -1,0 +1,48 @@
+"""Why a daemon does not run reaches the status in its own words, and whole."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from curve_operator.model.observed import trouble
+
+INFO = '{"event": "started", "level": "info"}\n'
+CUT = 'ted", "level": "info"}\n'
+LOCKED = "curve-chunkserver: /data: another process has it. Stop that one"
+
+
+def ended(message: str, code: int = 1, reason: str = "Error") -> list[dict[str, Any]]:
+    last = {"terminated": {"exitCode": code, "reason": reason, "message": message}}
+    return [{"name": "c", "ready": False, "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": last}]
+
+
+@pytest.mark.parametrize(
+    ("message", "told"),
+    [
+        ("mkfs: it is busy.\n\tReboot\nto re-read it.", "mkfs: it is busy. Reboot to re-read it."),
+        (f"{CUT}{INFO}{LOCKED}\n{INFO}", LOCKED),
+        (f"{INFO}curve-mds: mds.yaml: 2 errors\n  a: unknown\n", "curve-mds: mds.yaml: 2 errors a: unknown"),
+        (f'{INFO}Traceback:\n  File "a.py", line 1, in f\n    g()\nKeyError: 1\n', "KeyError: 1"),
+        (INFO + '{"level":"fatal","msg":"discovery failed","error":"bootstrapped"}', "discovery failed: bootstrapped"),
+        (f"{CUT}flag provided but not defined: -x\n", "flag provided but not defined: -x"),
+        (CUT + INFO, "container c ended with Error 1"),
+        (CUT, "container c ended with Error 1"),
+    ],
+    ids=["refusal", "complaint", "complaint-of-lines", "traceback", "etcd", "plain", "nothing", "cut"],
+)  # fmt: skip
+def test_what_is_told_of_a_termination_message(message: str, told: str) -> None:
+    assert trouble({"status": {"containerStatuses": ended(message)}}) == told
+
+
+def test_the_log_of_one_that_was_killed_is_not_the_reason() -> None:
+    pod = {"status": {"containerStatuses": ended("a warning of a library", 137, "OOMKilled")}}
+    assert trouble(pod) == "container c ended with OOMKilled 137"
+
+
+def test_every_container_leaves_the_end_of_its_log(world: Any) -> None:
+    world.settle()
+    pods = [item["spec"]["template"]["spec"] for (kind, _), item in world.objects.items() if kind == "StatefulSet"]
+    containers = [each for pod in pods for each in (*pod.get("initContainers", ()), *pod["containers"])]
+    assert {each.get("terminationMessagePolicy") for each in containers} == {"FallbackToLogsOnError"}

@@ -1,0 +1,208 @@
+"""Nodes come and go: what the operator calls servers and zones, before the MDS's own rules."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_operator import names
+from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.model.placement import Existing, Layout, Node, Slot, layout
+from curve_storage.clock import ManualClock
+from curve_storage.config import EtcdConfig
+from curve_storage.mds.config import MdsConfig
+from curve_storage.mds.leader_term import Term
+from curve_storage.mds.state.store import MemoryStore
+from curve_storage.mds.topology.registry import Registration
+
+DISKS = [{"path": "/d0"}, {"path": "/d1"}, {"path": "/d2"}]
+
+
+def place(count: int, existing: list[Existing], disks: Any = DISKS) -> Layout:
+    """disks: of every node but the first, which has three or more."""
+    first = {"node": "n0", "directories": disks if len(disks) > 1 else DISKS}
+    spec = {"storage": {"useAllNodes": True, "directories": disks, "selectedNodes": [first]}}
+    settings = interpret(
+        {"metadata": {"name": "demo", "namespace": "curve", "uid": "u"}, "spec": spec}, default_image=""
+    )
+    return layout(settings, [Node(f"n{index}", {}) for index in range(count)], existing, {})
+
+
+def running(found: Layout) -> list[Existing]:
+    return [Existing(slot.name, slot.node, slot.disk.path, slot.zone, slot.server) for slot in found.slots]
+
+
+class Quiet:
+    """No chunkserver is called in these tests."""
+
+    async def call(self, address: str, type: int, meta: bytes, timeout: float) -> None:
+        raise AssertionError(address)
+
+
+class NoTokens:
+    def sign(self, scope: str, *, epoch: int, rights: str, expires: float) -> bytes:
+        raise AssertionError(scope)
+
+
+class Mds:
+    """The real topology over a dict."""
+
+    def __init__(self, folder: Path) -> None:
+        etcd = EtcdConfig(endpoints=["127.0.0.1:2379"])
+        config = MdsConfig(name="m", advertise="127.0.0.1:6700", etcd=etcd, keyring=folder / "keys")
+        self.term = Term(config, ManualClock(), MemoryStore({}), NoTokens(), Quiet(), rng=random.Random(1))
+        self.secrets: dict[str, str] = {}
+
+    async def restart(self, slot: Slot) -> None:
+        """The slot's chunkserver registers, as on each start. Raises what the MDS refuses with."""
+        record = await self.term.topology.register(
+            Registration(
+                uuid=slot.name,
+                secret=self.secrets.get(slot.name, ""),
+                address=slot.name,
+                server=slot.server,
+                zone=slot.zone,
+                capacity=1 << 40,
+            )
+        )
+        self.secrets[slot.name] = record.secret
+
+
+@pytest.fixture
+async def mds(tmp_path: Path) -> Mds:
+    made = Mds(tmp_path)
+    await made.term.start(background=False)
+    return made
+
+
+@pytest.mark.parametrize("sizes", [(1, 3, 1), (3, 2, 3), (2, 5), (1, 2, 3, 4)])
+async def test_every_chunkserver_may_restart_after_nodes_came_or_went(mds: Mds, sizes: tuple[int, ...]) -> None:
+    known: dict[str, Existing] = {}
+    for number, size in enumerate(sizes):
+        # with each change also a new disk on every node
+        found = place(size, list(known.values()), [*DISKS, *({"path": f"/more{index}"} for index in range(number))])
+        for slot in found.slots:
+            await mds.restart(slot)
+        for item in running(found):
+            before = known.setdefault(item.name, item)
+            assert (item.zone, item.server) == (before.zone, before.server)
+
+
+async def test_a_cluster_that_an_older_release_had_renamed_heals(mds: Mds) -> None:
+    """Its configuration says `n0` for three servers in three zones: the second to restart was refused."""
+    first = place(1, [])
+    for slot in first.slots:
+        await mds.restart(slot)
+    await mds.restart(replace(first.slots[0], server="n0"))
+    renamed = [replace(item, server="n0") for item in running(first)]
+    for slot in place(3, renamed).slots:
+        await mds.restart(slot)
+
+
+def test_the_server_is_kept_with_the_statefulset(make_world: Any) -> None:
+    """And read from the configuration where an older release kept none."""
+    world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
+    world.step()
+    servers = {item.server for item in world.observed().existing("chunkserver")}
+    assert servers == {"n0-zone1", "n0-zone2", "n0-zone3"}
+    for name in world.chunkservers():
+        del world.objects["StatefulSet", name]["metadata"]["annotations"][names.ANNOTATION_SERVER]
+    assert {item.server for item in world.observed().existing("chunkserver")} == servers
+
+
+def test_places_survive_the_deletion_of_every_workload(make_world: Any) -> None:
+    world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
+    world.settle()
+    before = world.observed().existing("chunkserver")
+    world.nodes.extend([Node("n1", {}), Node("n2", {})])
+    for name in world.chunkservers():
+        del world.objects["StatefulSet", name]
+        del world.objects["ConfigMap", name]
+    world.step()
+    assert [item for item in world.observed().existing("chunkserver") if item.node == "n0"] == before
+
+
+def test_members_of_etcd_return_to_their_data(make_world: Any) -> None:
+    """Made on one node, where all three stayed when others joined; then somebody deletes their StatefulSets."""
+    world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
+    world.settle()
+    world.nodes.extend([Node("n1", {}), Node("n2", {})])
+
+    def delete() -> dict[str, str]:
+        """Where they are after the next round."""
+        members = [f"demo-etcd-{letter}" for letter in "abc"]
+        for name in members:
+            del world.objects["StatefulSet", name]
+        world.step()
+        return {name: world.objects["StatefulSet", name]["metadata"]["annotations"][names.ANNOTATION_NODE]
+                for name in members}  # fmt: skip
+
+    assert set(delete().values()) == {"n0"}
+    assert set(delete().values()) == {"n0"}, "nor does the round that made them anew forget"
+    del world.objects["ConfigMap", "demo-etcd"]
+    world.nodes = world.nodes[1:]
+    assert set(delete().values()) == {"n0"}, "elsewhere they would have no data"
+
+
+def test_etcd_without_any_member_returns_to_its_data_whatever_the_resource_names(make_world: Any) -> None:
+    world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=6)
+    world.settle()
+    members = [f"demo-etcd-{letter}" for letter in "abc"]
+
+    def places() -> list[str]:
+        found = [world.objects["StatefulSet", name] for name in members]
+        return [item["metadata"]["annotations"][names.ANNOTATION_NODE] for item in found]
+
+    before = places()
+    world.resource["spec"] = {**world.resource["spec"], "nodes": ["n3", "n4", "n5"]}
+    world.step()
+    for name in members:
+        del world.objects["StatefulSet", name]
+    world.step()
+    assert places() == before == ["n0", "n1", "n2"]
+    world.settle()
+    for name in members:
+        del world.objects["StatefulSet", name]
+        world.step()
+    assert places() == before, "also one after the other"
+
+
+def test_a_cluster_made_again_on_wrong_nodes_can_be_led_to_its_data(make_world: Any) -> None:
+    """Its namespace was deleted, and spec.nodes forgotten: etcd came up empty, and no chunkserver registers there."""
+    world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=5)
+    for _ in range(3):
+        world.step()
+        world.run_all()
+    world.register(only=0, cluster_id="c-2")
+    world.step()
+    world.resource["spec"]["nodes"] = ["n2", "n3", "n4"]
+    members = [f"demo-etcd-{letter}" for letter in "abc"]
+    for name in members:
+        del world.objects["StatefulSet", name]
+    world.step()
+    found = [world.objects["StatefulSet", name]["metadata"]["annotations"][names.ANNOTATION_NODE] for name in members]
+    assert found == ["n2", "n3", "n4"]
+    world.run_all()
+    world.register(pool=True, cluster_id="c-1")
+    world.later(minutes=1)
+    world.step()
+    assert (world.status().cluster_id, world.status().health) == ("c-1", "Healthy")
+
+
+def test_the_chart_no_longer_names_a_directory_and_data_stay_where_they_are(make_world: Any) -> None:
+    """An upgrade takes the path out of the resource; a new node's directory has the cluster's name in it."""
+    world = make_world({"storage": {"useAllNodes": True, "directories": [{"path": "/var/lib/curve/disk0"}]}})
+    world.settle()
+    world.resource["spec"] = {"storage": {"useAllNodes": True, "directories": [{}]}}
+    assert world.step().actions == []
+    world.nodes.append(Node("n3", {}))
+    for name in world.chunkservers()[:2]:
+        del world.objects["StatefulSet", name]
+    world.step()
+    paths = {item.node: item.path for item in world.observed().existing("chunkserver")}
+    old = "/var/lib/curve/disk0"
+    assert paths == {"n0": old, "n1": old, "n2": old, "n3": "/var/lib/curve/curve_demo/disk0"}

@@ -1,0 +1,32 @@
+"""What an order of the MDS asks of a copyset's membership."""
+
+from __future__ import annotations
+
+import pytest
+
+from curve_storage.consensus.api import Membership
+from curve_storage.errors import FailedPrecondition
+from curve_storage.proto.mds_pb2 import CopysetOrder
+from curve_storage.replica_server.heartbeat.reports import voters_after
+
+PRESENT = Membership(voters=(1, 2, 3), learners=(4,), epoch=7)
+
+
+@pytest.mark.parametrize(
+    ("order", "voters"),
+    [
+        (CopysetOrder(kind=CopysetOrder.ADD_PEER, target=5), (1, 2, 3, 5)),
+        (CopysetOrder(kind=CopysetOrder.ADD_PEER, target=3), None),
+        (CopysetOrder(kind=CopysetOrder.CHANGE_PEER, target=4, old=3), (1, 2, 4)),
+        (CopysetOrder(kind=CopysetOrder.REMOVE_PEER, target=3), (1, 2)),
+        (CopysetOrder(kind=CopysetOrder.REMOVE_PEER, target=4), (1, 2, 3)),  # a learner goes with any change
+        (CopysetOrder(kind=CopysetOrder.REMOVE_PEER, target=5), None),
+    ],
+)
+def test_the_voters_an_order_asks_for(order: CopysetOrder, voters: tuple[int, ...] | None) -> None:
+    assert voters_after(order, PRESENT) == voters
+
+
+def test_nobody_can_be_the_last_to_leave() -> None:
+    with pytest.raises(FailedPrecondition, match="no voter"):
+        voters_after(CopysetOrder(kind=CopysetOrder.REMOVE_PEER, target=1), Membership(voters=(1,), epoch=1))

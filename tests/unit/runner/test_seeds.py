@@ -1,0 +1,74 @@
+"""The new seeds of a run follow from the code, and what the suite prints repeats them."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.runner import seeds, suite
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    for name in (
+        "storage_daemon/curve_storage/a.py",
+        "storage_daemon/curve_storage/deep/b.py",
+        "tests/simulation/c.py",
+    ):
+        path = tmp_path / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(name)
+    return tmp_path
+
+
+def test_each_change_of_the_code_brings_new_seeds(checkout: Path) -> None:
+    seen = [seeds.base(checkout)]
+    changed = checkout / "storage_daemon/curve_storage/deep/b.py"
+    before = changed.read_text()
+    changed.write_text("other")
+    seen.append(seeds.base(checkout))
+    changed.write_text(before)
+    assert seeds.base(checkout) == seen[0]
+    moved = changed.rename(changed.with_name("d.py"))
+    seen.append(seeds.base(checkout))
+    moved.unlink()
+    seen.append(seeds.base(checkout))
+    assert len(set(seen)) == len(seen)
+    assert all(0 <= base < 1 << 31 for base in seen)
+
+
+def test_what_is_no_code_changes_no_seeds(checkout: Path) -> None:
+    """So that a seed noted as failed is drawn again, and a checkout where something ran is like a fresh one."""
+    before = seeds.base(checkout)
+    for name in (
+        "tests/simulation/failed_seeds.txt",
+        "tests/simulation/__pycache__/c.pyc",
+        "docs/page.md",
+        "tests/unit/d.py",
+    ):
+        path = checkout / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("new")
+    assert seeds.base(checkout) == before
+
+
+def test_the_suite_runs_what_it_prints(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    started: list[list[str]] = []
+
+    def start(command: list[str], *_: Any) -> None:
+        started.append(command)
+
+    monkeypatch.setattr(suite, "start", start)
+    monkeypatch.setattr(suite, "finish", lambda *_: 0)
+    outcome = suite.Outcome(suite.STAGES[1], 0, 0.0)
+    suite.run_new_seeds(outcome)
+    ((python, *arguments),) = started
+    base = str(seeds.base(suite.ROOT))
+    said = capsys.readouterr().out
+    assert python == sys.executable and arguments[arguments.index("--base") + 1] == base
+    assert arguments[-2] == "--seconds", "the only thing that a repetition leaves out"
+    assert f"python {' '.join(arguments[:-2])}\n" in said and f"{seeds.COUNT} new seeds" in said and base in said
+    assert outcome.passed == 1

@@ -1,0 +1,248 @@
+"""Slow tests take turns: none is forgotten, what a change touches runs, and nothing is left out in silence."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.runner import sharding, suite
+from tests.runner.sharding import LANDED, Turn
+
+pytest_plugins = ["pytester"]
+FILE = "tests/integration/fuse/test_a.py"
+
+
+@pytest.mark.parametrize("every", [2, 3, 4, 7])
+def test_as_many_turns_as_the_mark_says_have_every_test_once(every: int) -> None:
+    tests = [sharding.Case(FILE, f"{number}", every if number % 3 else None) for number in range(50)]
+    parts = [sharding.deal(tests, Turn(1000 + number, ())) for number in range(every)]
+    for (_, _, marked, _), runs in zip(tests, zip(*parts, strict=True), strict=True):
+        assert sum(runs) == (1 if marked else every)
+    sizes = [sum(part) for part in parts]
+    assert max(sizes) - min(sizes) <= 1, "each has a fair share"
+
+
+def test_in_a_stage_of_turns_files_without_a_mark_stay_whole() -> None:
+    tests = [sharding.Case(file, file) for file in "aabbbccdd"] + [
+        sharding.Case("e", f"e{number}", 1) for number in range(4)
+    ]
+    runs = [sharding.deal(tests, Turn(number, (), every=3)) for number in range(3)]
+    assert ["".join(case.unit for case, mine in zip(tests, each, strict=True) if mine) for each in runs] == [
+        "aadde0e1e2e3", "bbbe0e1e2e3", "cce0e1e2e3",
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("changed", "test", "touched"),
+    [
+        ("storage_daemon/curve_storage/fuse/session.py", "tests/integration/fuse/test_session.py", True),
+        ("storage_daemon/curve_storage/playground/cleanup.py", "tests/integration/playground/test_cli.py", True),
+        ("storage_daemon/curve_storage/wire/frame.py", "tests/integration/fuse/test_session.py", False),
+        ("e2e/chaos/faults.py", "tests/integration/chaos/test_chaos.py", True),
+        ("docs/playground.md", "tests/integration/docs/test_quick_start.py", True),
+        ("tests/integration/fuse/test_a.py", "tests/integration/fuse/test_a.py", True),
+        ("tests/integration/fuse/test_b.py", "tests/integration/fuse/test_a.py", False),
+        ("tests/integration/fuse/conftest.py", "tests/integration/fuse/test_a.py", True),
+        ("tests/unit/fuse/conftest.py", "tests/integration/fuse/test_a.py", False),
+        ("tests/simulation/scenarios/conftest.py", "tests/simulation/scenarios/test_mutations.py", True),
+        ("e2e/tests/small_cluster.py", "e2e/tests/test_smoke.py", True),
+        ("tests/support/ports.py", "e2e/tests/test_smoke.py", False),
+    ],
+)
+def test_what_a_change_touches(changed: str, test: str, touched: bool) -> None:
+    assert Turn(0, ("README.md", changed)).touches(test) == touched
+    mine = [sharding.deal([sharding.Case(test, test, 2)], Turn(number, (changed,))) for number in (0, 1)]
+    assert mine == [[True], [touched]], "out of turn, too"
+
+
+def test_a_mark_may_name_what_touches_its_test() -> None:
+    turn = Turn(0, ("storage_daemon/curve_storage/consensus/raft/core.py",))
+    assert turn.touches(FILE, ("storage_daemon/curve_storage/consensus",))
+    assert turn.touches(FILE, ("storage_daemon/curve_storage/consensus/raft/core.py",))
+    assert not turn.touches(FILE, ("storage_daemon/curve_storage/consensus/raft/log.py",))
+
+
+# --- which files have changed ----------------------------------------------------------------------------------------
+
+
+def git(folder: Path, *arguments: str) -> None:
+    who = (
+        "-c",
+        "user.name=a",
+        "-c",
+        "user.email=a@b",
+        "-c",
+        "init.defaultBranch=main",
+        "-c",
+        "protocol.file.allow=always",
+    )
+    subprocess.run(["git", *who, *arguments], cwd=folder, check=True, capture_output=True)
+
+
+def commit(folder: Path, name: str) -> None:
+    (folder / name).write_text(name)
+    git(folder, "add", name)
+    git(folder, "commit", "-m", name)
+
+
+@pytest.fixture
+def repository(tmp_path: Path) -> Path:
+    folder = tmp_path / "origin"
+    folder.mkdir()
+    git(folder, "init")
+    for number in range(LANDED + 3):
+        commit(folder, f"old{number:02}")
+    return folder
+
+
+def test_a_change_begins_where_it_left_the_main_branch(repository: Path, tmp_path: Path) -> None:
+    clone = tmp_path / "clone"
+    git(tmp_path, "clone", str(repository), str(clone))
+    commit(clone, "first")
+    commit(clone, "second")
+    (clone / "old00").write_text("not committed")
+    (clone / "a new one").touch()
+    assert sharding.changed(clone) == ["a new one", "first", "old00", "second"]
+
+
+def test_on_the_main_branch_the_last_commits_are_the_change(repository: Path, tmp_path: Path) -> None:
+    """As where CI looks at what has landed, and in a repository without a remote."""
+    git(tmp_path, "clone", str(repository), "clone")
+    expected = [f"old{number:02}" for number in range(3, LANDED + 3)]
+    assert sharding.changed(tmp_path / "clone") == expected == sharding.changed(repository)
+
+
+def test_a_hook_of_another_repository_does_not_confuse_it(
+    repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = sharding.changed(repository)
+    monkeypatch.setenv("GIT_DIR", str(tmp_path / "elsewhere"))
+    assert sharding.changed(repository) == expected != None  # noqa: E711
+
+
+def test_without_history_everything_runs(
+    repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    git(tmp_path, "clone", "--depth", "3", f"file://{repository}", "shallow")
+    (tmp_path / "export").mkdir()
+    monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path))
+    for name in ("shallow", "export"):
+        assert sharding.now(tmp_path / name) is None
+        monkeypatch.setattr(suite, "ROOT", tmp_path / name)
+        assert suite.present_turn() is None
+        assert "every test runs" in capsys.readouterr().out
+
+
+# --- what pytest runs ------------------------------------------------------------------------------------------------
+
+SLOW = """
+import pytest
+
+@pytest.mark.turns(3)
+@pytest.mark.parametrize("number", range(6))
+def test_slow(number):
+    if number == 4:
+        raise TimeoutError
+
+def test_always():
+    pass
+"""
+WHOLE = """
+import pytest
+pytestmark = pytest.mark.turns(2)
+def test_a(): pass
+def test_b(): pass
+"""
+
+
+class Seen:
+    def __init__(self) -> None:
+        self.items: list[str] = []
+
+    def pytest_collection_finish(self, session: pytest.Session) -> None:
+        self.items = [item.name for item in session.items]
+
+
+@pytest.fixture
+def collected(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[str]]:
+    """Names of the tests of such files that run in a turn, or without turns; none where pytest refuses them."""
+
+    def collected(turn: Turn | None, **files: str) -> list[str]:
+        pytester.makepyfile(**files)
+        pytester.makeini("[pytest]\nmarkers = turns(n)\nasyncio_default_fixture_loop_scope = function")
+        monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)
+        monkeypatch.delenv(sharding.VARIABLE, raising=False)
+        if turn is not None:
+            turn.save(pytester.path / "turn.json")
+            monkeypatch.setenv(sharding.VARIABLE, str(pytester.path / "turn.json"))
+        seen = Seen()
+        record = pytester.inline_run(
+            "--collect-only", "-p", "tests.runner.sharding", "-p", "no:cacheprovider", plugins=[seen]
+        )
+        return seen.items if record.ret == pytest.ExitCode.OK else []
+
+    return collected
+
+
+def test_without_a_turn_everything_runs(collected: Callable[..., list[str]]) -> None:
+    assert len(collected(None, test_slow=SLOW)) == 7
+
+
+def test_a_function_deals_out_its_cases_and_a_module_stays_whole(collected: Callable[..., list[str]]) -> None:
+    """The tests of a module share their fixtures."""
+    files = {"test_c_slow": SLOW, "test_a": WHOLE, "test_b": WHOLE}
+    assert collected(Turn(4, ()), **files) == ["test_a", "test_b", "test_slow[1]", "test_slow[4]", "test_always"]
+    assert collected(Turn(4, ("test_b.py",)), **files)[:4] == ["test_a", "test_b"] * 2, "changed"
+
+
+def test_a_mark_counts_more_than_the_number_of_its_stage(collected: Callable[..., list[str]]) -> None:
+    assert collected(Turn(1, (), every=2), test_slow=SLOW) == ["test_slow[1]", "test_slow[4]"]
+
+
+@pytest.mark.parametrize("mark", ["turns", "turns(0)", "turns('often')", "turns(2, 'gone.py')"])
+def test_a_mark_that_says_nothing_is_refused(
+    collected: Callable[..., list[str]], mark: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert not collected(None, test_bad=f"import pytest\n@pytest.mark.{mark}\ndef test_bad(): pass\n")
+    assert "turns" in capfd.readouterr().err
+
+
+def test_a_run_counts_what_it_leaves_and_tries_again_what_failed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """With workers, which all find the same; the tests that are tried again are no longer dealt."""
+    for name in [name for name in os.environ if name.startswith("PYTEST_")]:
+        monkeypatch.delenv(name)
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\npythonpath = {suite.ROOT}\nmarkers = turns(n)")
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["tests.runner.retry", "tests.runner.sharding"]')
+    (tmp_path / "test_slow.py").write_text(SLOW)
+    monkeypatch.setattr(suite, "ROOT", tmp_path)
+    monkeypatch.setattr(suite, "BUILD", tmp_path)
+    outcome = suite.run(suite.Stage("slow", "slow tests", ("test_slow.py",), 100, workers=2, again=True), Turn(1, ()))
+    assert (outcome.code, outcome.passed, outcome.failed, outcome.left) == (1, 2, 1, 4)
+    assert suite.left(outcome) == ", 4 left for another turn: python -m tests.runner.suite --all slow"
+    said = capfd.readouterr().out
+    assert "failed first: test_slow.py::test_slow[4]" in said and "no tests ran" not in said
+
+
+def test_every_seed_is_drawn_with_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(suite, "start", lambda *_: None)
+    monkeypatch.setattr(suite, "finish", lambda *_: 0)
+    outcome = suite.Outcome(suite.STAGES[1], 0, 0.0)
+    suite.run_new_seeds(outcome)
+    assert outcome.left == 0
+    suite.run_new_seeds(outcome, suite.new_seeds.IN_TURN)
+    assert outcome.left == 5 * (suite.new_seeds.COUNT - suite.new_seeds.IN_TURN) > 0
+
+
+def test_large_change_runs_nothing_out_of_turn() -> None:
+    product = tuple(f"storage_daemon/curve_storage/fuse/{number}.py" for number in range(sharding.LARGE_CHANGE))
+    changed, unchanged = "tests/integration/fuse/test_a.py", "tests/integration/fuse/test_b.py"
+    assert sharding.Turn(0, product).touches(unchanged)
+    large = sharding.Turn(0, (*product, changed))
+    assert not large.touches(changed)
+    assert not large.touches(unchanged, ["storage_daemon"])
