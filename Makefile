@@ -10,13 +10,13 @@ PYTHON ?= $(shell /usr/bin/python3 -c '$(COMPLETE)' 2>/dev/null && echo /usr/bin
 unexport PYTHONDONTWRITEBYTECODE
 BIN := $(CURDIR)/.venv/bin
 export PATH := $(BIN):$(PATH)
-# `make test ALL=1`: also the slow tests whose turn it is not; so with unit, sim, real and box.
+# `make test ALL=1`: also the slow tests whose turn it is not; so with unit, sim, integration and e2e.
 SUITE := python -m tests.runner.suite $(if $(ALL),--all)
 
-.PHONY: help setup proto crds docs check unit compiled sim real box test packages tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos year conformance playground lock
+.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test packages tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
 
 help: ## This list
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
 
 setup: .venv/ready ## The Python environment, from the lock file
 
@@ -38,8 +38,11 @@ proto: setup ## Regenerate the protobuf modules
 crds: setup ## Regenerate the CRD and what follows from the operator's models
 	python -m curve_operator.codegen.crd
 
-docs: setup ## Regenerate docs/cli.md and docs/configuration.md
+docs: setup ## Regenerate docs/reference/cli.md and docs/reference/configuration.md
 	python docs/generate.py
+
+site: setup ## Build the documentation site in build/site; fails on broken links
+	sphinx-build --quiet --fail-on-warning --fresh-env docs build/site
 
 check: setup ## Format, lint, types, import layers
 	ruff format --check .
@@ -67,10 +70,10 @@ CLUSTERS := $(and $(SEEDS),$(filter cluster,$(KIND)))
 sim: setup $(if $(CLUSTERS),compiled) ## Simulations and crash sweeps as in CI; SEEDS=100000 [KIND=consensus]: so many seeds, resumable
 	$(if $(SEEDS),python -m tests.simulation.run_seeds --seeds $(SEEDS) $(if $(KIND),--kind $(KIND)) $(if $(CLUSTERS),--compiled),$(SUITE) sim)
 
-real: tools ## Tests with real processes: etcd, FUSE, loop devices, playgrounds, the file system, csi-sanity
+integration: tools ## Tests with real processes: etcd, FUSE, loop devices, playgrounds, the file system, csi-sanity
 	$(SUITE) services real files
 
-box: tools ## Tests on a real Kubernetes of three nodes
+e2e: tools ## Tests on a real Kubernetes of three nodes
 	$(SUITE) box
 
 test: check tools compiled ## What CI runs; ALL=1: also the slow tests whose turn it is not
@@ -82,7 +85,7 @@ up: setup ## The main job: Curve on a real Kubernetes on this machine, from noth
 down: setup ## Take it down and leave nothing behind
 	python -m e2e.smoke down
 
-year: setup ## A year of administration on a loaded cluster, with the longest stall per event; EVENTS="upgrade drain-2"
+lifecycle: setup ## A year of administration on a loaded cluster, with the longest stall per event; EVENTS="upgrade drain-2"
 	python -m e2e.lifecycle $(EVENTS)
 
 chaos: tools ## Real processes, verified load and faults for MINUTES (60); SEED repeats a schedule
@@ -113,3 +116,8 @@ bench-kubernetes: setup ## PVC to Bound, pod to Ready, 100 PVCs at once, on what
 
 playground: setup ## A whole cluster as local processes
 	curve playground up
+
+# Former names of these targets.
+real: integration
+box: e2e
+year: lifecycle

@@ -1,4 +1,7 @@
-"""Writes docs/cli.md and docs/configuration.md from the program itself: `make docs`. A test fails when they are old."""
+"""Generate the CLI and configuration references in docs/reference from the code (`make docs`).
+
+A test fails when the committed pages are out of date.
+"""
 
 from __future__ import annotations
 
@@ -359,14 +362,14 @@ LEGACY = {"curveVersion", "chunkserver", "snapShotClone", "snapshotclone", "moni
 
 
 def files() -> dict[str, str]:
-    """Name in docs/ → text."""
+    """Return the text of each generated page, keyed by its file name in docs/reference."""
     return {"cli.md": render_cli(), "configuration.md": render_configuration()}
 
 
 def main() -> int:
     for name, text in files().items():
-        (ROOT / "docs" / name).write_text(text)
-        print(f"docs/{name}")
+        (ROOT / "docs" / "reference" / name).write_text(text)
+        print(f"docs/reference/{name}")
     return 0
 
 

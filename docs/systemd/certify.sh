@@ -1,5 +1,5 @@
 #!/bin/sh
-# A certificate of one role, good for a year: see docs/security.md.
+# A certificate of one role, good for a year: see docs/concepts/security.md.
 set -eu
 umask 077
 case "$#:${1:-}" in

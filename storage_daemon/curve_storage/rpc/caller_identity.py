@@ -69,5 +69,5 @@ def identify(names: Collection[str], *, require_role: bool) -> Caller:
         return SERVER
     raise Unauthenticated(
         "the certificate names no role, and this MDS requires one",
-        todo="Use an administrator's or a node's certificate: see docs/security.md",
+        todo="Use an administrator's or a node's certificate: see docs/concepts/security.md",
     )

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+DOCS = tuple(sorted((ROOT / "docs").rglob("*.md")))
+PAGES = (ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *DOCS)
 SHELL = ("sh", "bash", "shell", "console")
 
 _ASSIGNMENT = re.compile(r"^[A-Za-z_][A-Za-z0-9_]*=")
@@ -25,7 +26,7 @@ class Block:
 
     @property
     def where(self) -> str:
-        return f"{self.page.name}:{self.line}"
+        return f"{self.page.relative_to(ROOT)}:{self.line}"
 
 
 @dataclass(frozen=True)
@@ -54,7 +55,7 @@ def blocks(page: Path) -> list[Block]:
             inside = not inside
         elif inside:
             lines.append(line)
-    assert not inside, f"{page.name}: a fenced block is not closed"
+    assert not inside, f"{page.relative_to(ROOT)}: a fenced block is not closed"
     return found
 
 
@@ -67,7 +68,7 @@ def commands(block: Block) -> list[Command]:
             text = pending.pop()
             pending += _SUBSTITUTION.findall(text)
             for words in split(_SUBSTITUTION.sub("SUBSTITUTED", text)):
-                found.append(Command(f"{block.page.name}:{number}", words))
+                found.append(Command(f"{block.page.relative_to(ROOT)}:{number}", words))
     return found
 
 
@@ -100,7 +101,9 @@ def inline_commands(page: Path) -> list[Command]:
             if "…" in code or "[" in code:
                 continue
             if code.split(" ")[0] in ("curve", "make", "kubectl", "helm", "python") and " " in code:
-                found.extend(Command(f"{page.name}:{number}", words, mention=True) for words in split(code))
+                found.extend(
+                    Command(f"{page.relative_to(ROOT)}:{number}", words, mention=True) for words in split(code)
+                )
     return found
 
 

@@ -24,12 +24,12 @@ CRD = ROOT / "crds" / "operator.curve.io_curveclusters.yaml"
 
 COMMANDS = documents.all_commands()
 BLOCKS = [block for page in PAGES for block in documents.blocks(page)]
-LANGUAGES = {"sh", "yaml"}
+LANGUAGES = {"sh", "yaml", "mermaid", "python", "text"}
 # Programs of the system that the pages may call.
 SYSTEM = {
     ".", "base64", "blockdev", "cat", "chown", "dd", "df", "docker", "e2fsck", "echo", "export", "fuser", "grep",
-    "head", "install", "mkdir", "mkfs.ext4", "mount", "printf", "resize2fs", "sha256sum", "systemctl", "umount",
-    "useradd",
+    "git", "head", "install", "mkdir", "mkfs.ext4", "mount", "pre-commit", "printf", "resize2fs", "sha256sum",
+    "systemctl", "umount", "useradd",
 }  # fmt: skip
 
 
@@ -51,7 +51,7 @@ def generator() -> Any:
 @pytest.mark.parametrize("name", ["cli.md", "configuration.md"])
 def test_generated_pages_are_current(name: str) -> None:
     files = generator().files()
-    assert (ROOT / "docs" / name).read_text() == files[name], f"docs/{name} is old: run `make docs`"
+    assert (ROOT / "docs" / "reference" / name).read_text() == files[name], f"{name} is out of date: run `make docs`"
 
 
 def test_no_setting_has_the_name_of_a_variable_that_means_something_else() -> None:
@@ -62,7 +62,7 @@ def test_no_setting_has_the_name_of_a_variable_that_means_something_else() -> No
 
 
 def test_every_command_is_in_the_reference() -> None:
-    text = (ROOT / "docs" / "cli.md").read_text()
+    text = (ROOT / "docs" / "reference" / "cli.md").read_text()
     found = list(generator().commands(typer.main.get_command(cli.app)))
     assert len(found) > 25
     for path, _ in found:
@@ -124,7 +124,7 @@ def test_wrong_curve_commands_do_not(words: tuple[str, ...]) -> None:
 
 
 def make_targets() -> set[str]:
-    return set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M))
+    return set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.M))
 
 
 @pytest.mark.parametrize("command", of("make"), ids=str)
@@ -193,8 +193,29 @@ def test_named_tests_exist(command: Command) -> None:
 
 def test_test_files_named_in_the_text_exist() -> None:
     for page in PAGES:
-        for name in re.findall(r"`(tests/[\w/.]+|e2e/[\w/.]+|charts/[\w/.-]+)`", page.read_text()):
+        for name in re.findall(
+            r"`((?:tests|e2e|bench|charts|docs|storage_daemon|operator|csi)/[\w/.-]+)`", page.read_text()
+        ):
             assert (ROOT / name).exists(), f"{page.name}: {name}"
+
+
+def test_modules_named_in_the_text_exist() -> None:
+    sources = {"curve_storage": "storage_daemon", "curve_operator": "operator", "curve_csi": "csi"}
+    named = {
+        name for page in PAGES for name in re.findall(r"`(curve_(?:storage|operator|csi)\.[\w.]+)`", page.read_text())
+    }
+    paths = {name: ROOT / sources[name.partition(".")[0]] / name.replace(".", "/") for name in named}
+    assert len(named) > 30
+    assert not [name for name, path in paths.items() if not (path.is_dir() or path.with_suffix(".py").is_file())]
+
+
+@pytest.mark.parametrize("source", ["storage_daemon/curve_storage", "operator/curve_operator", "csi/curve_csi"])
+def test_code_map_lists_exactly_the_top_level_packages(source: str) -> None:
+    package = ROOT / source
+    code_map = documents.blocks(ROOT / "docs" / "development" / "code-map.md")
+    (tree,) = [block.text for block in code_map if block.text.startswith(f"{package.name}/\n")]
+    packages = {path.parent.name for path in package.glob("*/__init__.py")}
+    assert set(re.findall(r"^  (\w+)/", tree, re.M)) == packages
 
 
 # ---- kubectl and helm

@@ -1,5 +1,4 @@
-"""The table "What rots, and what then" in docs/durability.md has every structure that a module of the product writes to
-a disk or to etcd, and for each a test that exists."""
+"""docs/development/guarantees.md lists every structure that Curve stores, each with an existing corruption test."""
 
 from __future__ import annotations
 
@@ -16,34 +15,32 @@ WRITES = re.compile(
 
 WRITERS: dict[str, set[str]] = {
     "curve_storage/replica_server/disk/address_book.py": {"`addresses.json`"},
-    "curve_storage/block/chunkserver/copyset/change_index.py": {
-        "`changes` of a replica: when its chunks have last changed"
-    },
-    "curve_storage/block/chunkserver/copyset/registry.py": {"checkpoint `meta` of a replica"},
-    "curve_storage/block/chunkserver/disk/chunk_file.py": {"block of a chunk", "header and checksum table of a chunk"},
-    "curve_storage/block/chunkserver/copyset/state_machine.py": {"checkpoint `meta` of a replica"},
-    "curve_storage/replica_server/copysets.py": {"mark `damaged` of a replica"},
+    "curve_storage/block/chunkserver/copyset/change_index.py": {"Change index (`changes`)"},
+    "curve_storage/block/chunkserver/copyset/registry.py": {"Checkpoint (`meta`)"},
+    "curve_storage/block/chunkserver/disk/chunk_file.py": {"Block of a chunk", "Header and checksum table of a chunk"},
+    "curve_storage/block/chunkserver/copyset/state_machine.py": {"Checkpoint (`meta`)"},
+    "curve_storage/replica_server/copysets.py": {"Marker `damaged` of a replica"},
     "curve_storage/replica_server/disk/identity.py": {"`identity`"},
     "curve_storage/replica_server/disk/metadata_version.py": {"`metadata.json`"},
     "curve_storage/replica_server/disk/failure_record.py": {"`failure.json`"},
-    "curve_storage/block/chunkserver/disk/file_pool.py": {"file of the pool"},
-    "curve_storage/replica_server/snapshot_install.py": {"replica that is being received"},
-    "curve_storage/consensus/wal/disk.py": {"log record, hard state, segment header", "free log segment"},
+    "curve_storage/block/chunkserver/disk/file_pool.py": {"Preallocated chunk file"},
+    "curve_storage/replica_server/snapshot_install.py": {"Replica that is being received"},
+    "curve_storage/consensus/wal/disk.py": {"WAL record, hard state and segment header", "Free WAL segment"},
     "curve_storage/consensus/host/incarnation.py": {"`incarnation`"},
-    "curve_storage/coordination/fenced_store.py": {"record of the MDS in etcd"},
+    "curve_storage/coordination/fenced_store.py": {"MDS record in etcd"},
     "curve_storage/volumehost/state.py": {"`state.json` of a volume"},
     "curve_storage/volumehost/machine_id.py": {"`machine.json`"},
-    "curve_storage/volumehost/fs/mount_state.py": {"`state.json` of a file system's mount"},
-    "curve_storage/fs/client/data/staging.py": {"staged write to a file"},
-    "curve_storage/fs/client/write_behind/journal.py": {"journal of a mount"},
-    "curve_storage/fs/admin/dump.py": {"dump of a file system"},
+    "curve_storage/volumehost/fs/mount_state.py": {"`state.json` of a mount"},
+    "curve_storage/fs/client/data/staging.py": {"Staged write"},
+    "curve_storage/fs/client/write_behind/journal.py": {"Journal of a mount"},
+    "curve_storage/fs/admin/dump.py": {"Dump of a file system"},
     "curve_storage/fs/client/cache/cached_file.py": {
-        "cached content of a file",
-        "cached content that an earlier mount has left",
+        "Cached file",
+        "Cached file of an earlier mount",
     },
-    "curve_storage/objectstore/directory.py": {"object of a file"},
-    "curve_storage/fs/metaserver/kv_store.py": {"database of a metaserver's replica"},
-    "curve_operator/disk_setup/main.py": {"`.curve-cluster`, the operator's marker on a disk"},
+    "curve_storage/objectstore/directory.py": {"Object"},
+    "curve_storage/fs/metaserver/kv_store.py": {"Database of a metaserver replica"},
+    "curve_operator/disk_setup/main.py": {"Disk marker `.curve-cluster`"},
 }
 NOTHING_TO_LOSE = {
     "curve_storage/block/attach/file_device.py": "for tests and benchmarks",
@@ -68,11 +65,11 @@ NOTHING_TO_LOSE = {
 
 
 def rows() -> dict[str, list[str]]:
-    """Structure → cells after it."""
-    text = (ROOT / "docs" / "durability.md").read_text()
-    section = text.partition("### What rots, and what then")[2].partition("\n## ")[0]
-    lines = [line.strip("|").split("|") for line in section.splitlines() if line.startswith("| ")]
-    return {cells[0].strip(): [cell.strip() for cell in cells[1:]] for cells in lines[1:]}
+    """Return the detection, repair and tests that the page lists for each structure."""
+    text = (ROOT / "docs" / "development" / "guarantees.md").read_text()
+    section = text.partition("## Corruption of stored data")[2].partition("\n## ")[0]
+    entries = re.findall(r"^\*\*(.+)\*\*\n\n- Detection: (.+)\n- Repair: (.+)\n- Test: (.+)$", section, re.M)
+    return {structure: details for structure, *details in entries}
 
 
 def writers() -> set[str]:

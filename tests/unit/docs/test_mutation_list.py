@@ -1,4 +1,4 @@
-"""The table of planted mistakes in docs/durability.md is the list in tests/simulation/mutations/registry.py, line by line."""
+"""The table of mutations in docs/development/simulation.md matches the mutations that the simulations define."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.unit.docs.documents import ROOT
 
 
 def rows(text: str) -> list[tuple[str, str, str]]:
-    section = text.partition("## Planted mistakes")[2].partition("\n## ")[0]
+    section = text.partition("\n## Mutations")[2].partition("\n## ")[0]
     return re.findall(r"^\| `(\w+)` \| (.+?) \| (.+?) \|$", section, re.M)
 
 
@@ -18,4 +18,4 @@ def test_the_table_is_the_list(monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.simulation.mutations.registry import all_mutations
 
     expected = [(one.name, one.what, one.check) for one in all_mutations()]
-    assert sorted(rows((ROOT / "docs" / "durability.md").read_text())) == sorted(expected)
+    assert sorted(rows((ROOT / "docs" / "development" / "simulation.md").read_text())) == sorted(expected)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.docs.documents import PAGES, ROOT
+from tests.unit.docs.documents import DOCS, PAGES, ROOT
 
 
 def anchors(page: Path) -> set[str]:
@@ -31,9 +31,10 @@ def test_links_lead_somewhere() -> None:
 
 
 def test_every_page_is_reachable_from_the_readme() -> None:
-    text = (ROOT / "README.md").read_text()
-    missing = [page.name for page in PAGES[1:] if f"docs/{page.name}" not in text]
-    assert not missing
+    index = ROOT / "docs" / "README.md"
+    assert "](docs/README.md)" in (ROOT / "README.md").read_text()
+    listed = {index.parent / target for target in re.findall(r"\]\(([^)#]+)\)", index.read_text())}
+    assert not set(DOCS) - listed - {index}, "add these pages to docs/README.md"
 
 
 def test_the_readme_opens_with_the_two_commands() -> None:

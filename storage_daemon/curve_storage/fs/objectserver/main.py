@@ -24,7 +24,7 @@ _IO_THREADS = 32
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="curve-objectserver", description="Keeps the data of Curve file systems")
-    parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/configuration.md")
+    parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/reference/configuration.md")
     arguments = parser.parse_args()
     try:
         config = load(ObjectServerConfig, arguments.config)
