@@ -1,4 +1,4 @@
-"""Time as a parameter: every component takes a Clock, so that tests and simulations own time."""
+"""Clock interfaces. Every component takes a `Clock`, so that tests and simulations can control time."""
 
 from __future__ import annotations
 
@@ -7,16 +7,20 @@ from typing import Protocol
 
 
 class Clock(Protocol):
+    """A source of monotonic time and wall-clock time."""
+
     def monotonic(self) -> float:
-        """Seconds, never going back; for leases, timeouts and intervals."""
+        """Return a time in seconds that never decreases, for leases, timeouts and intervals."""
         ...
 
     def wall(self) -> float:
-        """Seconds since 1970; only for what people and other machines read."""
+        """Return seconds since the Unix epoch, for timestamps that people or other machines read."""
         ...
 
 
 class SystemClock:
+    """The operating system's clock."""
+
     def monotonic(self) -> float:
         return time.monotonic()
 
@@ -25,27 +29,29 @@ class SystemClock:
 
 
 class ClusterClock:
-    """The time of day that the whole cluster judges by: that of the leading MDS, as it was last heard.
+    """A clock whose wall time follows the leading MDS, so that the whole cluster agrees on when tokens expire.
 
-    One machine with a wrong clock then harms nobody, be it the MDS's own. While no MDS is heard this time stands still
-    `patience` seconds after its last word, so that what was good then stays good until it can be renewed."""
+    A wrong clock on one machine is then harmless, even on the MDS itself. If the MDS is unavailable, the wall time
+    stops `max_extrapolation` seconds after the last update. Whatever was valid then stays valid until it can be
+    renewed.
+    """
 
     def __init__(self, own: Clock, patience: float = 30.0) -> None:
-        """own: the machine's, which counts until the first word."""
+        """Use the wall time of `local_clock` until the MDS reports its time for the first time."""
         self._own = own
         self._patience = patience
         self._told: float | None = None
         self._heard = 0.0
 
     def hear(self, wall: float) -> None:
-        """wall: the MDS's time of day, seconds since 1970."""
+        """Record the wall time that the MDS reported, in seconds since the Unix epoch."""
         self._told, self._heard = wall, self._own.monotonic()
 
     def monotonic(self) -> float:
         return self._own.monotonic()
 
     def own_wall(self) -> float:
-        """This machine's time of day, right or wrong."""
+        """Return this machine's own wall time, which may differ from the cluster's."""
         return self._own.wall()
 
     def wall(self) -> float:
@@ -55,15 +61,17 @@ class ClusterClock:
 
 
 def to_next(interval: float, now: float) -> float:
-    """Seconds from `now` (monotonic) to the next multiple of `interval`, or to the one after when it is nearly here.
+    """Return the seconds from the monotonic time `now` to the next multiple of `interval`.
 
-    What recurs at such moments wakes a process, and its machine, together: each waking costs more than the work."""
+    A multiple that is less than a tenth of the interval away is skipped. Aligning periodic tasks this way lets them
+    share one wake-up of the process, which matters because a wake-up costs more than their work.
+    """
     rest = interval - now % interval
     return rest if rest > interval / 10 else rest + interval
 
 
 class ManualClock:
-    """A clock that moves only when told."""
+    """A clock for tests that moves only when `advance` is called."""
 
     def __init__(self, start: float = 1000.0) -> None:
         self._now = start

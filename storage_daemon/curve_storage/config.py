@@ -1,6 +1,6 @@
-"""Typed configuration: one YAML file per daemon, checked by a pydantic model, unknown keys refused.
+"""Load a daemon's YAML configuration file and validate it with a pydantic model.
 
-An environment variable `CURVE_<FIELD>__<SUBFIELD>` overrides a scalar of the file.
+Unknown keys are rejected. An environment variable `CURVE_<FIELD>__<SUBFIELD>` overrides a scalar value in the file.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ from curve_storage.errors import ConfigError
 
 
 class ConfigModel(BaseModel):
+    """The base class of configuration models: immutable, with unknown keys rejected."""
+
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
 class TlsFiles(ConfigModel):
-    """PEM files of a mutual-TLS identity; re-read when they change, so rotation needs no restart."""
+    """The PEM files of a mutual TLS identity. They are reloaded when they change, so rotation needs no restart."""
 
     ca: Path
     cert: Path
@@ -29,21 +31,29 @@ class TlsFiles(ConfigModel):
 
 
 class EtcdConfig(ConfigModel):
-    endpoints: list[str] = Field(min_length=1, description="host:port or http(s)://host:port of the members")
+    """How to connect to etcd."""
+
+    endpoints: list[str] = Field(
+        min_length=1, description="Addresses of the etcd members, as host:port or http(s)://host:port"
+    )
     tls: TlsFiles | None = None
-    prefix: str = Field(default="", description="Key prefix, for several clusters on one etcd")
+    prefix: str = Field(default="", description="Key prefix, which lets several Curve clusters share one etcd")
 
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
 
 def load(model: type[ModelT], path: Path, environ: Mapping[str, str] = os.environ) -> ModelT:
-    """Read and check `path`. Raises ConfigError that names the file, the field and what it should be."""
+    """Read the configuration file at `path`, apply environment overrides and validate the result.
+
+    Raises:
+        ConfigError: The file is unreadable or invalid. The message names the file, the field and the expected value.
+    """
     try:
         text = path.read_text()
     except OSError as error:
         raise ConfigError(
-            f"cannot read the configuration: {error.strerror}", where=str(path), todo="Pass --config FILE"
+            f"cannot read the configuration file: {error.strerror}", where=str(path), todo="Pass --config FILE"
         ) from error
     try:
         data = yaml.safe_load(text) or {}
@@ -60,6 +70,7 @@ def load(model: type[ModelT], path: Path, environ: Mapping[str, str] = os.enviro
 
 
 def parse(model: type[ModelT], data: Any, *, where: str) -> ModelT:
+    """Validate `data` against `model`, and raise ConfigError for the first invalid field. `where` names the source."""
     try:
         return model.model_validate(data)
     except ValidationError as error:
@@ -69,7 +80,10 @@ def parse(model: type[ModelT], data: Any, *, where: str) -> ModelT:
 
 
 def _is_scalar(model: type[BaseModel], field: str) -> bool:
-    """Whether a variable of that name can mean this field; CURVE_ETCD, say, names a program and no mapping."""
+    """Return whether an environment variable may override `field`, which is never true for a nested model.
+
+    For example, CURVE_ETCD names the etcd executable and must not replace the `etcd` section.
+    """
     if field not in model.model_fields:
         return False
     annotation = model.model_fields[field].annotation
@@ -77,6 +91,7 @@ def _is_scalar(model: type[BaseModel], field: str) -> bool:
 
 
 def _override(data: dict[str, Any], path: list[str], value: str, model: type[BaseModel]) -> None:
+    """Set the nested key `path` in `data`, unless the model has no top-level field of that name."""
     if path[0] not in model.model_fields:
         return
     node = data

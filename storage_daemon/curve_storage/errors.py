@@ -1,7 +1,10 @@
-"""The one error tree. Every error says what happened, to what, and what to do about it.
+"""The exception hierarchy. Every error states what happened, to which object, and what to do about it.
 
-`code` is a stable machine-readable word; the edges map it: `wire.status` to a status number in a frame,
-`rpc.errors` to a gRPC status, `cli` to an exit code and a message without a traceback.
+Each class has a stable, machine-readable `code`. At process boundaries, `wire.status` maps it to a status number in a
+frame, `rpc.errors` to a gRPC status, and `cli` to an exit code and a message without a traceback.
+
+The codes and the field names `what`, `where` and `todo` are sent between processes, including those of release 0.1.0,
+and must not change.
 """
 
 from __future__ import annotations
@@ -10,10 +13,13 @@ from typing import ClassVar
 
 
 class CurveError(Exception):
-    """Base of every foreseeable failure.
+    """The base class of all expected failures.
 
-    what: one sentence on what happened; where: the object, path or address concerned; todo: the next step for
-    the reader. `retryable` tells callers whether the same request may succeed later without any change.
+    Attributes:
+        what: One sentence that describes what happened.
+        where: The object, path or address concerned.
+        todo: The remedy, or the next step for the reader.
+        retryable: Whether the same request may succeed later without any change.
     """
 
     code: ClassVar[str] = "internal"
@@ -31,87 +37,118 @@ class CurveError(Exception):
 
 
 class InvalidArgument(CurveError):
+    """The request is malformed, regardless of the state of the system."""
+
     code = "invalid_argument"
 
 
 class OutOfRange(InvalidArgument):
+    """An offset or length lies outside the volume or chunk."""
+
     code = "out_of_range"
 
 
 class ConfigError(InvalidArgument):
+    """A configuration file or value is missing or invalid."""
+
     code = "config"
 
 
 class NotFound(CurveError):
+    """The requested object does not exist."""
+
     code = "not_found"
 
 
 class ChunkNotExist(NotFound):
-    """The chunk was never written: the reader returns zeros."""
+    """The chunk was never written. The client returns zeros for it."""
 
     code = "chunk_not_exist"
 
 
 class AlreadyExists(CurveError):
+    """An object with the same name or ID exists."""
+
     code = "already_exists"
 
 
 class FailedPrecondition(CurveError):
+    """The system is not in the state that the operation requires."""
+
     code = "failed_precondition"
 
 
 class InUse(FailedPrecondition):
+    """The object is attached, mounted or held open by someone else."""
+
     code = "in_use"
 
 
 class NewerVersion(FailedPrecondition):
-    """Made by a newer version of Curve, and not known to this one. It is whole: whoever meets it stops there, says so,
-    and leaves it as it is. `Corruption` is what is not as anybody wrote it."""
+    """The data was written by a newer version of Curve, and this version cannot interpret it.
+
+    Unlike with `Corruption`, the data is intact. The reader must stop at it, report it and leave it unchanged.
+    """
 
     code = "newer_version"
 
 
 class Fenced(FailedPrecondition):
-    """The writer's (epoch, generation) is older than the volume's: it must stop for good."""
+    """The writer's (epoch, generation) is older than the volume's, so it must stop writing permanently."""
 
     code = "fenced"
 
 
 class Unauthenticated(CurveError):
+    """The caller's certificate or token is missing, invalid or expired."""
+
     code = "unauthenticated"
 
 
 class PermissionDenied(CurveError):
+    """The caller is authenticated but is not allowed to perform the operation."""
+
     code = "permission_denied"
 
 
 class ResourceExhausted(CurveError):
+    """A limit or a resource has been used up."""
+
     code = "resource_exhausted"
 
 
 class NoSpace(ResourceExhausted):
+    """There is not enough free storage space."""
+
     code = "no_space"
     retryable = True
 
 
 class PoolsetFull(NoSpace):
-    """More than the poolset may promise to its volumes: only a smaller size, or more space there, helps."""
+    """The request exceeds the capacity that the poolset may provision. Request less, or add disks to the poolset."""
 
     code = "poolset_full"
 
 
 class Overloaded(ResourceExhausted):
+    """The server has too much work queued. The caller should back off and retry."""
+
     code = "overloaded"
     retryable = True
 
 
 class Unavailable(CurveError):
+    """The service cannot be reached or cannot serve the request at the moment."""
+
     code = "unavailable"
     retryable = True
 
 
 class NotLeader(Unavailable):
-    """`leader`: a node id (data plane) or an address (control plane); empty when unknown."""
+    """The request reached a member that is not the leader.
+
+    `leader` identifies the current leader by member ID (data plane) or address (control plane). It is empty if unknown.
+    """
 
     code = "not_leader"
 
@@ -121,47 +158,57 @@ class NotLeader(Unavailable):
 
 
 class StoreReadOnly(Unavailable):
-    """The disk is full or protecting itself; reads go on, writes wait."""
+    """The server rejects writes because its disk is full or in a protective read-only state. Reads still work."""
 
     code = "store_read_only"
 
 
 class Aborted(CurveError):
-    """The outcome is unknown or another operation is under way; the caller may repeat it."""
+    """The outcome is unknown, or a conflicting operation is in progress. The caller may retry."""
 
     code = "aborted"
     retryable = True
 
 
 class DeadlineExceeded(CurveError):
+    """The operation timed out. It may still take effect."""
+
     code = "deadline_exceeded"
     retryable = True
 
 
 class Cancelled(CurveError):
+    """The operation was cancelled, for example because the client was closed."""
+
     code = "cancelled"
 
 
 class Unimplemented(CurveError):
+    """The server does not support the operation."""
+
     code = "unimplemented"
 
 
 class Corruption(CurveError):
+    """Stored or received data is damaged, as shown by a checksum or a consistency check."""
+
     code = "corruption"
 
 
 class DiskFailed(CurveError):
-    """EIO or a failed fsync: the process must not go on using this disk."""
+    """The disk returned EIO or failed an fsync. The process must stop using it."""
 
     code = "disk_failed"
 
 
 class Internal(CurveError):
+    """An unexpected failure, which usually indicates a bug."""
+
     code = "internal"
 
 
 def all_errors() -> dict[str, type[CurveError]]:
-    """Every concrete class by its code, for the edges that rebuild errors from the wire."""
+    """Return every error class by its code, for reconstructing errors that were received from another process."""
     found: dict[str, type[CurveError]] = {}
     pending: list[type[CurveError]] = [CurveError]
     while pending:

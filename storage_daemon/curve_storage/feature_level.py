@@ -1,10 +1,11 @@
-"""What all daemons of a cluster understand, as one number.
+"""The feature level: one number that describes which features all daemons of a cluster support.
 
-A release that adds something which others must not ignore (a log command, a file format, a record, a message) raises
-LEVEL by one and names it in `Feature`. The MDS keeps the cluster's level: no daemon that takes part knows less. So a
-feature is used only where `FeatureLevel.allows` it, and the release before can come back as long as the level has not
-risen.
-Which format has its version where: docs/versions.md.
+A release that adds something that other daemons must not ignore (a Raft command, a file format, a record or a message)
+raises `LEVEL` by one and lists the addition in `Feature`. The MDS stores the cluster's level, and every participating
+daemon supports at least that level. A feature is used only if `FeatureLevel.allows` it, so a rollback to the previous
+release is possible until the level is raised.
+
+`docs/versions.md` lists the version of each format.
 """
 
 from __future__ import annotations
@@ -15,20 +16,20 @@ from typing import Final
 from curve_storage.errors import FailedPrecondition
 
 OLDEST: Final = 1
-"""Release 0.1, which knows of no levels."""
+"""The level of release 0.1, which predates feature levels."""
 LEVEL: Final = 2
-"""The newest that this version knows."""
+"""The highest level that this version supports."""
 
 
 class Feature(Enum):
-    """The level that allows it, and what it is, for people."""
+    """A feature that is gated by the feature level. Its value is the required level and a description for users."""
 
-    STOP_AT_UNKNOWN = (2, "daemons that keep what a newer version has written, and stop there")
+    STOP_AT_UNKNOWN = (2, "daemons that stop at data from a newer version and preserve it")
 
-    FORGET_DELETED = (2, "copysets that remember only the last deleted volumes")
-    LOG_COPIES = (2, "logs in which entries are copied in steps")
-    POOL_KINDS = (2, "pools of other services than volumes")
-    CHUNK_ALLOCATIONS = (2, "copysets that know to which volume each chunk is allocated")
+    FORGET_DELETED = (2, "copysets that remember only the most recently deleted volumes")
+    LOG_COPIES = (2, "incremental relocation of write-ahead log entries")
+    POOL_KINDS = (2, "pools for services other than block volumes")
+    CHUNK_ALLOCATIONS = (2, "copysets that record which volume each chunk is allocated to")
     FILE_SYSTEMS = (2, "file systems")
     POOL_DELETION = (2, "the deletion of pools")
 
@@ -38,27 +39,28 @@ class Feature(Enum):
 
 
 class FeatureLevel:
-    """The cluster's level, as far as this process has heard."""
+    """The cluster's feature level, as last reported to this process."""
 
     def __init__(self, number: int = OLDEST) -> None:
         self.number = number
 
     def hear(self, number: int) -> None:
-        """It never falls; 0: an MDS that knows of no levels."""
+        """Record a level reported by the MDS. The level never decreases; an MDS that predates levels reports 0."""
         self.number = max(self.number, number)
 
     def allows(self, feature: Feature) -> bool:
         return self.number >= feature.level
 
     def require(self, feature: Feature) -> None:
-        """Raises FailedPrecondition."""
+        """Raise FailedPrecondition unless the cluster's level allows `feature`."""
         if not self.allows(feature):
             raise FailedPrecondition(
-                f"this needs {feature.text}: feature level {feature.level}, the cluster is at {self.number}",
-                todo="Upgrade all daemons, then: curve feature-level raise",
+                f"feature level {feature.level} is required for {feature.text}, but the cluster is at level "
+                f"{self.number}",
+                todo="Upgrade all daemons, then run `curve feature-level raise`",
             )
 
 
 def known(sent: int) -> int:
-    """What a daemon knows that has sent this number."""
+    """Return the level that a daemon supports, given the level it reported. Release 0.1 reports 0."""
     return max(sent, OLDEST)

@@ -1,4 +1,4 @@
-"""Byte sizes: constants, parsing of what users type ("10Gi", "512M", 4096) and printing."""
+"""Byte sizes: constants, parsing of quantities such as "10Gi" or "512M", and formatting."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ GiB: Final = 1 << 30
 TiB: Final = 1 << 40
 
 BLOCK_SIZE: Final = 4 * KiB
+"""The unit of checksums and of aligned I/O in a volume."""
 CHUNK_SIZE: Final = 16 * MiB
+"""The unit of placement: each chunk is stored by one copyset."""
 SEGMENT_SIZE: Final = GiB
+"""The unit in which the MDS allocates chunks to a volume."""
 CHUNKS_PER_SEGMENT: Final = SEGMENT_SIZE // CHUNK_SIZE
 
 _SUFFIX: Final = {
@@ -25,7 +28,7 @@ _SIZE: Final = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*([kKMGTP]i?|)(?:B|iB)?\s*$")
 
 
 def parse_size(text: str | int) -> int:
-    """Bytes for a Kubernetes-style quantity; raises InvalidArgument naming the accepted forms."""
+    """Convert a Kubernetes-style quantity to bytes. Raise InvalidArgument if it is malformed."""
     if isinstance(text, int):
         return text
     match = _SIZE.match(text)
@@ -35,7 +38,7 @@ def parse_size(text: str | int) -> int:
 
 
 def format_size(size: float) -> str:
-    """Binary units with at most one decimal: 1073741824 → '1 GiB'."""
+    """Format a byte count in binary units with at most one decimal, such as '1 GiB' for 1073741824."""
     value = float(size)
     for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
         if abs(value) < 1024 or unit == "TiB":

@@ -1,8 +1,10 @@
-"""An errand is a coroutine that begins at once, in its caller's turn, and gets a task only when it has to wait.
+"""Run a coroutine eagerly: start it in the caller's stack, and create a task only if it has to wait.
 
-Most requests of a mount wait for nothing, and a task with its turn of the event loop costs more than they do. Until its
-first wait an errand has no task of its own: before anything that needs one, such as `asyncio.timeout`, comes
-`in_a_task`. Only for the thread of the event loop.
+Most requests to a mounted file system never wait, and creating a task and scheduling it costs more than serving them.
+Until it first suspends, an eager coroutine has no task of its own, so it must await `ensure_task` before it uses
+anything that depends on the current task, such as `asyncio.timeout`.
+
+Use this module only on the event loop's thread.
 """
 
 from __future__ import annotations
@@ -13,15 +15,18 @@ from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
 Over = Callable[[bool], None]
-"""Given whether it was cancelled."""
+"""A callback for the end of a coroutine. Its argument is true if the coroutine was cancelled."""
 
 _begun: Final[list[list[Over]]] = []
-"""Of those that run without a task just now, the innermost last: whom each has to tell of its end."""
+"""The done callbacks of each eager coroutine that is currently running without a task, innermost last."""
 
 
 class _Rest:
-    """What a task needs of a coroutine, for one that has come to its first wait without it. `_asyncio_future_blocking`
-    is how a future that is awaited tells its task so."""
+    """Wraps an eager coroutine that has suspended, so that a task can resume it.
+
+    The first `send` hands the task the future that the coroutine is already waiting for. asyncio expects
+    `_asyncio_future_blocking` to be set on a future at the moment when it is yielded to a task.
+    """
 
     def __init__(self, work: Coroutine[Any, Any, Any], awaited: Any) -> None:
         self._work = work
@@ -40,18 +45,23 @@ class _Rest:
         awaited, self._awaited = self._awaited, None
         if awaited is not None and awaited.cancel():
             self._awaited = awaited
-            return self.send(None)  # it hears of it from there, as in any task
+            # As in a normal task, the cancellation reaches the coroutine through the future that it awaits.
+            return self.send(None)
         return self._work.throw(error)
 
     def close(self) -> None:
         self._work.close()
 
     def __await__(self) -> Any:
-        raise TypeError("only its task goes on with an errand")
+        raise TypeError("a suspended eager coroutine cannot be awaited; await its task instead")
 
 
 def begin(work: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-    """None: it is over. Raises what it raises before its first wait."""
+    """Run `work` until it first suspends, and return the task that continues it.
+
+    Return None if it finished without suspending. An exception raised before the first suspension propagates to the
+    caller.
+    """
     told: list[Over] = []
     _begun.append(told)
     try:
@@ -72,14 +82,14 @@ def begin(work: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
 
 
 async def apart(work: Coroutine[Any, Any, None]) -> None:
-    """As an errand of its own, which is over before the caller's."""
+    """Run `work` as a separate eager coroutine and wait for it, so that its done callbacks run when it ends."""
     task = begin(work)
     if task is not None:
         await task
 
 
 def when_over(over: Over) -> None:
-    """Calls this at the end of the errand that runs; outside of one, at that of the task."""
+    """Call `callback` when the current eager coroutine ends or, outside of one, when the current task ends."""
     if _begun:
         _begun[-1].append(over)
     else:
@@ -93,5 +103,6 @@ def _tell(task: asyncio.Task[Any], over: Over) -> None:
 
 
 async def in_a_task() -> None:
+    """Suspend once if the current eager coroutine has no task yet, so that it continues in its own task."""
     if _begun:
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""A process's connection to one cluster: the MDS, and what is shared by all volumes opened through it."""
+"""A process's connection to one Curve cluster, shared by all volumes and file systems that it opens."""
 
 from __future__ import annotations
 
@@ -13,7 +13,13 @@ from curve_storage.wire.channel import ChannelPool
 
 
 class Cluster:
-    """mds: gRPC stubs that follow the leader; router: members and leaders of copysets."""
+    """The MDS client and the routing state for one cluster.
+
+    Attributes:
+        mds: gRPC stubs that follow the MDS leader.
+        health: Which chunkservers and metaservers are responding.
+        router: The members and the leader of each copyset.
+    """
 
     def __init__(
         self,
@@ -24,8 +30,12 @@ class Cluster:
         mds: MdsClient | None = None,
         host: str = "",
     ) -> None:
-        """Connects lazily: nothing is sent before the first use. deadline: seconds for an MDS call without its own.
-        host: identity of this machine, by which the MDS tells it from another one with the same node name."""
+        """Prepare the connection. Nothing is sent until it is first used.
+
+        Args:
+            deadline: The default timeout of MDS calls, in seconds.
+            host: This machine's ID, by which the MDS distinguishes it from another machine with the same node name.
+        """
         self.config = config
         self.host = host
         self.clock: Clock = clock or SystemClock()
@@ -34,7 +44,7 @@ class Cluster:
         self.router = Router(self.mds, self.health, self.clock, client_name())
 
     def channels(self, token: Callable[[], bytes]) -> ChannelPool:
-        """Connections to chunkservers for one volume: they carry its token, which is asked for at each connect."""
+        """Create a pool of data-plane connections. `token` is called to get the current capability token."""
         return ChannelPool(token=token, client=client_name(), tls=self.config.tls)
 
     async def close(self) -> None:

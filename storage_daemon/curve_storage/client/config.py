@@ -1,4 +1,7 @@
-"""How a program finds its cluster: one small YAML file `{mds: [host:port, …], tls: {ca, cert, key}}`."""
+"""Find and load the client configuration, which tells a program how to reach its cluster.
+
+The file is YAML of the form `{mds: [host:port, ...], tls: {ca, cert, key}}`.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +21,23 @@ CONFIG_VARIABLE = "CURVE_CLIENT_CONFIG"
 
 
 class ClientConfig(ConfigModel):
-    mds: list[str] = Field(min_length=1, description="host:port of the MDS members; any order")
+    """The addresses of a cluster's MDS members, and the client's TLS identity."""
+
+    mds: list[str] = Field(min_length=1, description="Addresses of the MDS members as host:port, in any order")
     tls: TlsFiles | None = None
 
 
 def playground_directory(environ: Mapping[str, str] = os.environ) -> Path:
-    """Where `curve playground` keeps its cluster unless told otherwise."""
+    """Return the default directory of the local cluster that `curve playground` runs."""
     data_home = environ.get("XDG_DATA_HOME") or str(Path(environ.get("HOME") or "/root") / ".local/share")
     return Path(data_home) / "curve" / "playground"
 
 
 def find_config_file(explicit: Path | None = None, environ: Mapping[str, str] = os.environ) -> Path:
-    """The first of: `explicit`, $CURVE_CLIENT_CONFIG, /etc/curve/client.yaml, the playground's. Raises ConfigError."""
+    """Return the path of the client configuration, or raise ConfigError if there is none.
+
+    The order of precedence is `explicit`, $CURVE_CLIENT_CONFIG, /etc/curve/client.yaml, then the playground's file.
+    """
     if explicit is not None:
         return explicit
     if environ.get(CONFIG_VARIABLE):
@@ -46,8 +54,11 @@ def find_config_file(explicit: Path | None = None, environ: Mapping[str, str] = 
 
 
 def load_client_config(explicit: Path | None = None, environ: Mapping[str, str] = os.environ) -> ClientConfig:
-    """The client configuration in force; a relative or absent file, an unknown key: ConfigError with the place."""
-    # CURVE_TLS and the like belong to daemons: a client file is taken as it is written.
+    """Load the client configuration. Raise ConfigError if the file is missing or invalid.
+
+    If $CURVE_NODE_CERTIFICATE_DIR is set, the node's own certificate replaces the one in the file.
+    """
+    # Ignore environment overrides such as CURVE_TLS, which are meant for daemons.
     config = load(ClientConfig, find_config_file(explicit, environ), {})
     if config.tls is None or not (folder := environ.get(node_certificate.FOLDER_VARIABLE)):
         return config

@@ -1,9 +1,12 @@
-"""Requests to whoever leads a group of replicas, repeated until answered. What they say is the caller's.
+"""Send requests to the leader of a copyset, and retry them until they succeed.
 
-The fast path is one coroutine frame in the caller's task, no timer and no task of its own. A request that fails goes
-through `retry.judge`, and its caller packs it anew for each repetition. A watchdog looks at requests that have been
-under way for half a second: it asks the group's members who leads now, and moves the requests when that has changed,
-without waiting for a timeout and without sending anything twice to a leader that is only slow.
+The caller encodes the requests, so this module serves both chunkservers and metaservers. A request that succeeds at the
+first attempt costs one coroutine frame in the caller's task, with no timer or task of its own. After a failure,
+`retry.classify_error` decides what to do, and the caller encodes the request again for each attempt.
+
+A watchdog checks requests that have been in flight for half a second. It asks the copyset's members for the current
+leader and redirects the requests if the leader has changed. Failover therefore does not wait for a timeout, and a
+leader that is merely slow does not receive duplicates.
 """
 
 from __future__ import annotations
@@ -32,40 +35,49 @@ from curve_storage.wire.channel import Answer, Channel, ChannelPool, Outcome, Re
 Buffer = bytes | bytearray | memoryview
 
 ATTEMPT_TIMEOUT = 5.0
+"""Seconds to wait for the reply to a first attempt. The timeout doubles with each retry, up to the maximum below."""
 MAX_ATTEMPT_TIMEOUT = 20.0
 SLOW_AFTER: Final = 0.5
+"""Seconds after which the watchdog checks whether a request's leader has changed."""
 WATCH_INTERVAL = 0.25
 STALLED_AFTER: Final = 1.0
+"""Seconds after which an unanswered request is reported to the stall monitor."""
 MAX_REDIRECTS: Final = 3
+"""How many consecutive redirects are followed before the client searches for the leader itself."""
 CORRUPT_ATTEMPTS: Final = 5
+"""How many attempts may fail with Corruption before the error is returned to the caller."""
 DOUBT_AFTER: Final = 3
+"""After this many attempts, a server that keeps rejecting a request is suspected of no longer being the leader."""
 ANY_LENGTH: Final = -1
 
 Pack = Callable[[int, CurveError | None], bytes]
-"""The meta of one attempt, for the session's generation at that moment, and what ended the attempt before."""
+"""Encodes the header of one attempt, given the session's current generation and the previous attempt's error."""
 Ended = Callable[[Reply | None, BaseException | None], None]
 
 
 class Grant(Protocol):
-    """What gives access to the groups, and loses it: see `client.session.Session`."""
+    """The session that authorizes requests to copysets, such as `block.client.session.VolumeSession`."""
 
     token: bytes
     generation: int
 
     @property
     def where(self) -> str:
-        """What it is for, in messages to people."""
+        """The name of the volume or file system, for error messages."""
         ...
 
     async def renew_or_reopen(self, generation: int) -> None: ...
 
 
 class _Moved(Unavailable):
-    """The group has another leader now: repeat there."""
+    """Ends an attempt because the copyset has a new leader, to which the request must be resent."""
 
 
 class Flight:
-    """A request (or a vector of them) under way. key: its name at the stall monitor, 0 while all is well."""
+    """The retry state of one request, or of one batch, that is in flight.
+
+    `key` identifies the request to the stall monitor. It is 0 until the request first has to wait.
+    """
 
     __slots__ = (
         "address",
@@ -98,12 +110,22 @@ class Flight:
 
 
 Failure = tuple[Flight, int, CurveError]
-"""An attempt that has failed already: its flight, the session's generation when it left, and why."""
+"""A failed attempt: the request's state, the session's generation when it was sent, and the error."""
 
 
 class GroupCaller:
-    """words: what requests of a message type are called; member: what those who answer them are. on_fenced: told
-    once, when nothing will succeed any more. on_look: called whenever the watchdog has looked."""
+    """Sends one session's requests to copyset leaders, with retries and failover.
+
+    Args:
+        timeout: Seconds for which a request is retried, or None to retry forever.
+        operation_names: The name of each message type, for stall messages.
+        server_kind: "chunkserver" or "metaserver", for messages.
+
+    Attributes:
+        fatal_error: The error with which all requests fail, once the client is fenced or closed.
+        on_fenced: Called once when the session is fenced.
+        on_watchdog: Called after each watchdog pass over the requests in flight.
+    """
 
     def __init__(
         self,
@@ -127,7 +149,8 @@ class GroupCaller:
         self._pool: ChannelPool = cluster.channels(lambda: session.token)
         self._channels: dict[str, Channel] = {}
         self._routes: dict[int, Route] = {}
-        self._flights: dict[Flight, None] = {}  # in order of arrival: they are also moved and failed in it
+        # A dict keeps the order of arrival, so that requests are redirected and failed in that order.
+        self._flights: dict[Flight, None] = {}
         self._keys = 0
         self._watch: asyncio.Task[None] | None = None
         self.dead: CurveError | None = None
@@ -138,6 +161,7 @@ class GroupCaller:
         self._router.links.pools[self._pool] = None
 
     def start(self) -> None:
+        """Start the watchdog."""
         self._watch = asyncio.get_running_loop().create_task(self._watch_forever())
 
     @property
@@ -145,15 +169,16 @@ class GroupCaller:
         return len(self._flights)
 
     def next_key(self) -> int:
-        """A name for the stall monitor."""
+        """Return a new key that identifies a request to the stall monitor."""
         self._keys += 1
         return self._keys
 
     def deadline(self) -> float | None:
+        """Return the monotonic deadline for a request that starts now, or None if there is no timeout."""
         return None if self._patience is None else self._monotonic() + self._patience
 
     def die(self, error: CurveError) -> None:
-        """All requests, present and future, fail with `error`."""
+        """Fail all current and future requests with `error`."""
         if self.dead is not None:
             return
         self.dead = error
@@ -164,7 +189,7 @@ class GroupCaller:
             self.on_fenced(error)
 
     async def close(self, error: CurveError) -> None:
-        """error: for requests that are still under way, or come later."""
+        """Fail all current and future requests with `error`, stop the watchdog and close the connections."""
         self.die(error)
         self._router.on_change.remove(self._route_changed)
         self._router.links.pools.pop(self._pool, None)
@@ -174,18 +199,22 @@ class GroupCaller:
         await self._pool.close()
 
     async def pause(self, key: int, delay: float, deadline: float | None, reason: str, error: CurveError) -> None:
-        """Waits `delay` seconds in the name of `key`; DeadlineExceeded when patience ends first."""
+        """Sleep for `delay` seconds before a retry, reporting `reason` to the stall monitor under `key`.
+
+        Raises:
+            DeadlineExceeded: The deadline would pass before the retry.
+        """
         self._stall.waiting(key, reason)
         if deadline is not None and self._monotonic() + delay >= deadline:
             self._stall.done(key)
             raise DeadlineExceeded(
-                f"no success within {self._patience:g} s, waiting for {reason}",
+                f"timed out after {self._patience:g} s, waiting for {reason}",
                 where=self._session.where,
                 todo="See `curve status`",
             ) from error
         await asyncio.sleep(delay)
 
-    # ---- parts of a request
+    # ---- Steps of a request
 
     def route(self, group: int) -> Route:
         found = self._routes.get(group)
@@ -194,7 +223,7 @@ class GroupCaller:
         return found
 
     def aim(self, flight: Flight) -> bool:
-        """Chooses the member to ask; False while none is known."""
+        """Choose the member to send the request to. Return False if the copyset's members are not known yet."""
         flight.node, flight.address = flight.route.target(self._health)
         return flight.node != 0
 
@@ -205,7 +234,7 @@ class GroupCaller:
         return found
 
     def _landed(self, flight: Flight) -> None:
-        """It is not under way any more, whatever its end."""
+        """Stop tracking a request, whether it succeeded or failed."""
         del self._flights[flight]
         if flight.key:
             self._stall.done(flight.key)
@@ -215,16 +244,20 @@ class GroupCaller:
         flight.route.leader = flight.node
 
     def wrong_length(self, group: int, asked: int, got: int) -> CurveError:
+        """Build the error for a reply whose payload has an unexpected length."""
         return CurveError(
-            f"asked for {asked} bytes, got {got}",
+            f"the reply has {got} bytes of data, but {asked} were requested",
             where=str(self._routes[group]),
             todo="Use a client of the cluster's version",
         )
 
-    # ---- one attempt, without a task
+    # ---- A single attempt, without a task
 
     def begin(self, flight: Flight, kind: int, meta: bytes, payload: Sequence[Buffer], ended: Ended) -> None:
-        """To where `aim` has pointed. Whoever is told of a failure repeats it by `call`."""
+        """Send one attempt to the member that `choose_target` selected, and pass the outcome to `on_done`.
+
+        If the attempt fails, the caller retries the request with `call`.
+        """
 
         def landed(reply: Reply | None, error: BaseException | None) -> None:
             self._landed(flight)
@@ -239,13 +272,20 @@ class GroupCaller:
         channel.begin(kind, meta, payload, timeout=ATTEMPT_TIMEOUT, answer=answer)
         channel.flush()
 
-    # ---- one request
+    # ---- A request with retries
 
     async def call(
         self, kind: int, group: int, pack: Pack, payload: Buffer, *, length: int, failure: Failure | None = None
     ) -> Reply:
-        """The leader's reply. length: bytes that its payload must have, or ANY_LENGTH. failure: the first attempt, made
-        by `begin`, has ended so. Raises what `judge` lets fail, and what `die` was told."""
+        """Send a request to the copyset's leader, retrying as necessary, and return the reply.
+
+        Args:
+            length: The required length of the reply's payload in bytes, or ANY_LENGTH.
+            failure: The outcome of a first attempt that was made with `send_once`.
+
+        Raises:
+            CurveError: An error that is not retried, the error passed to `fail_all`, or DeadlineExceeded.
+        """
         session = self._session
         flight = Flight(kind, self.route(group), self.deadline())
         self._flights[flight] = None
@@ -258,7 +298,7 @@ class GroupCaller:
                 if self.dead is not None:
                     raise self.dead
                 if not self.aim(flight):
-                    await self._find_leader(flight, Unavailable("the MDS has not told its members"))
+                    await self._find_leader(flight, Unavailable("the MDS has not reported the members of the copyset"))
                     continue
                 generation = session.generation
                 meta = pack(generation, last)
@@ -288,7 +328,7 @@ class GroupCaller:
         return timeout
 
     async def _failed(self, flight: Flight, generation: int, error: CurveError) -> None:
-        """Returns when the request may be repeated; raises what its caller must see."""
+        """Handle a failed attempt. Return when the request may be retried, or raise the error for the caller."""
         if self.dead is not None:
             raise self.dead
         flight.future = None
@@ -297,7 +337,8 @@ class GroupCaller:
         verdict = judge(error)
         flight.corrupt += isinstance(error, Corruption)
         if isinstance(error, Corruption) and flight.corrupt < CORRUPT_ATTEMPTS:
-            verdict = Verdict.WAIT  # a damaged block is repaired from another replica meanwhile
+            # Retry, because the server is repairing the corrupt block from another replica.
+            verdict = Verdict.WAIT
         match verdict:
             case _ if isinstance(error, _Moved):
                 return
@@ -307,7 +348,8 @@ class GroupCaller:
                 if generation == self._session.generation:
                     self.die(error)
                     raise error
-                # Sent before the session was opened anew: its own successor fenced it.
+                # The request was sent before this session was reopened, and the session's own new generation fenced it.
+                # Retry.
             case Verdict.REDIRECT:
                 await self._redirected(flight, error)
             case Verdict.SEARCH:
@@ -322,19 +364,25 @@ class GroupCaller:
                 self._doubt_leader(flight)
                 await self._authenticate(flight, generation, error)
             case Verdict.WAIT:
-                if not isinstance(error, (NoSpace, StoreReadOnly)):  # what leaders say
+                # Only a leader returns these two errors.
+                if not isinstance(error, (NoSpace, StoreReadOnly)):
                     self._doubt_leader(flight)
                 await self._wait(flight, error, str(error))
 
     def _doubt_leader(self, flight: Flight) -> None:
-        """Who refuses a request before looking at it would never say that another one leads by now."""
+        """Search for the leader if the same request keeps being rejected.
+
+        A server that rejects requests early, for example because of overload, never reports that it has lost
+        leadership.
+        """
         if flight.attempts >= DOUBT_AFTER and self._monotonic() - flight.route.refreshed >= REFRESH_INTERVAL:
             self._router.search(flight.route, self._pool)
 
     async def _redirected(self, flight: Flight, error: CurveError) -> None:
         leader = int(error.leader) if isinstance(error, NotLeader) and error.leader.isdigit() else 0
         if leader and leader not in flight.route.members:
-            flight.route.refreshed = float("-inf")  # a member this client has not heard of
+            # The leader is a member that this client does not know, so force a refresh of the member list.
+            flight.route.refreshed = float("-inf")
         if self._router.redirect(flight.route, flight.node, leader):
             flight.redirects += 1
             if flight.redirects <= MAX_REDIRECTS:
@@ -372,7 +420,7 @@ class GroupCaller:
             flight.backoff = Backoff(0.01, cap, rng=self._rng)
         await self.pause(flight.key, flight.backoff.next(), flight.deadline, reason, error)
 
-    # ---- beside the requests
+    # ---- Watchdog and route changes
 
     async def _watch_forever(self) -> None:
         while True:
@@ -382,13 +430,15 @@ class GroupCaller:
                 self.on_look()
 
     def _look_at_slow_ones(self) -> None:
+        """Redirect slow requests whose leader has changed. For the others, search for the leader and report stalls."""
         now = self._monotonic()
         for flight in list(self._flights):
             age = now - flight.sent
             if flight.future is None or flight.future.done() or age < SLOW_AFTER:
                 continue
             leader = flight.route.leader
-            if leader and leader != flight.node:  # a request sent later has found it
+            # A later request has already found the new leader.
+            if leader and leader != flight.node:
                 self._move(flight)
                 continue
             self._health.timed_out(flight.address)
@@ -407,6 +457,7 @@ class GroupCaller:
                 self._move(flight)
 
     def _move(self, flight: Flight) -> None:
+        """End the current attempt, so that the request is resent to the new leader or address."""
         future = flight.future
         if future is not None and not future.done():
             future.set_exception(_Moved(f"{flight.route} is led by {self._member} {flight.route.leader} now"))

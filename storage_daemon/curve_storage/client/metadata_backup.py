@@ -1,4 +1,4 @@
-"""Backups of the metadata, from and to the MDS: docs/backup.md."""
+"""Download a backup of the cluster's metadata from the MDS, and restore one. See docs/backup.md."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ from curve_storage.proto import metadata_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 
 _PAIRS_AT_ONCE = 2000
+"""How many key-value pairs are uploaded in one request."""
 _LOAD_TIMEOUT = 600.0
 _ATTEMPTS = 5
 _LOOK_EVERY = 0.5
+"""Seconds between retries, and between polls of the restore's progress."""
 
 
 async def fetch(mds: MdsClient, file: IO[bytes]) -> None:
-    """Writes etcd's snapshot. Raises CurveError, OSError."""
+    """Download an etcd snapshot through the MDS and write it to `file`. Raise CurveError or OSError on failure."""
     number, offset = secrets.randbits(64), 0
     while (piece := await mds.metadata.Backup(pb.BackupRequest(id=number, offset=offset))).data:
         file.write(piece.data)
@@ -29,9 +31,14 @@ async def fetch(mds: MdsClient, file: IO[bytes]) -> None:
 async def load(
     mds: MdsClient, pairs: Mapping[str, bytes], *, force: bool = False, skip_unreachable: bool = False
 ) -> None:
-    """Returns when etcd has these records in place of its own; none: it has the backup already. The MDS goes on by
-    itself. Raises FailedPrecondition, Corruption, InvalidArgument, and nothing is changed; Unavailable, Aborted: it is
-    to be repeated."""
+    """Replace the records in etcd with `pairs` and start a restore, which the MDS then completes on its own.
+
+    Pass no pairs if etcd itself has already been restored from the backup.
+
+    Raises:
+        FailedPrecondition, Corruption, InvalidArgument: The restore was rejected, and nothing was changed.
+        Unavailable, Aborted: The restore should be retried.
+    """
     request = pb.RestoreRequest(
         id=secrets.randbits(64), pairs=len(pairs), force=force, skip_unreachable=skip_unreachable
     )
@@ -49,7 +56,10 @@ async def load(
 
 
 async def restored(mds: MdsClient, on_step: Callable[[str], None]) -> pb.State:
-    """Waits, without end, until no restore is under way. on_step: told what it does or waits for, when that changes."""
+    """Wait without a timeout until no restore is in progress, and return the state of the MDS.
+
+    `on_step` is called with a description of the current step whenever the step changes.
+    """
     said = ""
     while True:
         await asyncio.sleep(_LOOK_EVERY)

@@ -1,7 +1,8 @@
-"""Where a node keeps a certificate of its own, which another program gets and renews.
+"""Store a node's own TLS certificate, which the CSI node plugin obtains and renews.
 
-`<folder>/current` is a symbolic link to a directory with `tls.crt` and `tls.key`, so both change in one step. Until
-there is such a certificate it leads to that of the client file: running volumes wait for no issuer.
+`<directory>/current` is a symbolic link to a directory that contains `tls.crt` and `tls.key`, so both files change
+atomically. Until the node has its own certificate, the link points to the shared one from the client configuration, so
+that volumes never wait for a certificate to be issued.
 """
 
 from __future__ import annotations
@@ -22,14 +23,20 @@ _OWN: Final = "own-"
 
 
 def in_place_of(shared: TlsFiles, folder: Path) -> TlsFiles:
-    """shared: its files are `tls.crt` and `tls.key` of one directory, and need not exist. Raises ConfigError."""
+    """Return TLS paths that lead to the node's own certificate, or to `shared` until one is stored.
+
+    The files of `shared` must be `tls.crt` and `tls.key` in one directory, but need not exist yet.
+
+    Raises:
+        ConfigError: The directory or the link cannot be created.
+    """
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with suppress(FileExistsError):
             (folder / _CURRENT).symlink_to(shared.cert.parent)
     except OSError as error:
         raise ConfigError(
-            f"the folder of this node's certificate cannot be made: {error.strerror}",
+            f"cannot create the directory for this node's certificate: {error.strerror}",
             where=str(folder),
             todo=f"Correct {FOLDER_VARIABLE}",
         ) from error
@@ -37,7 +44,7 @@ def in_place_of(shared: TlsFiles, folder: Path) -> TlsFiles:
 
 
 def read(folder: Path) -> tuple[bytes, bytes]:
-    """The node's own (certificate, key) as PEM; both empty when it has none."""
+    """Return the node's own certificate and key as PEM, or two empty byte strings if it has none."""
     with suppress(FileNotFoundError):
         own = folder / os.readlink(folder / _CURRENT)
         if own.name.startswith(_OWN):
@@ -46,7 +53,11 @@ def read(folder: Path) -> tuple[bytes, bytes]:
 
 
 def store(folder: Path, cert: bytes, key: bytes) -> None:
-    """Durably, in place of the one before. For one writer at a time. Raises OSError."""
+    """Replace the node's certificate and key atomically and durably. Concurrent calls are not safe.
+
+    Raises:
+        OSError: The files cannot be written.
+    """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     own = Path(tempfile.mkdtemp(prefix=_OWN, dir=folder))
     try:

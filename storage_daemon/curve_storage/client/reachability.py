@@ -1,8 +1,9 @@
-"""Links that are broken for good: a copyset's leader lives, and this process does not reach it.
+"""Move a copyset's leadership when this client cannot reach the leader but the other members can.
 
-When the leader has not answered for `CUT_AFTER` seconds while other members answer and still name it, nobody will elect
-another one. So the members that can be reached are told (REACH), and hand leadership over to one of them. They are told
-again every minute while the link is broken, so that it stays there.
+Raft elects no new leader in such a partial network partition. If the leader has not responded for `UNREACHABLE_AFTER`
+seconds while other members still name it, the client sends them a REACH message that lists the members it can reach.
+They then transfer leadership to one of those. The client repeats the message every minute while the partition lasts, so
+that leadership does not move back.
 """
 
 from __future__ import annotations
@@ -21,16 +22,21 @@ from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType, split_group
 
 CUT_AFTER: Final = 5.0
-"""Seconds. An election needs less: a leader that is still named after them lives."""
+"""Seconds without a reply after which a leader counts as unreachable.
+
+This is longer than an election, so a leader that other members still name afterwards must be alive.
+"""
 TELL_EVERY: Final = 2.0
+"""The minimum seconds between leadership transfer requests for one copyset."""
 REMIND_EVERY: Final = 60.0
+"""Seconds between repeated reports while a member stays unreachable."""
 _TIMEOUT: Final = 1.0
 
 _log = logs.get("client")
 
 
 class Known(Protocol):
-    """What is known of a copyset. members: chunkserver id → host:port."""
+    """The client's view of a copyset. `members` maps member IDs to host:port addresses."""
 
     group: int
     leader: int
@@ -38,12 +44,15 @@ class Known(Protocol):
 
 
 Ask = Callable[[ChannelPool], Awaitable[Collection[int]]]
-"""Asks all members of one copyset who leads; returns those that answered."""
+"""Queries all members of a copyset for its leader, and returns the IDs of those that replied."""
 
 
 class BrokenLinks:
-    """client: the name under which this process speaks of what it reaches. pools: of the volumes that are open; any
-    will do for a word to a chunkserver."""
+    """Detects leaders that this process cannot reach, and reports the reachable members to their copysets.
+
+    `client` is the name of this process in the reports. `pools` holds the connection pools of the open volumes, any of
+    which can carry a report.
+    """
 
     def __init__(self, client: str, health: PeerHealth, clock: Clock) -> None:
         self.pools: dict[ChannelPool, None] = {}
@@ -54,14 +63,17 @@ class BrokenLinks:
         self._reminders: dict[int, asyncio.Task[None]] = {}
 
     async def searched(self, copyset: Known, reached: Collection[int], pool: ChannelPool, ask: Ask) -> None:
-        """`reached` have just answered, and what they say names the leader."""
+        """Request a leadership transfer if a leader search has shown that the leader is alive but unreachable.
+
+        `reached` lists the members that have just replied and named the leader.
+        """
         now, leader = self._clock.monotonic(), copyset.leader
         silent = self._health.silent_for(copyset.members.get(leader, ""))
         if leader in reached or silent < CUT_AFTER or now - self._told.get(copyset.group, float("-inf")) < TELL_EVERY:
             return
         self._told[copyset.group] = now
         _log.warning(
-            "a copyset's leader cannot be reached from here, other members can: one of them is asked to lead",
+            "cannot reach a copyset's leader although other members can; requesting a leadership transfer",
             copyset="{}/{}".format(*split_group(copyset.group)), leader=leader, address=copyset.members.get(leader, ""),
             silent_seconds=round(silent, 1), reached=sorted(reached),
         )  # fmt: skip
@@ -76,7 +88,7 @@ class BrokenLinks:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _remind(self, copyset: Known, ask: Ask) -> None:
-        """Until every member can be reached, or no volume is open any more."""
+        """Repeat the report until all members are reachable or no volume is open."""
         try:
             whole = False
             while not whole:
@@ -91,6 +103,7 @@ class BrokenLinks:
             del self._reminders[copyset.group]
 
     async def _tell(self, copyset: Known, reached: Collection[int], pool: ChannelPool) -> None:
+        """Send a REACH message to each reachable member."""
         meta = msgspec.msgpack.encode({"group": copyset.group, "client": self._client, "reached": sorted(reached)})
         addresses = [copyset.members[member] for member in reached if member in copyset.members]
         results = await asyncio.gather(
@@ -99,4 +112,5 @@ class BrokenLinks:
         )
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, CurveError):
-                raise result  # a CurveError: an older chunkserver does not know the message, or has gone meanwhile
+                # A CurveError is ignored: the server may be too old to know this message, or may have stopped since.
+                raise result

@@ -1,4 +1,4 @@
-"""What a failed attempt means for the next one, and how long to wait before it."""
+"""The retry policy for data-plane requests: what to do after each error, and how long to back off."""
 
 from __future__ import annotations
 
@@ -10,17 +10,27 @@ from curve_storage.errors import CurveError
 
 
 class Verdict(Enum):
-    REDIRECT = "redirect"  # another member of the copyset leads
-    SEARCH = "search"  # the member does not answer or does not know the group: find who leads
-    WAIT = "wait"  # the right member cannot do it now: no room, too much queued
-    AUTHENTICATE = "authenticate"  # the token is refused: get a fresh one
+    # Another member of the copyset is the leader: resend the request there.
+    """What the client does after a failed attempt."""
+
+    REDIRECT = "redirect"
+    # The member is unresponsive or does not host the copyset: search for the leader.
+    SEARCH = "search"
+    # The server is out of space or overloaded: back off and retry.
+    WAIT = "wait"
+    # The token was rejected: renew it and retry.
+    AUTHENTICATE = "authenticate"
+    # Another writer has taken over: stop all I/O.
     FENCED = "fenced"
-    FAIL = "fail"  # asking again cannot help
+    # Retrying cannot help: return the error to the caller.
+    FAIL = "fail"
 
 
 def judge(error: CurveError) -> Verdict:
-    """The one table of what each error of a data request leads to. Unforeseen errors of a peer are waited out: a
-    healthy quorum must never turn into an I/O error of the workload."""
+    """Decide how to handle the error of a data-plane request.
+
+    Unexpected errors are retried, because an application must never see an I/O error while a quorum is healthy.
+    """
     match error:
         case errors.NotLeader():
             return Verdict.REDIRECT
@@ -41,7 +51,7 @@ def judge(error: CurveError) -> Verdict:
 
 
 class Backoff:
-    """Delays in seconds: exponential from `first` to `cap`, each with ±20 % jitter so that clients spread out."""
+    """Exponential backoff from `first` to `cap` seconds, with ±20% jitter so that clients do not retry in step."""
 
     def __init__(self, first: float = 0.01, cap: float = 1.0, *, rng: random.Random | None = None) -> None:
         self._first = first

@@ -1,8 +1,8 @@
-"""Copysets: who their members are and which of them leads.
+"""Cache the members and the leader of each copyset.
 
-Members come from the MDS and are kept; the leader comes from the members themselves. When an attempt fails, one
-search per copyset runs for all its waiting requests: it asks the members who leads, believes the highest term,
-and lets the MDS renew the member list now and then. While the MDS is away the members known last are used.
+The member list comes from the MDS, and the leader from the members themselves. After a failed attempt, a single search
+per copyset serves all waiting requests. It queries the members, trusts the reply with the highest Raft term, and
+periodically refreshes the member list. While the MDS is unavailable, the cached list is used.
 """
 
 from __future__ import annotations
@@ -24,19 +24,26 @@ from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType, split_group
 
 ASK_TIMEOUT = 0.3
+"""Seconds to wait for a member to name its leader."""
 REFRESH_TIMEOUT = 2.0
 REFRESH_INTERVAL = 1.0
+"""The minimum seconds between requests to the MDS for one copyset's members."""
 
 T = TypeVar("T")
 
 
 class LeaderAnswer(msgspec.Struct):
+    """A member's reply to GET_LEADER: the leader's ID, or 0 if unknown, and the member's Raft term."""
+
     leader: int = 0
     term: int = 0
 
 
 class Route:
-    """What is known of one copyset. members: chunkserver id → host:port; leader 0: unknown."""
+    """The cached state of one copyset.
+
+    `members` maps member IDs to host:port addresses. `leader` is 0 if the leader is unknown.
+    """
 
     __slots__ = ("_turn", "group", "leader", "members", "refreshed", "search", "term")
 
@@ -50,8 +57,11 @@ class Route:
         self._turn = 0
 
     def target(self, health: PeerHealth) -> tuple[int, str]:
-        """(id, address) to send to: the leader, or some member that answers and will name it. (0, "") when the
-        members are unknown."""
+        """Return the ID and address of the member to send a request to, or (0, "") if no member is known.
+
+        This is the leader if it is known and responsive. Otherwise the members are tried in turn, since any of them can
+        redirect the request.
+        """
         address = self.members.get(self.leader)
         if address is not None and not health.shunned(address):
             return self.leader, address
@@ -69,8 +79,11 @@ class Route:
 
 
 class Router:
-    """The routes of all copysets a process uses. on_change: told of every route whose leader or members have
-    changed. client: the process's name."""
+    """The routes to all copysets that a process uses.
+
+    The callbacks in `on_change` receive every route whose leader or members have changed. `client` is the name of this
+    process.
+    """
 
     def __init__(self, mds: MdsClient, health: PeerHealth, clock: Clock, client: str) -> None:
         self._mds = mds
@@ -88,21 +101,24 @@ class Router:
         return route
 
     def redirect(self, route: Route, sender: int, leader: int) -> bool:
-        """`sender` said that `leader` leads. True when that can be followed at once."""
+        """Record that `sender` named `leader` as the leader, and return whether the request can go there immediately."""
         if leader in (0, sender) or leader not in route.members:
             return False
         route.leader = leader
         return not self.health.shunned(route.members[leader])
 
     def search(self, route: Route, pool: ChannelPool) -> asyncio.Task[None]:
-        """The one search under way for this copyset, started if there is none. It never fails: wait for it with
-        `asyncio.wait`, which leaves it to the others when one gives up."""
+        """Return the running leader search for the copyset, starting one if necessary.
+
+        The task never fails. Wait for it with `asyncio.wait`, so that cancelling one waiter does not cancel it for the
+        others.
+        """
         if route.search is None or route.search.done():
             route.search = asyncio.get_running_loop().create_task(self._search(route, pool))
         return route.search
 
     async def load(self, route: Route, pool: ChannelPool) -> None:
-        """Members from the MDS; CurveError when it does not answer in time."""
+        """Fetch the copyset's members from the MDS. Raise CurveError if the MDS does not reply in time."""
         route.refreshed = self._clock.monotonic()
         pool_id, copyset_id = split_group(route.group)
         reply = await self._mds.topology.GetCopysets(
@@ -122,8 +138,12 @@ class Router:
                 self._tell(route)
 
     async def _readdress(self, told: Route, node: int, old: str, new: str, pool: ChannelPool) -> None:
-        """A pod comes back at another address, and at the old one nothing answers or refuses: that is waited for in
-        one copyset, not in each. An address that still serves is kept: the MDS's may be from a backup, or overtaken."""
+        """Update a member's address in every route, if the old address no longer responds.
+
+        When a pod restarts with a new IP address, requests to the old one time out. This way only one copyset pays for
+        that timeout. An old address that still works is kept, because the MDS's information may be stale or restored
+        from a backup.
+        """
         if pool in self.links.pools and await self._ask(told, node, old, pool) is None:
             for route in list(self._routes.values()):
                 if route.members.get(node) == old:
@@ -145,7 +165,7 @@ class Router:
         before = route.leader
         if self._clock.monotonic() - route.refreshed >= REFRESH_INTERVAL:
             refresh = self._start(self._refresh(route, pool))
-            # The MDS may be away, or be slow to notice: members that are known are asked meanwhile.
+            # The MDS may be unavailable or out of date, so wait for it only if there are no known members to query.
             if not route.members:
                 await asyncio.wait({refresh})
         members = self._ask_all(route, pool)
@@ -155,28 +175,30 @@ class Router:
             reached.update(members[task] for task in done if task.result() is not None)
             named = self._elect(route, (task.result() for task in done)) or named
             if named and route.leader != before:
-                break  # news: whoever has not answered yet need not be waited for
+                # A new leader was found, so the remaining replies are not needed.
+                break
         if route.leader != before:
             self._tell(route)
         elif named and route.leader not in reached:
             self._start(self.links.searched(route, reached, pool, lambda pool: self._reached(route, pool)))
 
     def _ask_all(self, route: Route, pool: ChannelPool) -> dict[asyncio.Task[LeaderAnswer | None], int]:
-        """The questions under way, each with the member that it went to."""
+        """Start a leader query to every member, and return a map from each task to its member ID."""
         return {self._start(self._ask(route, node, address, pool)): node for node, address in route.members.items()}
 
     async def _reached(self, route: Route, pool: ChannelPool) -> set[int]:
+        """Return the IDs of the members that reply to a leader query."""
         members = self._ask_all(route, pool)
         await asyncio.gather(*members)
         return {node for task, node in members.items() if task.result() is not None}
 
     def _elect(self, route: Route, answers: Iterable[LeaderAnswer | None]) -> bool:
-        """Believes the highest term; True when some answer was at least as new as what was known."""
+        """Adopt the leader with the highest term. Return whether any reply was at least as recent as the cached term."""
         found = False
         for answer in answers:
             if answer is None or answer.leader not in route.members or answer.term < route.term:
                 continue
-            # At the same term there is one leader; a member may only not know it yet.
+            # A term has at most one leader, so replies with the same term cannot conflict.
             route.term, route.leader, found = answer.term, answer.leader, True
         return found
 
@@ -191,6 +213,7 @@ class Router:
             await self.load(route, pool)
 
     async def _ask(self, route: Route, node: int, address: str, pool: ChannelPool) -> LeaderAnswer | None:
+        """Ask one member for the leader and update its health. Return None if there is no usable reply."""
         try:
             reply = await pool.channel(address).call(
                 MessageType.GET_LEADER, msgspec.msgpack.encode({"group": route.group}), timeout=ASK_TIMEOUT
@@ -204,6 +227,7 @@ class Router:
             return None
         self.health.heard(address)
         if answer.leader == node:
-            # Slow perhaps, but alive and leading: nobody else can serve.
+            # The member is alive and is the leader. Even if it is slow, no other member can serve requests, so stop
+            # avoiding it.
             self.health.answered(address)
         return answer

@@ -1,11 +1,13 @@
-"""Numbers of a writer's mutations in one copyset, which make a repeated request harmless.
+"""Assign sequence numbers to a writer's mutations, so that a copyset can detect retries.
 
-The replicated state of a copyset remembers which numbers of the present writer it has applied. The client numbers its
-mutations per copyset, sends the same number with every repetition, and tells the lowest number that it still waits
-for, so that the copyset can forget what lies below. Counting per copyset, and not per volume, keeps that memory
-small in all others while one copyset waits for its quorum. A mutation that was never taken, for want of space, gets a
-new number with each attempt: else all others would wait for it in the end. That relies on a connection delivering
-each attempt once at most, as TCP does.
+A copyset's replicated state records which of the current writer's numbers it has applied. The client reuses a
+mutation's number for every retry. It also sends the lowest number that is still pending (the low-water mark), so that
+the copyset can drop its records below it. Numbers are per copyset, not per volume, so that one copyset without a quorum
+does not make the records of the others grow.
+
+A mutation that was rejected for lack of space gets a new number for each attempt. Otherwise it would hold back the
+low-water mark and eventually block all other mutations. This is safe only because a connection delivers each attempt at
+most once, as TCP does.
 """
 
 from __future__ import annotations
@@ -16,11 +18,14 @@ from curve_storage.errors import CurveError, NoSpace, NotLeader, Overloaded, Sto
 
 _NO_SPACE: Final = (NoSpace, StoreReadOnly)
 _NOT_TAKEN: Final = (NotLeader, Overloaded)
-"""Answered before the command is proposed, as a lack of space is. After any other error it may still be applied."""
+"""Errors that, like lack of space, are returned before the command is proposed to Raft.
+
+After any other error, the mutation may still be applied.
+"""
 
 
 class Attempts:
-    """Those of one mutation that has failed at least once."""
+    """Chooses the sequence number for each retry of one mutation."""
 
     __slots__ = ("_first", "_seq", "_sequence", "_unsure")
 
@@ -30,7 +35,11 @@ class Attempts:
         self._unsure = False
 
     def failed(self, error: CurveError) -> int:
-        """The number for the next one: another after a refusal for want of space, if none can have been applied."""
+        """Record a failed attempt and return the number for the next one.
+
+        The number changes only if the attempt was rejected for lack of space and no earlier attempt can have been
+        applied.
+        """
         if isinstance(error, _NO_SPACE):
             if not self._unsure:
                 self._seq = self._sequence.renew(self._first)
@@ -40,31 +49,40 @@ class Attempts:
 
 
 class Sequence:
+    """Allocates one writer's sequence numbers for one copyset, and tracks which of them are pending."""
+
     __slots__ = ("_next", "_open", "_renewed")
 
     def __init__(self) -> None:
         self._next = 1
-        self._open: dict[int, None] = {}  # in order of insertion, which is the order of the numbers
-        self._renewed: dict[int, int] = {}  # first → present number
+        # The pending numbers. Insertion order keeps them sorted.
+        self._open: dict[int, None] = {}
+        # Maps a renumbered mutation's original number to its current one.
+        self._renewed: dict[int, int] = {}
 
     def begin(self) -> int:
+        """Allocate the next number and mark it as pending."""
         seq = self._next
         self._next = seq + 1
         self._open[seq] = None
         return seq
 
     def end(self, seq: int) -> None:
-        """Acknowledged, or given up with an unknown outcome: from the next mutation on the copyset refuses it."""
+        """Mark a mutation as acknowledged or abandoned.
+
+        Once a later mutation carries a low-water mark above its number, the copyset no longer applies it.
+        """
         del self._open[self._renewed.pop(seq, seq)]
 
     def renew(self, first: int) -> int:
-        """Another number for the mutation that began with this one; it still ends by the first."""
+        """Give a new number to the mutation whose original number is `first`. Pass the original number to `end`."""
         del self._open[self._renewed.get(first, first)]
         self._renewed[first] = seq = self.begin()
         return seq
 
     @property
     def low(self) -> int:
+        """The low-water mark: the lowest pending number, or the next number if none is pending."""
         for seq in self._open:
             return seq
         return self._next

@@ -1,4 +1,4 @@
-"""What I/O waits for: one sentence while it waits, one log line when that begins and one when it ends."""
+"""Track what stalled I/O is waiting for, and log when a stall begins and when it ends."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ from curve_storage.clock import Clock
 from curve_storage.telemetry import logs
 
 NOTICE_AFTER = 1.0
+"""Seconds that a request must wait before it counts as stalled. Elections and reconnects usually take less."""
 
 _log = logs.get("client")
 
 
 class StallMonitor:
-    """Requests that could not be answered at the first attempt report here until they are done.
+    """Collects the requests of one volume or file system that are slow or are being retried.
 
-    A wait shorter than a second (an election, a reconnect) is not a stall. `seconds` counts time spent stalled.
+    `count` is the number of stalls so far, and `seconds` is their total duration.
     """
 
     def __init__(self, clock: Clock, where: str) -> None:
@@ -26,7 +27,10 @@ class StallMonitor:
         self.count = 0
 
     def waiting(self, key: int, reason: str, age: float = 0.0) -> None:
-        """Request `key`, `age` seconds old, waits for `reason`; repeated while it does."""
+        """Report that the request `key`, which is `age` seconds old, is waiting for `reason`.
+
+        Call this repeatedly for as long as the request waits.
+        """
         now = self._clock.monotonic()
         since = self._waiting.setdefault(key, now - age)
         self._reason = reason
@@ -36,6 +40,7 @@ class StallMonitor:
             _log.warning("io_stalled", volume=self._where, waiting_for=reason)
 
     def done(self, key: int) -> None:
+        """Report that the request `key` has finished. The stall ends when no request is waiting."""
         if self._waiting.pop(key, None) is None or self._waiting or self._stalled_since is None:
             return
         stalled = self._clock.monotonic() - self._stalled_since
@@ -44,6 +49,7 @@ class StallMonitor:
         _log.warning("io_resumed", volume=self._where, stalled_seconds=round(stalled, 3), waited_for=self._reason)
 
     def reason(self) -> str | None:
+        """Return what I/O is waiting for, or None if it is not stalled."""
         if not self._waiting:
             return None
         oldest = next(iter(self._waiting.values()))

@@ -1,6 +1,15 @@
-"""The kernel's FUSE protocol in Python, on the descriptor itself.
+"""A Python implementation of the kernel's FUSE protocol that works directly on /dev/fuse, without libfuse.
 
-`abi` constants and layouts · `handshake` what INIT negotiates · `mount` mount(2), umount(2) ·
-`buffers` where requests land · `ops` what a file system implements · `dispatch` requests → ops ·
-`session` the read loop, replies, notifications, takeover of a descriptor from a dead process.
+A FUSE connection lasts as long as any process holds its file descriptor. A new process can therefore take over a mount
+after a crash or an upgrade, and ask the kernel to resend the requests that were never answered.
+
+- `abi`: the kernel's constants and structure layouts.
+- `handshake`: feature negotiation in the INIT request.
+- `mount`: wrappers for mount(2) and umount(2).
+- `buffers`: preallocated memory for incoming requests.
+- `ops`, `request`: the interface that a file system implements.
+- `dispatch`: decoding of requests and encoding of replies.
+- `session`: the read loop, replies, notifications and takeover.
+- `passthrough`: registration of backing files that the kernel accesses directly.
+- `statistics`: request counters and latencies.
 """

@@ -1,6 +1,7 @@
-"""Structures and constants of the kernel's FUSE protocol (uapi linux/fuse.h, 7.31 to 7.44). No logic.
+"""Structures and constants of the kernel's FUSE protocol, versions 7.31 to 7.44 (uapi linux/fuse.h).
 
-Layouts are little-endian: the protocol is native-endian and we run on little-endian machines only.
+The protocol uses native byte order. The layouts here are little-endian, because Curve supports only such machines. The
+comment on each layout lists its fields.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from struct import Struct
 from typing import Final
 
 MAJOR: Final = 7
-MINOR: Final = 41  # what we speak; a kernel that speaks less is answered with its own number
+MINOR: Final = 41
+"""The highest minor version that is implemented. With an older kernel, the kernel's version is used."""
 MINOR_LEAST: Final = 31
 
 ROOT_INODE: Final = 1
@@ -18,6 +20,8 @@ MIN_READ_BUFFER: Final = 8192
 
 
 class Opcode(IntEnum):
+    """Request types (enum fuse_opcode)."""
+
     LOOKUP = 1
     FORGET = 2
     GETATTR = 3
@@ -64,13 +68,15 @@ class Opcode(IntEnum):
 
 
 class Notify(IntEnum):
+    """Notifications that the server sends to the kernel (enum fuse_notify_code)."""
+
     INVAL_INODE = 2
     INVAL_ENTRY = 3
     RESEND = 7
 
 
 class Init(IntFlag):
-    """INIT flags; bits from 32 up travel in the second word (flags2)."""
+    """Capability flags negotiated by INIT. Bits 32 and above are sent in the second word, `flags2`."""
 
     ASYNC_READ = 1 << 0
     POSIX_LOCKS = 1 << 1
@@ -99,19 +105,19 @@ class Init(IntFlag):
 
 
 class Open(IntFlag):
-    """open_flags of an OPEN reply."""
+    """The `open_flags` of an OPEN reply."""
 
     DIRECT_IO = 1 << 0
     KEEP_CACHE = 1 << 1
     NONSEEKABLE = 1 << 2
     NOFLUSH = 1 << 5
-    """Closing a descriptor asks nothing. Linux 5.16."""
+    """Do not send FLUSH when a file descriptor is closed. Requires Linux 5.16."""
     PARALLEL_DIRECT_WRITES = 1 << 6
     PASSTHROUGH = 1 << 7
 
 
 class SetAttr(IntFlag):
-    """`valid` of a SETATTR request."""
+    """The `valid` mask of a SETATTR request, which selects the attributes to change."""
 
     MODE = 1 << 0
     UID = 1 << 1
@@ -128,21 +134,26 @@ class SetAttr(IntFlag):
 
 
 class Fallocate(IntFlag):
-    """`mode` of FALLOCATE, as of fallocate(2)."""
+    """The `mode` flags of a FALLOCATE request, as in fallocate(2)."""
 
     KEEP_SIZE = 0x01
     PUNCH_HOLE = 0x02
     ZERO_RANGE = 0x10
 
 
-WRITE_CACHE: Final = 1 << 0  # in the write flags of a WRITE: pages of a mapping
-WRITE_KILL_SUIDGID: Final = 1 << 2  # there, too
-OPEN_KILL_SUIDGID: Final = 1 << 0  # in the open flags of a CREATE
-LK_FLOCK: Final = 1 << 0  # in the flags of LK_IN
+# In the write flags of WRITE: the data is writeback from the page cache, such as pages of a memory mapping.
+WRITE_CACHE: Final = 1 << 0
+# In the write flags of WRITE: clear the setuid and setgid bits.
+WRITE_KILL_SUIDGID: Final = 1 << 2
+# In the open flags of CREATE: clear the setuid and setgid bits.
+OPEN_KILL_SUIDGID: Final = 1 << 0
+# In the flags of LK_IN: the lock is a flock(2) lock, not a POSIX record lock.
+LK_FLOCK: Final = 1 << 0
 SETXATTR_ACL_KILL_SGID: Final = 1 << 0
 RENAME_NOREPLACE: Final = 1 << 0
 RENAME_EXCHANGE: Final = 1 << 1
-RESEND_BIT: Final = 1 << 63  # set in `unique` of a request the kernel repeats; the reply carries it too
+# Set in `unique` when the kernel resends a request. The reply must carry it too.
+RESEND_BIT: Final = 1 << 63
 
 IN_HEADER: Final = Struct("<IIQQIIIHH")  # len, opcode, unique, nodeid, uid, gid, pid, total_extlen (8 bytes), padding
 IN_HEADER_START: Final = Struct("<IIQQ")  # len, opcode, unique, nodeid: all that most requests need
@@ -171,14 +182,17 @@ FORGET_IN: Final = Struct("<Q")  # lookups
 BATCH_FORGET_IN: Final = Struct("<II")  # count, padding; as many FORGET_ONE follow
 FORGET_ONE: Final = Struct("<QQ")  # nodeid, lookups
 INTERRUPT_IN: Final = Struct("<Q")  # unique of the request to interrupt
-MKNOD_IN: Final = Struct("<IIII")  # mode, rdev, umask, padding; the name follows, as after the next four
+# mode, rdev, umask, padding. A name follows this structure and each of the next four.
+MKNOD_IN: Final = Struct("<IIII")
 MKDIR_IN: Final = Struct("<II")  # mode, umask
 CREATE_IN: Final = Struct("<IIII")  # flags, mode, umask, open_flags
-LINK_IN: Final = Struct("<Q")  # the node that gets a name; of RENAME: the new directory
+# The inode to link. RENAME uses the same layout for the destination directory.
+LINK_IN: Final = Struct("<Q")
 RENAME2_IN: Final = Struct("<QII")  # new directory, flags, padding; the old name and the new one
 SETXATTR_IN: Final = Struct("<II")  # size, flags; then SETXATTR_IN_EXT where that was negotiated, name, value
 SETXATTR_IN_EXT: Final = Struct("<II")  # setxattr_flags, padding
-XATTR_SIZE: Final = Struct("<II")  # size, padding: asked of GETXATTR and LISTXATTR, and answered when that is 0
+# size, padding. Used in GETXATTR and LISTXATTR requests, and as the reply if the requested size is 0.
+XATTR_SIZE: Final = Struct("<II")
 LK_IN: Final = Struct("<QQQQIIII")  # fh, owner, start, end, type, pid, flags, padding
 LK_OUT: Final = Struct("<QQII")  # start, end, type, pid
 LSEEK_IN: Final = Struct("<QqII")  # fh, offset, whence, padding
@@ -189,7 +203,10 @@ EXPIRE_ENTRY: Final = Struct("<QII")  # parent, length of the name, flags
 NOTIFY_INVAL_INODE: Final = Struct("<Qqq")  # ino, offset (negative: attributes only), length
 BACKING_MAP: Final = Struct("<iIQ")  # descriptor, flags, padding
 BACKING_ID: Final = Struct("<I")
-IOCTL_BACKING_OPEN: Final = 0x4010E501  # of /dev/fuse, with a BACKING_MAP
-IOCTL_BACKING_CLOSE: Final = 0x4004E502  # with a BACKING_ID
+# An ioctl on /dev/fuse that takes a BACKING_MAP.
+IOCTL_BACKING_OPEN: Final = 0x4010E501
+# An ioctl on /dev/fuse that takes a BACKING_ID.
+IOCTL_BACKING_CLOSE: Final = 0x4004E502
 
-HEADERS_SIZE: Final = IN_HEADER.size + IO_IN.size  # of a WRITE; its payload follows
+# The number of bytes that precede the payload of a WRITE request.
+HEADERS_SIZE: Final = IN_HEADER.size + IO_IN.size

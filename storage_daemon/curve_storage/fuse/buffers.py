@@ -1,11 +1,12 @@
-"""Where requests land: page-aligned slabs, allocated once.
+"""Preallocated, page-aligned memory for incoming FUSE requests.
 
-A request of unknown size needs `request_size` contiguous bytes to be read into, yet most are small. So a slab is
-filled from its start: each write keeps just its own bytes (rounded up to a page), and the next request is read
-behind it. A slab is used again when all of its leases are released. Nothing is allocated while I/O runs: a process that
-serves a block device must not need memory in order to free memory. All pages are present from the start: where the
-kernel finds one missing while it copies a request, and the process is short of memory or just being killed, the request
-is not kept for a successor but failed.
+Reading a request needs `request_size` contiguous bytes, although most requests are small. Each slab is therefore filled
+from its start: a write keeps only its own bytes, rounded up to a page, and the next request is read after them. A slab
+is reused once all of its leases are released.
+
+Nothing is allocated during I/O, because the kernel may be writing to the block device in order to free memory. All
+pages are also faulted in at the start. If the kernel hit a page fault while copying a request, and the process were out
+of memory or being killed, it would fail the request instead of keeping it for the next process.
 """
 
 from __future__ import annotations
@@ -16,18 +17,25 @@ _PAGE = mmap.PAGESIZE
 
 
 class _Slab:
+    """One contiguous buffer, with the offset of its free space and the number of leases on it."""
+
     __slots__ = ("end", "leases", "start", "view")
 
     def __init__(self, size: int) -> None:
         self.view = memoryview(mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
-        self.view[::_PAGE] = bytes(size // _PAGE)  # MAP_POPULATE does nothing after mlockall(MCL_ONFAULT)
-        self.start = 0  # first free byte
+        # Touch every page, because MAP_POPULATE has no effect after mlockall(MCL_ONFAULT).
+        self.view[::_PAGE] = bytes(size // _PAGE)
+        # The offset of the first free byte.
+        self.start = 0
         self.end = size
         self.leases = 0
 
 
 class Lease:
-    """`data` is valid until `release`, which must be called exactly once."""
+    """A part of a slab that holds one request's payload.
+
+    `data` is valid until `release` is called, which must happen exactly once.
+    """
 
     __slots__ = ("_pool", "_slab", "data")
 
@@ -41,7 +49,7 @@ class Lease:
 
 
 class SlabPool:
-    """request_size: bytes the largest request may take; slabs: how many to allocate, each of twice that size."""
+    """A pool of `slabs` buffers, each twice as large as the largest request (`request_size` bytes)."""
 
     def __init__(self, request_size: int, slabs: int) -> None:
         self._request_size = -(-request_size // _PAGE) * _PAGE
@@ -50,16 +58,19 @@ class SlabPool:
         self._space: memoryview | None = self._current.view[: self._request_size]
 
     def space(self) -> memoryview | None:
-        """Room for the next request, the same until `take`; None while every slab is in use."""
+        """Return the buffer for the next request, or None if every slab is in use.
+
+        The same buffer is returned until `take` is called.
+        """
         if self._space is None:
             self._space = self._find()
         return self._space
 
     def take(self, size: int) -> Lease:
-        """Keep the first `size` bytes of the present space."""
+        """Lease the first `size` bytes of the buffer that `next_buffer` returned."""
         space = self._space
         if space is None or size > len(space):
-            raise ValueError(f"no space for {size} bytes")
+            raise ValueError(f"cannot lease {size} bytes: the current request buffer is missing or too small")
         slab = self._current
         slab.leases += 1
         slab.start += -(-size // _PAGE) * _PAGE

@@ -1,4 +1,7 @@
-"""Requests other than read and write: decode, call the operation, encode the reply's body."""
+"""Handlers for FUSE requests other than READ and WRITE.
+
+Each handler decodes the request, calls the `Operations` method and returns the encoded body of the reply.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ Handler = Callable[[Operations, Request, int, memoryview], Awaitable[bytes | int
 
 
 def error_number(error: BaseException) -> int:
-    """The errno a caller of the file system sees for what an operation raised."""
+    """Return the errno to report to the application for an exception. Re-raise anything that is not an `Exception`."""
     if isinstance(error, OSError):
         return error.errno or errno.EIO
     if isinstance(error, NoSpace):
@@ -30,6 +33,7 @@ def error_number(error: BaseException) -> int:
 
 
 def encode_attributes(attributes: Attributes) -> bytes:
+    """Encode `attributes` as a struct fuse_attr."""
     seconds = int(attributes.time)
     nanoseconds = int((attributes.time - seconds) * 1e9)
     blocks = -(-attributes.size // 512)
@@ -40,7 +44,7 @@ def encode_attributes(attributes: Attributes) -> bytes:
 
 
 def encode_entries(entries: Sequence[DirectoryEntry], offset: int, limit: int) -> bytes:
-    """As many whole entries as fit in `limit` bytes; `offset` is the index of the first."""
+    """Encode as many whole directory entries as fit in `limit` bytes. `offset` is the index of the first entry."""
     out = bytearray()
     for index, entry in enumerate(entries, offset + 1):
         record = abi.DIRENT.pack(entry.inode, index, len(entry.name), entry.mode >> 12) + entry.name
@@ -137,8 +141,8 @@ HANDLERS: dict[int, Handler] = {
     abi.Opcode.DESTROY: _nothing,
 }
 
-# An interrupted request of these kinds is given up. Others run to their end: a write or discard whose outcome
-# is unknown could overtake a later one.
+# Only these requests are cancelled when the kernel interrupts them. All others run to completion, because an abandoned
+# write or discard could still be applied after a later one.
 INTERRUPTIBLE: Final = frozenset(
     {abi.Opcode.READ, abi.Opcode.LOOKUP, abi.Opcode.GETATTR, abi.Opcode.READDIR, abi.Opcode.STATFS}
     | {abi.Opcode.READDIRPLUS, abi.Opcode.SETLKW}

@@ -1,4 +1,4 @@
-"""What INIT negotiates, and the facts a later process needs to go on with the same connection."""
+"""Negotiate a FUSE connection's parameters in INIT, and keep them for a process that takes the connection over."""
 
 from __future__ import annotations
 
@@ -22,14 +22,21 @@ WANTED = (
     | abi.Init.INIT_EXT
     | abi.Init.HAS_RESEND
 )
-"""Unless a file system says otherwise."""
-_MAX_BACKGROUND = 512  # asynchronous requests in flight; the kernel's default of 12 starves a block device
+"""The capabilities that are requested unless a file system sets `Operations.init_flags`."""
+# The limit on asynchronous requests in flight. The kernel's default of 12 is too low for a block device.
+_MAX_BACKGROUND = 512
 _CONGESTION = 384
 
 
 @dataclass(frozen=True, slots=True)
 class SessionFacts:
-    """Negotiated at mount and true as long as the connection lives. Sizes in bytes."""
+    """The parameters that INIT negotiated. They stay fixed for the lifetime of the connection.
+
+    Attributes:
+        minor: The minor protocol version.
+        flags: The granted `abi.Init` capabilities.
+        max_write: The size of the largest WRITE payload, in bytes.
+    """
 
     minor: int
     flags: int
@@ -37,7 +44,7 @@ class SessionFacts:
 
     @property
     def resend(self) -> bool:
-        """The kernel repeats unanswered requests to a new reader."""
+        """Whether the kernel can resend unanswered requests to a process that takes over."""
         return bool(self.flags & abi.Init.HAS_RESEND)
 
     def as_dict(self) -> dict[str, int]:
@@ -49,15 +56,24 @@ class SessionFacts:
 
 
 def negotiate(request: bytes | memoryview, wanted: int = WANTED) -> tuple[SessionFacts, bytes]:
-    """The facts and the body of the reply to an INIT request body. OSError(EPROTO) for a kernel too old."""
+    """Process the body of an INIT request, and return the negotiated parameters and the body of the reply.
+
+    Raises:
+        OSError: EPROTO if the kernel's protocol version is too old.
+    """
     major, minor, readahead, flags = abi.INIT_IN.unpack_from(request)
     if major != abi.MAJOR or minor < abi.MINOR_LEAST:
-        raise OSError(errno.EPROTO, f"the kernel speaks FUSE {major}.{minor}, {abi.MAJOR}.{abi.MINOR_LEAST} is needed")
+        raise OSError(
+            errno.EPROTO,
+            f"the kernel supports FUSE {major}.{minor}, but at least {abi.MAJOR}.{abi.MINOR_LEAST} is required",
+        )
     if flags & abi.Init.INIT_EXT and len(request) >= abi.INIT_IN.size + abi.INIT_IN_FLAGS2.size:
         flags |= abi.INIT_IN_FLAGS2.unpack_from(request, abi.INIT_IN.size)[0] << 32
     granted = int(flags & wanted)
     facts = SessionFacts(minor=min(minor, abi.MINOR), flags=granted, max_write=MAX_WRITE)
-    depth = 1 if granted & abi.Init.PASSTHROUGH else 0  # backing files are not stacked; an overlay on top still fits
+    # A stack depth of 1 excludes backing files on stacked file systems, but still allows overlayfs on top of this
+    # mount.
+    depth = 1 if granted & abi.Init.PASSTHROUGH else 0
     body = abi.INIT_OUT.pack(
         abi.MAJOR, facts.minor, readahead, granted & 0xFFFFFFFF, _MAX_BACKGROUND, _CONGESTION,
         MAX_WRITE, 1, MAX_WRITE // _PAGE, 0, granted >> 32, depth,

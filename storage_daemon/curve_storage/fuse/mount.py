@@ -1,4 +1,4 @@
-"""mount(2) and umount(2) of a FUSE connection. Needs CAP_SYS_ADMIN."""
+"""Mount and unmount FUSE connections with mount(2) and umount(2). Both require CAP_SYS_ADMIN."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from curve_storage.errors import CurveError, FailedPrecondition, InUse, NotFound
 from curve_storage.fuse.handshake import MAX_WRITE
 
 FILESYSTEM_TYPE = "fuse.curve"
+"""The file system type of a block volume's mount."""
 SHARED_TYPE = "fuse.curvefs"
+"""The file system type of a CurveFS mount."""
 
 _MS_RDONLY, _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_NOATIME = 1, 2, 4, 8, 1024
 _MNT_DETACH = 2
@@ -19,7 +21,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def open_device() -> int:
-    """A new descriptor of /dev/fuse: one connection, non-blocking, closed on exec."""
+    """Open /dev/fuse and return the descriptor of a new connection, non-blocking and close-on-exec."""
     try:
         return os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError as error:
@@ -31,13 +33,15 @@ def open_device() -> int:
 
 
 def mount(descriptor: int, target: Path, source: str) -> None:
-    """Mount the connection of `descriptor` on the directory `target`; only root may enter it."""
+    """Mount the connection `descriptor` on the directory `target`, accessible only to root."""
     _mount(descriptor, target, source, FILESYSTEM_TYPE, _MS_NOSUID | _MS_NODEV | _MS_NOEXEC, "")
 
 
 def mount_shared(descriptor: int, target: Path, source: str, *, read_only: bool) -> None:
-    """The same for all users, whom the kernel judges by modes and ACLs. Who is root on one machine with a mount must
-    not become root on the others: so setuid bits and devices have no effect."""
+    """Mount the connection `descriptor` on `target` for all users. The kernel enforces file modes and ACLs.
+
+    The mount is nosuid and nodev, so that root on one client machine cannot use it to become root on another.
+    """
     flags = _MS_NOSUID | _MS_NODEV | _MS_NOATIME | (_MS_RDONLY if read_only else 0)
     _mount(descriptor, target, source, SHARED_TYPE, flags, ",allow_other")
 
@@ -47,17 +51,28 @@ def _mount(descriptor: int, target: Path, source: str, kind: str, flags: int, mo
     if _libc.mount(source.encode(), os.fsencode(target), kind.encode(), flags, options.encode()):
         code = ctypes.get_errno()
         raise FailedPrecondition(
-            f"cannot mount: {os.strerror(code)}", where=str(target), todo="Run as root with CAP_SYS_ADMIN"
+            f"cannot mount the FUSE file system: {os.strerror(code)}",
+            where=str(target),
+            todo="Run as root with CAP_SYS_ADMIN",
         )
 
 
 def unmount(target: Path, *, lazy: bool = False) -> None:
-    """Raises InUse while something below is open, NotFound where nothing is mounted. lazy: detach even so."""
+    """Unmount `target`. If `lazy` is true, detach it even if files are still open.
+
+    Raises:
+        InUse: A file or directory in the mount is open.
+        NotFound: Nothing is mounted on `target`.
+    """
     if _libc.umount2(os.fsencode(target), _MNT_DETACH if lazy else 0) == 0:
         return
     code = ctypes.get_errno()
     if code == _EBUSY:
-        raise InUse("the mount is in use", where=str(target), todo="Stop what holds it open, or force")
+        raise InUse(
+            "cannot unmount: the mount is in use",
+            where=str(target),
+            todo="Stop the processes that use it, or force the operation",
+        )
     if code in (_EINVAL, _ENOENT):
         raise NotFound("nothing is mounted here", where=str(target))
     raise CurveError(f"cannot unmount: {os.strerror(code)}", where=str(target))

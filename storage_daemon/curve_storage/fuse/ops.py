@@ -1,7 +1,8 @@
-"""The interface a file system implements to be served by a FUSE session.
+"""The interface that a file system implements in order to be served by a `FuseSession`.
 
-Methods are coroutines and raise OSError with an errno, or a CurveError. Names are bytes, offsets and sizes bytes,
-times seconds. Every method not overridden answers ENOSYS, which the kernel remembers and asks no more.
+Operations are coroutines that raise OSError with an errno, or a CurveError. Names are `bytes`, offsets and sizes are in
+bytes, and times are in seconds. Most operations fail with ENOSYS unless they are overridden; the kernel remembers that
+and stops sending the request.
 """
 
 from __future__ import annotations
@@ -19,18 +20,25 @@ from curve_storage.fuse.request import Request
 
 Buffer = bytes | bytearray | memoryview
 Done = Callable[[Buffer, BaseException | None], None]
-"""Called once, in a later turn of the event loop: with the data read (empty after a write) and None, or the error."""
+"""The completion callback of a fast-path request. It is called once, in a later iteration of the event loop.
+
+Its arguments are the data that was read (empty for a write) and the error, which is None on success.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Attributes:
+    """The attributes of an inode, as stat(2) reports them."""
+
     inode: int
-    mode: int  # type and permissions, as st_mode
+    # The file type and permissions, as in `st_mode`.
+    mode: int
     size: int = 0
     links: int = 1
     uid: int = 0
     gid: int = 0
-    time: float = 0.0  # of last access, modification and change alike
+    # Reported as the access, modification and change time.
+    time: float = 0.0
     block_size: int = 4096
 
     @property
@@ -40,7 +48,7 @@ class Attributes:
 
 @dataclass(frozen=True, slots=True)
 class Caching:
-    """How long the kernel may keep an answer, in whole seconds."""
+    """How many seconds the kernel may cache directory entries and attributes."""
 
     entry: int = 0
     attributes: int = 0
@@ -48,12 +56,16 @@ class Caching:
 
 @dataclass(frozen=True, slots=True)
 class Opened:
+    """The result of opening a file: a file handle and a combination of `abi.Open` flags."""
+
     handle: int = 0
-    flags: int = 0  # of abi.Open
+    flags: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class DirectoryEntry:
+    """One entry of a directory listing. Only the file type bits of `mode` are used."""
+
     name: bytes
     inode: int
     mode: int
@@ -61,6 +73,8 @@ class DirectoryEntry:
 
 @dataclass(frozen=True, slots=True)
 class FilesystemSpace:
+    """The block and inode counts that statfs(2) reports."""
+
     blocks: int
     free: int
     block_size: int = 4096
@@ -73,19 +87,27 @@ def _unsupported() -> NoReturn:
 
 
 class Operations:
-    """wanted: flags of INIT. handlers: for requests that it decodes itself, in place of the methods below: by opcode
-    what is called with this object, the request, its node and its body, and returns the body of the reply, or
-    an errno that is no trouble: that is cheaper than to raise it."""
+    """The base class of FUSE file systems, with one method for each kind of request.
+
+    Attributes:
+        init_flags: The capabilities to request in INIT.
+        handlers: Handlers by opcode, for requests that the file system decodes itself instead of using the methods
+            below. A handler receives this object, the request, the inode number and the request body. It returns the
+            body of the reply, or the errno of an expected failure, which is cheaper than raising it.
+    """
 
     caching = Caching()
     errands = False
-    """Its methods may run as errands (`curve_storage.aio.eager`), and need no task from their start."""
+    """Whether operations may run as eager coroutines (`curve_storage.aio.eager`), which start without a task."""
     patience = 0.0
-    """Seconds from its start in which no signal breaks a request off, but for the wait for a lock. The kernel tells of
-    every signal that is handled, SA_RESTART or not, and programs do not expect EINTR of stat(2) or read(2)."""
+    """Seconds after a request starts during which a signal does not cancel it, unless it is waiting for a lock.
+
+    The kernel sends INTERRUPT for every handled signal, even with SA_RESTART, and programs do not expect EINTR from
+    stat(2) or read(2).
+    """
     wanted: int = WANTED
     ordinary: Container[int] = (errno.ENOSYS, errno.ENOENT, errno.EINTR)
-    """Errors that are neither counted nor logged."""
+    """The errno values that occur in normal operation and are neither counted nor logged."""
     handlers: Mapping[int, Callable[[Any, Request, int, memoryview], Awaitable[bytes | int]]] = {}
 
     async def lookup(self, request: Request, parent: int, name: bytes) -> Attributes:
@@ -101,27 +123,29 @@ class Operations:
         _unsupported()
 
     async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
-        """At most `size` bytes; fewer only at the end of the file."""
+        """Read up to `size` bytes at `offset`. Return fewer only at the end of the file."""
         _unsupported()
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
-        """`data` is valid only until this returns. The number of bytes written."""
+        """Write `data` at `offset` and return the number of bytes written. `data` is valid only during the call."""
         _unsupported()
 
     def start_read(self, inode: int, handle: int, offset: int, size: int, done: Done) -> bool:
-        """A way without a task for reads that need nothing special: they begin with the next `push`. False: nothing was
-        begun, `read` is called."""
+        """Queue a read on the fast path, which needs no task. It is submitted by the next call to `submit`.
+
+        Return False if the request does not qualify, in which case the session calls `read`.
+        """
         return False
 
     def start_write(self, inode: int, handle: int, offset: int, data: memoryview, done: Done) -> bool:
-        """The same for writes: `done` means that all of `data` was written."""
+        """Queue a write on the fast path, like `start_read`. Success means that all of `data` was written."""
         return False
 
     def push(self) -> None:
-        """The requests that were here have been started, or many of them: they begin."""
+        """Submit the queued fast-path requests. The session calls this after each batch that it reads."""
 
     async def flush(self, request: Request, inode: int, handle: int) -> None:
-        """A descriptor of the open file was closed."""
+        """Handle the closing of one file descriptor of an open file."""
         _unsupported()
 
     async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:
@@ -133,15 +157,18 @@ class Operations:
         _unsupported()
 
     async def release(self, request: Request, inode: int, handle: int) -> None:
-        """The last descriptor of the open file is gone."""
+        """Handle the closing of the last file descriptor of an open file."""
 
     async def readdir(self, request: Request, inode: int, offset: int) -> Sequence[DirectoryEntry]:
-        """Entries from the `offset`-th on."""
+        """Return the directory's entries, starting at index `offset`."""
         _unsupported()
 
     async def statfs(self, request: Request, inode: int) -> FilesystemSpace:
         _unsupported()
 
     def forget(self, inode: int, lookups: int) -> None:
-        """The kernel dropped this many lookups of the inode. A hint, no account: what a process before this one has
-        read is never repeated."""
+        """Handle the kernel dropping `lookups` references to an inode.
+
+        Treat this as a hint, not as an exact count: the kernel does not resend FORGET requests that a previous process
+        read.
+        """

@@ -1,11 +1,18 @@
-"""What every operation is told of its request."""
+"""The context that is passed to every FUSE operation."""
 
 from __future__ import annotations
 
 
 class Request:
-    """Who asks, and by which number: the kernel's own for the request, the same when it is repeated after a crash.
-    Numbers are names only, without an order. flags, write_flags: of reads and writes; the first as of open(2)."""
+    """The identity of a FUSE request and the credentials of the process that made it.
+
+    Attributes:
+        fuse_request_id: The kernel's ID for the request (`unique`). It stays the same when the request is resent after
+            a crash. IDs imply no order.
+        resent: Whether the kernel is resending a request that a previous process read.
+        flags: For reads and writes, the flags with which the file was opened, as in open(2).
+        write_flags: For reads and writes, the FUSE flags of the request, such as `abi.WRITE_CACHE`.
+    """
 
     __slots__ = ("flags", "gid", "pid", "repeated", "uid", "unique", "write_flags")
 

@@ -1,8 +1,9 @@
-"""One FUSE connection served on the event loop: requests are read, run as tasks, answered on the same descriptor.
+"""Serve one FUSE connection on the event loop: read requests, run them and write the replies.
 
-The descriptor outlives the process: whoever holds it owes the answers. A process takes over a connection by asking
-the kernel to repeat what was read but never answered (RESEND); it hands one over by reading no more and
-answering what it has. Replies are single system calls, so a request is answered whole or not at all.
+The file descriptor can outlive this process, and the process that reads from it is responsible for the replies. To take
+a connection over, a process asks the kernel to resend the requests that were read but never answered (RESEND). To hand
+one over, it stops reading and finishes the requests in flight. Each reply is a single system call, so a crash never
+leaves a partial reply.
 """
 
 from __future__ import annotations
@@ -27,10 +28,15 @@ from curve_storage.telemetry import logs
 _READ: Final = int(abi.Opcode.READ)
 _WRITE: Final = int(abi.Opcode.WRITE)
 _OUT_OF_ORDER: Final = {int(abi.Opcode.FORGET), int(abi.Opcode.BATCH_FORGET), int(abi.Opcode.INTERRUPT)}
-_LOST_WINDOW: Final = 1 << 17  # how many numbers back a lost request is looked for
-_BATCH: Final = 32  # requests read before other work of the loop gets its turn
-_LINGER: Final = 20  # reads that find nothing, before the loop goes to sleep
-_IMPATIENT: Final = 16  # times that it does so at once, after that was in vain
+# How many earlier request IDs are checked for requests that were lost with a previous process.
+"""Requests whose IDs and order of arrival say nothing about the progress of ordinary requests."""
+_LOST_WINDOW: Final = 1 << 17
+# How many requests are read before other work on the event loop gets to run.
+_BATCH: Final = 32
+# How many empty reads are tried before the session goes back to waiting on the event loop.
+_LINGER: Final = 20
+# How many times busy polling is skipped after it found no request.
+_IMPATIENT: Final = 16
 _in_header: Final = abi.IN_HEADER_START.unpack_from
 _caller: Final = abi.IN_HEADER_CALLER.unpack_from
 _io_in: Final = abi.IO_IN_START.unpack_from
@@ -41,7 +47,7 @@ DEFAULT_SLABS: Final = 24
 
 
 class _Small:
-    """A read or write without a task. lease: the data of a write, until it is done."""
+    """A read or write that runs without a task. `lease` holds a write's payload until it completes."""
 
     __slots__ = ("lease", "length", "session", "unique")
 
@@ -59,11 +65,15 @@ class _Small:
 
 
 class Session:
-    """descriptor: of /dev/fuse, mounted, non-blocking; stays the caller's to close.
+    """The server side of one FUSE connection.
 
-    facts: None until INIT was negotiated; on_facts is called when it is. on_end is called once when the kernel has
-    ended the connection (unmounted or aborted). slabs: buffers of 2 MiB; when all are full the kernel keeps its
-    requests until one is free.
+    Args:
+        descriptor: A mounted, non-blocking descriptor of /dev/fuse. The caller remains responsible for closing it.
+        ops: The file system to serve.
+        parameters: The parameters that a previous process negotiated, or None if INIT is still to come.
+        on_negotiated: Called when INIT has been negotiated.
+        on_end: Called once when the kernel ends the connection, after an unmount or an abort.
+        slabs: The number of 2 MiB request buffers. While all are in use, requests stay queued in the kernel.
     """
 
     def __init__(
@@ -79,7 +89,8 @@ class Session:
     ) -> None:
         self.facts = facts
         self.statistics = Statistics()
-        self.withhold_errors = False  # leave failing requests unanswered: a successor will get them again
+        # If set, failed requests are left unanswered, so that the kernel resends them to the next process.
+        self.withhold_errors = False
         self.withheld = 0
         self._fd = descriptor
         self._ops = ops
@@ -90,37 +101,39 @@ class Session:
         self._pool = SlabPool(max(MAX_WRITE, abi.MIN_READ_BUFFER), slabs)
         self._header = bytearray(abi.HEADERS_SIZE)
         self._inflight: dict[int, tuple[float, int, asyncio.Task[None] | _Small | None]] = {}
-        """None: an errand that runs just now."""
+        """The start time, opcode and worker of each request. The worker is None while it runs eagerly."""
         self._errands = ops.errands
         self._impatient = 0
         self._interrupted: set[int] = set()
         self._repeats: set[int] = set()
-        self._fresh = False  # a request has come that is no repeat
+        # Whether a request has arrived that was not resent.
+        self._fresh = False
         self._idle: asyncio.Future[None] | None = None
         self._reading = False
         self._paused = False
         self._ended = False
-        self._lost_before_next = False  # fail what a predecessor left, once the next request's number is known
+        # Whether to fail the requests that a previous process lost, as soon as the next request ID is known.
+        self._lost_before_next = False
         self._loop = asyncio.get_running_loop()
         self._log = logs.get("fuse")
 
-    # -- life
+    # -- Lifecycle
 
     def start(self, *, takeover: bool = False) -> None:
-        """Begin to read. takeover: the descriptor was another process's; ask for what that one left unanswered."""
+        """Start reading requests. With `takeover`, first recover those that a previous process left unanswered."""
         if takeover:
             self._ask_resend()
         self._reading = True
         self._loop.add_reader(self._fd, self._readable)
 
     def stop_reading(self) -> None:
-        """Take no more requests; what is in hand goes on."""
+        """Stop accepting requests. Requests in flight continue."""
         self._reading = False
         self._paused = False
         self._loop.remove_reader(self._fd)
 
     async def drain(self, timeout: float) -> int:
-        """Wait until everything in hand is answered; the number of requests that are not after `timeout` seconds."""
+        """Wait up to `timeout` seconds for the requests in flight, and return how many are still unanswered."""
         if self._inflight:
             self._idle = self._loop.create_future()
             await asyncio.wait([self._idle], timeout=timeout)
@@ -128,7 +141,7 @@ class Session:
         return len(self._inflight)
 
     def abandon(self) -> None:
-        """Stop working on what is in hand without answering it."""
+        """Cancel the requests in flight without answering them, so that the next process receives them again."""
         self.withhold_errors = True
         for _, _, task in list(self._inflight.values()):
             if task is not None:
@@ -139,17 +152,20 @@ class Session:
         return len(self._inflight)
 
     def oldest(self) -> float:
-        """Age in seconds of the oldest request in hand; 0 without any."""
+        """Return the age in seconds of the oldest request in flight, or 0 if there is none."""
         for started, _, _ in self._inflight.values():
             return self._now() - started
         return 0.0
 
     def invalidate_attributes(self, inode: int) -> None:
-        """The kernel asks again for size and the rest; cached data stays. Raises OSError."""
+        """Invalidate the kernel's cached attributes of an inode, but keep its cached data. Raise OSError on failure."""
         self._invalidate(inode, -1)
 
     def invalidate_pages(self, inode: int) -> None:
-        """The data go, too. Only from another thread: it waits for reads and writes that this one has to answer."""
+        """Invalidate the kernel's cached attributes and data of an inode.
+
+        Call this only from another thread: it blocks on reads and writes that the event loop has to answer.
+        """
         self._invalidate(inode, 0)
 
     def expire_names(self, names: list[tuple[int, bytes]]) -> None:
@@ -162,12 +178,16 @@ class Session:
             head = _out_header(abi.OUT_HEADER.size + len(body), abi.Notify.INVAL_ENTRY, 0)
             try:
                 os.writev(self._fd, (head, body))
-            except FileNotFoundError:  # the kernel has already dropped the name
+            # The kernel has already dropped the name.
+            except FileNotFoundError:
                 continue
 
     @property
     def settled(self) -> bool:
-        """Nothing that a process before this one has read is unanswered: the kernel repeats those first."""
+        """Whether all requests that a previous process left unanswered have been answered.
+
+        The kernel resends those first, so the set is complete once a new request arrives.
+        """
         return self._fresh and not self._repeats
 
     def _invalidate(self, inode: int, offset: int) -> None:
@@ -175,16 +195,18 @@ class Session:
         head = _out_header(abi.OUT_HEADER.size + len(body), abi.Notify.INVAL_INODE, 0)
         try:
             os.writev(self._fd, (head, body))
-        except FileNotFoundError:  # the kernel has no such inode in its cache
+        # The inode is not in the kernel's cache.
+        except FileNotFoundError:
             pass
 
-    # -- reading
+    # -- Reading requests
 
     def _readable(self) -> None:
         self._take_requests()
         self._ops.push()
 
     def _take_requests(self) -> None:
+        """Read and start up to one batch of requests. Pause reading if no buffer is free."""
         header, pool, read = self._header, self._pool, os.readv
         now, inflight, ops = self._now, self._inflight, self._ops
         taken = tries = 0
@@ -202,7 +224,8 @@ class Session:
                 tries += 1
                 continue
             except OSError as error:
-                if error.errno in (errno.EINTR, errno.ENOENT):  # ENOENT: given up while it was being copied to us
+                # ENOENT means that the request was aborted while the kernel was copying it.
+                if error.errno in (errno.EINTR, errno.ENOENT):
                     continue
                 self._end(error)
                 return
@@ -245,8 +268,11 @@ class Session:
                 return
 
     def _lingers(self, tries: int) -> bool:
-        """Whether to read again at once. A program that has been answered mostly asks again within microseconds, and
-        to be woken for that takes longer than a small request. Where it does not, that is tried only now and then."""
+        """Return whether to retry an empty read immediately instead of waiting on the event loop.
+
+        A program that has just received a reply usually sends its next request within microseconds, and a wake-up takes
+        longer than serving a small request. After polling has failed, it is skipped for a while.
+        """
         if not self._errands or self._inflight:
             return False
         if self._impatient:
@@ -263,7 +289,7 @@ class Session:
             self._inflight[unique] = (started, opcode, task)
 
     def _request(self, unique: int) -> Request:
-        """Of the request whose header was read last."""
+        """Build the `Request` for the header that was read last."""
         uid, gid, pid = _caller(self._header, abi.IN_HEADER_START.size)
         return Request(unique & ~abi.RESEND_BIT, unique & abi.RESEND_BIT != 0, uid, gid, pid)
 
@@ -297,7 +323,7 @@ class Session:
         try:
             facts, reply = negotiate(body, self._ops.wanted)
         except OSError as error:
-            self._log.error("FUSE handshake refused", reason=str(error))
+            self._log.error("rejected the kernel's FUSE INIT request; the mount is unusable", reason=str(error))
             self._send_error(unique, errno.EPROTO)
             return
         self.facts = facts
@@ -306,12 +332,15 @@ class Session:
             self._on_facts(facts)
 
     def _interrupt(self, unique: int, target: int) -> None:
+        """Handle an INTERRUPT for the request `target` by scheduling its cancellation, if it is interruptible."""
         found = self._inflight.get(target)
         if found is None:
-            self._send_error(unique, errno.EAGAIN)  # not seen yet, or just answered: the kernel sorts it out
+            # The target has not been read yet or was just answered. EAGAIN makes the kernel requeue the interrupt if
+            # needed.
+            self._send_error(unique, errno.EAGAIN)
         elif found[1] in INTERRUPTIBLE:
             left = 0.0 if found[1] == abi.Opcode.SETLKW else found[0] + self._ops.patience - self._now()
-            # Never at once: a task that has not begun would end without an answer.
+            # Always defer the cancellation: a task that is cancelled before it starts would never send a reply.
             self._loop.call_later(max(0.0, left), self._cancel, target)
 
     def _cancel(self, unique: int) -> None:
@@ -319,15 +348,17 @@ class Session:
             self._interrupted.add(unique)
             found[2].cancel()
 
-    # -- running
+    # -- Running requests
 
     def small_done(self, small: _Small, data: Buffer, error: BaseException | None) -> None:
+        """Reply to a fast-path request that has completed."""
         lease, unique = small.lease, small.unique
         if lease is not None:
             self._release(lease)
         found = self._inflight.get(unique)
         if found is None or found[2] is not small:
-            return  # given up meanwhile
+            # The request was cancelled in the meantime.
+            return
         if error is not None:
             self._failed(unique, error)
         elif lease is None:
@@ -339,7 +370,7 @@ class Session:
         statistics.answered(self._now() - found[0], small.length if error is None else 0)
 
     def small_cancelled(self, small: _Small) -> None:
-        """As for a task: answered only if the kernel asked for it. What has been begun goes on."""
+        """Cancel a fast-path request, replying only if the kernel interrupted it. I/O already submitted continues."""
         self._failed(small.unique, asyncio.CancelledError())
         self._finish(small.unique)
 
@@ -384,7 +415,8 @@ class Session:
                 self._send_error(unique, reply)
             else:
                 self._send(unique, reply)
-            self._interrupted.discard(unique)  # it has come to its end all the same
+            # The request may have completed despite an interrupt.
+            self._interrupted.discard(unique)
         except BaseException as error:
             self._failed(unique, error)
         finally:
@@ -401,7 +433,8 @@ class Session:
     def _failed(self, unique: int, error: BaseException) -> None:
         if isinstance(error, asyncio.CancelledError):
             if unique not in self._interrupted:
-                return  # given up without an answer: a successor gets the request again
+                # The request was abandoned. It stays unanswered, so that the kernel resends it to the next process.
+                return
             self._interrupted.discard(unique)
             self._send_error(unique, errno.EINTR)
             return
@@ -412,10 +445,14 @@ class Session:
         if number not in self._ops.ordinary:
             self.statistics.errors += 1
             reason = f"{type(error).__name__}: {error}"
-            self._log.warning("request failed", errno=errno.errorcode.get(number, number), reason=reason)
+            self._log.warning(
+                "FUSE request failed; returning an error to the application",
+                errno=errno.errorcode.get(number, number),
+                reason=reason,
+            )
         self._send_error(unique, number)
 
-    # -- answering
+    # -- Sending replies
 
     def _send(self, unique: int, body: bytes | bytearray | memoryview) -> None:
         try:
@@ -436,23 +473,34 @@ class Session:
             self._reply_refused(error)
 
     def _reply_refused(self, error: OSError) -> None:
-        # ENOENT: the caller gave up and the kernel forgot the request; ENODEV: unmounted. Both end by themselves.
+        # ENOENT means that the request was aborted, and ENODEV that the file system was unmounted. Neither needs any
+        # action.
         if error.errno not in (errno.ENOENT, errno.ENODEV):
-            self._log.error("the kernel refused a reply", reason=str(error))
+            self._log.error("the kernel rejected a FUSE reply", reason=str(error))
 
     def _ask_resend(self) -> None:
         if self.facts is not None and not self.facts.resend:
-            self._log.warning("requests in flight at the crash fail: this kernel does not repeat them")
+            self._log.warning(
+                "the kernel cannot resend FUSE requests; those in flight during the crash will fail with EIO"
+            )
             self._lost_before_next = True
             return
         try:
             os.write(self._fd, _out_header(16, abi.Notify.RESEND, 0))
         except OSError as error:
-            self._log.warning("the kernel does not repeat requests", reason=str(error), todo="Linux 6.9 or newer")
+            self._log.warning(
+                "the kernel refused to resend unanswered FUSE requests",
+                reason=str(error),
+                todo="Use Linux 6.9 or newer",
+            )
 
     def _fail_lost(self, next_unique: int) -> None:
-        """EIO for what a predecessor read and never answered: numbers grow by two and are read in order, so that is
-        all below the next one. The kernel refuses answers to numbers it does not wait for, which does no harm."""
+        """Reply with EIO to the requests that a previous process read but never answered.
+
+        This is the fallback for kernels without RESEND. Request IDs increase by two and are read in order, so all lost
+        requests have IDs below that of the next one. The kernel harmlessly rejects replies to IDs that it is not
+        waiting for.
+        """
         failed = 0
         for unique in range(next_unique - 2, max(0, next_unique - 2 * _LOST_WINDOW), -2):
             if unique in self._inflight:
@@ -463,7 +511,7 @@ class Session:
             except OSError:
                 continue
         self.statistics.errors += failed
-        self._log.error("requests lost with the process before this one were failed", requests=failed)
+        self._log.error("returned EIO for FUSE requests that were lost with the previous process", requests=failed)
 
     def _end(self, error: OSError) -> None:
         if self._ended:
@@ -471,6 +519,6 @@ class Session:
         self._ended = True
         self.stop_reading()
         if error.errno != errno.ENODEV:
-            self._log.error("reading requests failed", reason=str(error))
+            self._log.error("cannot read from /dev/fuse; ending the FUSE session", reason=str(error))
         if self._on_end is not None:
             self._on_end()

@@ -1,4 +1,4 @@
-"""Counters and latency histograms of one session, cheap enough for every request."""
+"""Counters and latency histograms of a FUSE or NBD session, cheap enough to update for every request."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from curve_storage.telemetry.latencies import Latencies
 
 
 class Requests(Latencies):
-    """Also how many bytes they moved, and the longest of them."""
+    """A latency histogram that also tracks the bytes transferred and the longest duration."""
 
     __slots__ = ("bytes", "longest")
 
@@ -18,6 +18,7 @@ class Requests(Latencies):
         self.longest = 0.0
 
     def answered(self, seconds: float, size: int) -> None:
+        """Record a completed request that took `seconds` and transferred `size` bytes."""
         self.observe(seconds)
         self.bytes += size
         if seconds > self.longest:
@@ -32,7 +33,15 @@ class Requests(Latencies):
 
 
 class Statistics:
-    """reads, writes, others: completed requests by kind; errors: answered with an unexpected errno."""
+    """The request statistics of one session.
+
+    Attributes:
+        reads: Completed reads.
+        writes: Completed writes.
+        others: Completed requests of all other kinds.
+        errors: The number of requests that failed with an unexpected errno.
+        resent: The number of requests that the kernel resent after a takeover.
+    """
 
     __slots__ = ("errors", "others", "reads", "resent", "writes")
 

@@ -1,8 +1,8 @@
-"""A small JSON file with a checksum, kept twice: one rotten bit in either loses nothing.
+"""Store a small JSON document in two checksummed files, so that corruption of one of them loses nothing.
 
-`<name>` and `<name>.copy` hold the same bytes; each is replaced atomically by the caller's writer, `<name>` first. An
-intact `<name>` counts; the copy counts only where `<name>` is damaged. It may then be one change older, which is so
-only after a crash between the two writes.
+`<name>` and `<name>.copy` hold the same bytes. Each is replaced atomically by a function that the caller supplies,
+`<name>` first. The copy is used only if `<name>` is corrupt or missing. It can be one update behind, but only after a
+crash between the two writes.
 """
 
 from __future__ import annotations
@@ -18,15 +18,16 @@ CHECKSUM = "crc32c"
 
 
 def encode(body: dict[str, Any]) -> bytes:
+    """Serialize `body` as JSON with an added checksum field."""
     text = json.dumps(body, sort_keys=True)
     return json.dumps({**body, CHECKSUM: crc32c(text.encode())}, indent=1).encode()
 
 
 def decode(data: bytes) -> dict[str, Any]:
-    """The body without its checksum. Raises ValueError for anything that is not exactly what was written."""
+    """Return the document without its checksum. Raise ValueError unless `data` is exactly what `encode` produced."""
     body = json.loads(data)
     if not isinstance(body, dict) or CHECKSUM not in body:
-        raise ValueError("not an object with a checksum")
+        raise ValueError("not a JSON object with a checksum")
     del body[CHECKSUM]
     if encode(body) != data:
         raise ValueError("the checksum does not match")
@@ -34,20 +35,28 @@ def decode(data: bytes) -> dict[str, Any]:
 
 
 def copy_of(path: Path) -> Path:
+    """Return the path of the second copy of `path`."""
     return path.with_name(path.name + ".copy")
 
 
 def save(path: Path, body: dict[str, Any], write: Callable[[Path, bytes], None]) -> None:
-    """write: replaces one file atomically and durably. Raises what it raises."""
+    """Write `body` to both files with `write`, which must replace one file atomically and durably."""
     data = encode(body)
     write(path, data)
     write(copy_of(path), data)
 
 
 def load(path: Path, write: Callable[[Path, bytes], None]) -> tuple[dict[str, Any], list[str]]:
-    """The body, and a sentence for each file that was damaged or missing and is written anew from the other.
+    """Read the document, and rewrite a corrupt, missing or outdated file from the intact one.
 
-    Raises FileNotFoundError when neither exists, ValueError when there is no intact one, OSError from reading."""
+    Returns:
+        The document, and one message for each file that was repaired.
+
+    Raises:
+        FileNotFoundError: Neither file exists.
+        ValueError: Neither file is intact.
+        OSError: A file cannot be read or rewritten.
+    """
     found: dict[str, Any] | None = None
     broken: dict[Path, str] = {}
     absent = 0
@@ -65,11 +74,11 @@ def load(path: Path, write: Callable[[Path, bytes], None]) -> tuple[dict[str, An
         if found is None:
             found = body
         elif body != found:
-            broken[each] = "is older"
+            broken[each] = "is outdated"
     if absent == 2:
         raise FileNotFoundError(2, "No such file or directory", str(path))
     if found is None:
         raise ValueError("; ".join(f"{each.name} {what}" for each, what in broken.items()))
     for each in broken:
         write(each, encode(found))
-    return found, [f"{each} {what}; it was written anew from its copy" for each, what in broken.items()]
+    return found, [f"{each} {what}; it was restored from its copy" for each, what in broken.items()]

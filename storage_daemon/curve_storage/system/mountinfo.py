@@ -1,4 +1,4 @@
-"""What the kernel says is mounted: the lines of /proc/PID/mountinfo (proc(5))."""
+"""Read the kernel's mount table from /proc/PID/mountinfo, whose format is described in proc(5)."""
 
 from __future__ import annotations
 
@@ -13,8 +13,17 @@ _ESCAPE = re.compile(r"\\([0-7]{3})")
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """device: (major, minor) as in `st_dev` of the files; root: the part of the file system that is mounted; source:
-    as it was given to mount(2); options: of this mount; super_options: of the file system."""
+    """One entry of the mount table.
+
+    Attributes:
+        device: The (major, minor) numbers that files in this mount have in `st_dev`.
+        root: The directory of the file system that is mounted.
+        target: The mount point.
+        filesystem: The file system type.
+        source: The source argument that was passed to mount(2).
+        options: The options of this mount.
+        super_options: The options of the file system's superblock.
+    """
 
     device: tuple[int, int]
     root: str
@@ -30,13 +39,15 @@ class Mount:
 
     @property
     def number(self) -> int:
-        """The device as `st_dev` has it."""
+        """The device number as a single integer, comparable with `st_dev`."""
         return os.makedev(*self.device)
 
 
 def parse(text: str) -> list[Mount]:
-    """The mounts in the kernel's order: a later one on the same target hides an earlier. Lines that are none are
-    passed over."""
+    """Parse the contents of a mountinfo file, skipping malformed lines.
+
+    The result is in the kernel's order, in which a later mount hides an earlier one on the same target.
+    """
     found = []
     for line in text.splitlines():
         left, separator, right = line.partition(" - ")
@@ -56,12 +67,12 @@ def parse(text: str) -> list[Mount]:
 
 
 def mounts(process: int | str = "self") -> list[Mount]:
-    """The mounts in the namespace of a process. Raises OSError when it has ended."""
+    """Return the mounts in the mount namespace of `process`. Raise OSError if the process has exited."""
     return parse(Path(f"/proc/{process}/mountinfo").read_text(errors="surrogateescape"))
 
 
 def visible(target: str | Path, table: Iterable[Mount]) -> Mount | None:
-    """The mount seen exactly at `target`, out of `table`."""
+    """Return the topmost mount in `table` whose mount point is exactly `target`, or None."""
     wanted = Path(os.path.normpath(target))
     found = None
     for mount in table:
@@ -71,5 +82,5 @@ def visible(target: str | Path, table: Iterable[Mount]) -> Mount | None:
 
 
 def _unescape(text: str) -> str:
-    """The kernel writes space, tab, newline and backslash as octal numbers."""
+    """Decode the octal escapes that the kernel uses for space, tab, newline and backslash."""
     return _ESCAPE.sub(lambda match: chr(int(match.group(1), 8)), text)

@@ -1,0 +1,7 @@
+"""Logs, metrics and health checks that every Curve process provides.
+
+- `logs`: structured JSON logs, with rate limiting and redaction of secrets.
+- `metrics`: the process's Prometheus registry.
+- `latencies`: histograms that are cheap enough to update for every I/O request.
+- `http`: the endpoint that serves /metrics, /healthz and /readyz.
+"""

@@ -1,6 +1,7 @@
-"""The HTTP port of a daemon: /metrics, /healthz, /readyz, served on the event loop without threads.
+"""Serve a daemon's /metrics, /healthz and /readyz over HTTP, on the event loop and without threads.
 
-Only GET and HEAD of these paths exist; requests are small, bounded in size and time, and every connection serves one.
+Only GET and HEAD are supported, with one request per connection. The endpoint is unauthenticated and shares the event
+loop with I/O, so it limits the size, duration and rate of requests.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from curve_storage.telemetry import logs
 _MAX_REQUEST = 16 * 1024
 _TIMEOUT = 10.0
 _FRESH = 1.0
-"""Seconds for which a page of metrics is given again: everybody may ask, and it is made on the daemon's event loop."""
+"""How long a rendered metrics page is reused, so that frequent scrapes cannot keep the event loop busy."""
 _PACE = 0.05
-"""Seconds from one answer to the next for each address, after a second's worth at once: the rest waits."""
+"""The minimum seconds between responses to one client address, after an initial burst of one second's worth."""
 _ADDRESSES = 1000
+"""The maximum number of client addresses that the rate limiter tracks."""
 _CONNECTIONS = 1000
 _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _TEXT_TYPE = "text/plain; charset=utf-8"
@@ -34,7 +36,11 @@ log = logs.get("telemetry.http")
 
 
 class HttpEndpoint:
-    """health, ready: None when all is well, else the reason in a sentence (answered with status 503)."""
+    """The HTTP server for a daemon's metrics and probes.
+
+    The `health` and `ready` callbacks return None on success. Otherwise they return the reason for the failure, which
+    is sent with status 503.
+    """
 
     def __init__(self, host: str, port: int, registry: CollectorRegistry, health: Probe, ready: Probe) -> None:
         self._host = host
@@ -43,7 +49,8 @@ class HttpEndpoint:
         self._server: asyncio.Server | None = None
         self._open = 0
         self._turns: dict[str, float] = {}
-        """Address → the moment of its last answer, in order of these; may lie ahead."""
+        """The time slot of each client address's latest response, least recently seen first. It may be in the future.
+        """
         self._page = b""
         self._page_made = float("-inf")
         self._pages: dict[str, Page] = {
@@ -53,12 +60,12 @@ class HttpEndpoint:
         }
 
     async def start(self) -> int:
-        """Returns the bound port. Raises Unavailable when the address cannot be used."""
+        """Start listening and return the bound port. Raise Unavailable if the address cannot be used."""
         try:
             self._server = await asyncio.start_server(self._serve, self._host, self._port, limit=_MAX_REQUEST)
         except OSError as error:
             raise Unavailable(
-                f"cannot listen: {error.strerror or error}",
+                f"cannot listen for metrics and health requests: {error.strerror or error}",
                 where=f"{self._host}:{self._port}",
                 todo="Choose another `http` address",
             ) from error
@@ -87,13 +94,14 @@ class HttpEndpoint:
                 writer.write(head.encode() + (b"" if head_only else body))
                 await writer.drain()
         except (TimeoutError, ConnectionError, asyncio.IncompleteReadError):
-            pass  # the other side went away or is too slow to be served
+            # The client disconnected or was too slow.
+            pass
         finally:
             self._open -= 1
             writer.close()
 
     def _wait(self, writer: asyncio.StreamWriter) -> float:
-        """Seconds until it is this peer's turn."""
+        """Reserve the client's next time slot, and return the seconds until that slot begins."""
         address, now = str((writer.get_extra_info("peername") or ("",))[0]), time.monotonic()
         turn = max(self._turns.pop(address, 0.0) + _PACE, now - 1)
         self._turns[address] = min(turn, now + _TIMEOUT)
@@ -102,6 +110,7 @@ class HttpEndpoint:
         return turn - now
 
     async def _answer(self, reader: asyncio.StreamReader) -> tuple[int, str, bytes, bool]:
+        """Read one request and return the status, content type, body, and whether to omit the body."""
         try:
             request = await reader.readuntil(b"\r\n\r\n")
         except asyncio.LimitOverrunError:
@@ -119,7 +128,7 @@ class HttpEndpoint:
         try:
             status, kind, body = page()
         except Exception as error:
-            log.exception("page failed", path=target)
+            log.exception("HTTP handler failed; responding with status 500", path=target)
             status, kind, body = 500, _TEXT_TYPE, f"{type(error).__name__}: {error}\n".encode()
         return status, kind, body, method == b"HEAD"
 

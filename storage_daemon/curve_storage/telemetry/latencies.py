@@ -1,4 +1,4 @@
-"""Durations of a data path's requests: plain numbers, made into a Prometheus histogram only when somebody asks."""
+"""Latency histograms for the data path, kept as plain counters and converted for Prometheus only when scraped."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from curve_storage.telemetry import metrics
 
 
 class Latencies:
+    """A latency histogram: the number of requests in each bucket, and the sum of their durations in seconds."""
+
     __slots__ = ("counts", "seconds")
 
     def __init__(self) -> None:
@@ -20,13 +22,13 @@ class Latencies:
         self.seconds = 0.0
 
     def observe(self, seconds: float, count: int = 1) -> None:
-        """`count` requests that took `seconds` each."""
+        """Record `count` requests that took `seconds` each."""
         self.counts[bisect_left(metrics.LATENCY_BUCKETS, seconds)] += count
         self.seconds += seconds * count
 
 
 class _Family(Collector):
-    """label "": there is one, without a label."""
+    """Exports one `Latencies` per label value. If `label` is empty, it exports a single unlabelled histogram."""
 
     def __init__(self, name: str, documentation: str, label: str, kinds: dict[str, Latencies]) -> None:
         self._name, self._documentation, self._label, self._kinds = name, documentation, label, kinds
@@ -45,13 +47,16 @@ class _Family(Collector):
 
 
 def latencies(name: str, documentation: str, label: str, *values: str) -> list[Latencies]:
-    """One for each value of the label, in their order. Called once per name in a process."""
+    """Register a histogram and return one `Latencies` for each label value, in the order given.
+
+    Call this only once per metric name in a process.
+    """
     kinds = {value: Latencies() for value in values}
     metrics.registry().register(_Family(name, documentation, label, kinds))
     return list(kinds.values())
 
 
 def latency(name: str, documentation: str) -> Latencies:
-    """The same without a label."""
+    """Register a histogram without labels and return its `Latencies`."""
     (found,) = latencies(name, documentation, "", "")
     return found

@@ -1,7 +1,8 @@
-"""Structured logs: one JSON object per line on stderr, with the keys ts, level, event, component, node, request_id.
+"""Structured logging: one JSON object per line on stderr.
 
-`request_id` comes from a context variable, so that everything logged while a request is handled carries its id.
-Lines of one kind are many at most for a while: a fault that meets every request must not fill the disk.
+The standard keys are `ts`, `level`, `event`, `source`, `component`, `node` and `request_id`. `request_id` comes from a
+context variable, so every line logged while a request is handled carries its ID. Repeated events are rate-limited, so
+that a fault that affects every request cannot fill the disk.
 """
 
 from __future__ import annotations
@@ -24,8 +25,11 @@ _SECRET_WORDS = ("token", "secret", "password", "passphrase", "private_key", "ke
 
 
 class Repeats:
-    """Of the lines with the same event and source `BURST` pass, then one every `PAUSE` seconds, with the number of
-    those left out. Debugging is not limited. now: monotonic seconds."""
+    """A structlog processor that rate-limits lines with the same event and source.
+
+    The first `BURST` lines pass, and then one line every `INTERVAL` seconds. A line that passes reports in `suppressed`
+    how many were dropped before it. Debug lines are not limited. `now` returns monotonic seconds.
+    """
 
     BURST = 200
     PAUSE = 10.0
@@ -34,7 +38,8 @@ class Repeats:
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
         self._seen: dict[tuple[object, object], tuple[float, int]] = {}
-        """Kind → when its allowance is whole again, and how many lines were left out since the last one."""
+        """For each (source, event): when its burst allowance is full again, and the lines dropped since the last one.
+        """
 
     def __call__(self, _logger: WrappedLogger, method: str, event: EventDict) -> EventDict:
         if method == "debug":
@@ -54,13 +59,13 @@ class Repeats:
 
 
 def get(name: str) -> FilteringBoundLogger:
-    """A logger whose lines carry `source` = name. Usable at import time, before `configure`."""
+    """Return a logger that sets `source` to `name`. It may be created at import time, before `configure` runs."""
     logger: FilteringBoundLogger = structlog.get_logger(source=name)
     return logger
 
 
 def configure(level: str = "info", component: str = "", node: str = "", stream: TextIO | None = None) -> None:
-    """Once per process, before anything is logged. Also takes in what libraries log through `logging`."""
+    """Set up logging for the process, including libraries that use `logging`. Call this once, before any logging."""
     number = _LEVELS.get(level.lower())
     if number is None:
         raise InvalidArgument(f"{level!r} is not a log level", todo=f"Use one of {', '.join(_LEVELS)}")
@@ -106,7 +111,7 @@ def configure(level: str = "info", component: str = "", node: str = "", stream: 
 
 @contextmanager
 def request_context(request_id: str) -> Iterator[None]:
-    """Everything logged inside carries this request id."""
+    """Add `request_id` to every line that is logged inside the `with` block."""
     tokens = bind_contextvars(request_id=request_id)
     try:
         yield
@@ -115,6 +120,7 @@ def request_context(request_id: str) -> Iterator[None]:
 
 
 def _hide_secrets(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+    """Redact the value of every field whose name suggests a secret."""
     for key in event:
         if any(word in key.lower() for word in _SECRET_WORDS):
             event[key] = "(hidden)"

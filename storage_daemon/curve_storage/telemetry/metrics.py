@@ -1,7 +1,7 @@
-"""Prometheus metrics of a process: one registry of its own, metrics made where they are used.
+"""The process's Prometheus registry, and functions that define metrics where they are used.
 
-`counter`, `gauge` and `histogram` return the existing metric when the name is known, so several instances of a
-component in one process share it. Names are `curve_<part>_<what>_<unit>`.
+`counter`, `gauge` and `histogram` return the existing metric if the name is already registered, so several instances of
+a component in one process share it. Names have the form `curve_<part>_<what>_<unit>`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from curve_storage.errors import InvalidArgument
 LATENCY_BUCKETS = (
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
 )  # fmt: skip
-"""Seconds: from a cached read to the longest a person waits."""
+"""Bucket bounds in seconds, from a cached read to a stall that users notice."""
 
 _NAME = re.compile(r"^curve_[a-z][a-z0-9_]*$")
 _registry = CollectorRegistry()
@@ -49,11 +49,12 @@ def histogram(
 
 
 def _existing(name: str, kind: type[MetricT], make: Callable[[], MetricT]) -> MetricT:
+    """Return the metric called `name`, creating it if necessary. Raise InvalidArgument for a bad name or type."""
     if not _NAME.match(name):
         raise InvalidArgument(f"{name!r} is not a metric name", todo="Use curve_<part>_<what>_<unit>")
     found = _metrics.get(name)
     if found is None:
         found = _metrics[name] = make()
     if not isinstance(found, kind):
-        raise InvalidArgument(f"metric {name} exists as another kind", todo="Choose another name")
+        raise InvalidArgument(f"metric {name} is already registered with a different type", todo="Choose another name")
     return found

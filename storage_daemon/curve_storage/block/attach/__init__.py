@@ -1,6 +1,12 @@
-"""A volume becomes a block device.
+"""Expose a volume as a Linux block device.
 
-`device` what is served · `volume_file` a FUSE file system with the volume as its one file · `loop` the loop device over
-that file · `nbd_protocol`, `nbd_server` the same volume over NBD · `file_device` a local file instead of a volume, for
-tests and benchmarks.
+By default, a FUSE file system presents the volume as a single file, and a loop device on that file is the block device.
+The FUSE connection can outlive the serving process, so the device survives crashes and upgrades. Alternatively, the
+volume can be exported over NBD.
+
+- `device`: the `BlockDevice` interface that both front ends serve.
+- `volume_file`: the FUSE file system.
+- `loop`: management of loop devices.
+- `nbd_protocol`, `nbd_server`: the NBD export.
+- `file_device`: a local file in place of a volume, for tests and benchmarks.
 """

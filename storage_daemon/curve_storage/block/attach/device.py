@@ -1,4 +1,4 @@
-"""What the backends serve: the client's BlockVolume, or anything of this shape."""
+"""The block device interface that the FUSE and NBD front ends serve. `BlockVolume` is the main implementation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ Buffer = bytes | bytearray | memoryview
 
 
 class BlockDevice(Protocol):
-    """Offsets and lengths in bytes, any alignment, within `size`. Operations may overlap; order among them is free."""
+    """Byte-addressable storage of a fixed size.
+
+    Offsets and lengths are in bytes, need no alignment, and must lie within `size`. Operations may run concurrently and
+    complete in any order.
+    """
 
     @property
     def size(self) -> int: ...
@@ -22,52 +26,54 @@ class BlockDevice(Protocol):
 
     @property
     def fenced(self) -> bool:
-        """Another node has the volume: every operation raises Fenced, for good."""
+        """Whether another node has taken over the volume. From then on, every operation raises Fenced."""
         ...
 
     async def read(self, offset: int, length: int) -> Buffer: ...
 
     async def write(self, offset: int, data: memoryview) -> None:
-        """Durable when it returns; `data` is not used afterwards."""
+        """Write `data` at `offset`. It is durable on return, and the buffer is no longer used."""
         ...
 
     def start_read(self, offset: int, length: int, done: Done) -> bool:
-        """The cheap way for small requests that need nothing special: they leave with the next `push`, together.
-        False: nothing was begun, use `read`."""
+        """Queue a small read on the fast path. The next call to `submit` sends all queued requests together.
+
+        Return False if the request does not qualify, in which case the caller must use `read`.
+        """
         ...
 
     def start_write(self, offset: int, data: memoryview, done: Done) -> bool:
-        """The same for `write`; `data` is used until `done`."""
+        """Queue a small write on the fast path, like `start_read`. `data` is in use until `done` is called."""
         ...
 
     def push(self) -> None: ...
 
     async def discard(self, offset: int, length: int) -> None:
-        """The range reads as zeros afterwards; its space is freed where possible."""
+        """Make the range read as zeros, and free its space where possible."""
         ...
 
     async def flush(self) -> None: ...
 
     @property
     def flushed(self) -> bool:
-        """There is nothing to flush: each write was durable when it was done, and the device works."""
+        """Whether a flush can be skipped, because every completed write is durable and the device is still usable."""
         ...
 
     async def refresh(self) -> int:
-        """Ask for the present size."""
+        """Fetch the current size in bytes and return it."""
         ...
 
     async def close(self) -> None: ...
 
     def stalled(self) -> str | None:
-        """What operations wait for; None while they flow."""
+        """Return a description of what stalled I/O is waiting for, or None if I/O is not stalled."""
         ...
 
     def on_fenced(self, callback: Callable[[], None]) -> None: ...
 
 
 class FencedDevice:
-    """Stands in for a volume that another node has taken: every operation fails, nothing hangs."""
+    """A placeholder for a volume that another node has taken over. Every operation fails instead of hanging."""
 
     fenced = True
     flushed = False
@@ -87,7 +93,7 @@ class FencedDevice:
         return False
 
     def push(self) -> None:
-        """Nothing was started."""
+        """Do nothing, because this device never queues requests."""
 
     async def write(self, offset: int, data: memoryview) -> None:
         raise self._reason
@@ -102,7 +108,7 @@ class FencedDevice:
         raise self._reason
 
     async def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing, because this device holds no resources."""
 
     def stalled(self) -> str | None:
         return None

@@ -1,6 +1,6 @@
-"""A local file served as if it were a volume: for tests and benchmarks of the node side alone.
+"""A `BlockDevice` backed by a local file, for testing and benchmarking the node side without a cluster.
 
-Nothing is replicated and nobody is fenced. Users attach volumes.
+It provides neither replication nor fencing, and is not meant for production use.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c
 
 
 class FileDevice:
-    """delay: seconds added to every read and write, as a network has."""
+    """Serves a local file as a volume. `delay` adds seconds to each read and write, to imitate network latency."""
 
     fenced = False
     flushed = False
@@ -53,12 +53,14 @@ class FileDevice:
         return False
 
     def push(self) -> None:
-        """Nothing was started."""
+        """Do nothing, because this device never queues requests."""
 
     async def discard(self, offset: int, length: int) -> None:
         self._check(offset, length)
         if _libc.fallocate(self._fd, _PUNCH_AND_KEEP, offset, length):
-            raise CurveError(f"cannot punch: {os.strerror(ctypes.get_errno())}", where=str(self._path))
+            raise CurveError(
+                f"cannot punch a hole in the file: {os.strerror(ctypes.get_errno())}", where=str(self._path)
+            )
 
     async def flush(self) -> None:
         await asyncio.get_running_loop().run_in_executor(None, os.fdatasync, self._fd)
@@ -76,8 +78,10 @@ class FileDevice:
         return None
 
     def on_fenced(self, callback: Callable[[], None]) -> None:
-        """Never happens."""
+        """Ignore the callback, because a local file is never fenced."""
 
     def _check(self, offset: int, length: int) -> None:
         if offset < 0 or offset + length > self.size:
-            raise OutOfRange(f"{length} bytes at {offset} are not within {self.size}", where=str(self._path))
+            raise OutOfRange(
+                f"{length} bytes at offset {offset} are outside the device of {self.size} bytes", where=str(self._path)
+            )

@@ -1,7 +1,8 @@
-"""Loop devices over a file with direct I/O, by ioctl.
+"""Create, find and remove loop devices that use direct I/O, through the ioctls described in loop(4).
 
-A device is found by what backs it, never by a remembered number: numbers are shared by everything on the machine. In a
-container /dev may lack nodes of devices made after its start; `ensure_node` makes them.
+A device is identified by its backing file and never by its number alone, because any program on the machine can reuse a
+number. In a container, /dev may lack the nodes of devices that were created after the container started; `ensure_node`
+creates them.
 """
 
 from __future__ import annotations
@@ -26,13 +27,19 @@ _READ_ONLY, _AUTOCLEAR, _DIRECT_IO = 1, 4, 16
 _INFO = Struct("<5Q4I64s64s32s2Q")
 _CONFIG = Struct(f"<II{_INFO.size}s64x")  # struct loop_config: fd, block size, info, reserved
 _ATTEMPTS = 64
+"""How many free devices `attach` tries when other programs keep taking them first."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoopDevice:
-    """One binding of a device to a file. backing: the path as the kernel shows it; it may name a deleted file or one of
-    another mount namespace. sequence: the kernel's number of this very binding, never given twice before a reboot;
-    0 where it has none (before Linux 5.15)."""
+    """One binding of a loop device to a file.
+
+    Attributes:
+        number: The N in /dev/loopN.
+        backing: The path that the kernel reports. It may refer to a deleted file or to another mount namespace.
+        sequence: The kernel's `diskseq`, which identifies this binding until the next reboot. It is 0 before Linux
+            5.15.
+    """
 
     number: int
     backing: str
@@ -47,21 +54,22 @@ class LoopDevice:
 
 @dataclass(frozen=True, slots=True)
 class BackingFile:
-    """device: (major, minor) of its file system, inode: its number: they hold in every mount namespace."""
+    """A file's identity in any mount namespace: its file system's (major, minor) numbers and its inode number."""
 
     device: tuple[int, int]
     inode: int
 
 
 def bound_devices(sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> Iterator[LoopDevice]:
-    """Every loop device that has a backing file at the moment."""
+    """Yield every loop device that currently has a backing file."""
     for block in sorted((sys / "block").glob("loop*")):
         number = int(block.name.removeprefix("loop"))
         sequence = _sequence(number, sys)
         try:
             backing = (block / "loop" / "backing_file").read_text().rstrip("\n")
         except OSError:
-            continue  # not bound
+            # The device is not bound.
+            continue
         yield LoopDevice(number, backing, sequence, sys, dev)
 
 
@@ -73,7 +81,7 @@ def _sequence(number: int, sys: Path) -> int:
 
 
 def known(number: int, sequence: int, sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> LoopDevice | None:
-    """The same binding again, by its number and sequence; None when it is no more."""
+    """Return the binding with this device number and sequence number, or None if it no longer exists."""
     for device in bound_devices(sys, dev):
         if device.number == number and device.sequence == sequence != 0:
             return device
@@ -81,16 +89,19 @@ def known(number: int, sequence: int, sys: Path = Path("/sys"), dev: Path = Path
 
 
 def candidates(path: Path, sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> list[LoopDevice]:
-    """Devices that may be backed by `path`: ask each for its `backing_file` to be sure.
+    """Return the devices that may be backed by `path`. Use `backing_file` to confirm each one.
 
-    The same path can be another file in another mount namespace (containers), and of a device made in a namespace that
-    is gone the kernel shows only the path within the file system.
+    Paths are ambiguous: in another mount namespace the same path can be a different file. For a device that was created
+    in a namespace that no longer exists, the kernel shows only the path within the file system.
     """
     return [device for device in bound_devices(sys, dev) if device.backing in (str(path), f"/{path.name}")]
 
 
 def backing_file(device: LoopDevice) -> BackingFile | None:
-    """None when it is not bound any more. Can wait for the server of the file, where attributes are not cached."""
+    """Return the identity of the device's backing file, or None if the device is no longer bound.
+
+    This can block on the FUSE server if the kernel has not cached the file's attributes.
+    """
     buffer = bytearray(_INFO.size)
     try:
         with _opened(device, os.O_RDONLY) as fd:
@@ -102,7 +113,7 @@ def backing_file(device: LoopDevice) -> BackingFile | None:
 
 
 def ensure_node(device: LoopDevice) -> None:
-    """Make the block node if /dev does not have it, with the numbers of sysfs."""
+    """Create or correct the device node in /dev, using the device numbers from sysfs."""
     try:
         major, minor = map(int, (device.sys / "block" / f"loop{device.number}" / "dev").read_text().split(":"))
     except OSError as error:
@@ -122,9 +133,13 @@ def ensure_node(device: LoopDevice) -> None:
 
 
 def attach(path: Path, *, read_only: bool = False, block_size: int = 0, dev: Path = Path("/dev")) -> LoopDevice:
-    """Bind a free loop device to `path` with direct I/O. block_size: logical block in bytes, 0 for the kernel's 512.
+    """Bind a free loop device to `path` with direct I/O.
 
-    Raises FailedPrecondition without loop support, Aborted when other programs took every free device first.
+    `block_size` is the logical block size in bytes; 0 selects the kernel's default of 512.
+
+    Raises:
+        FailedPrecondition: The machine does not support loop devices.
+        Aborted: Other programs took every free device first.
     """
     backing = os.open(path, os.O_CLOEXEC | (os.O_RDONLY if read_only else os.O_RDWR))
     try:
@@ -134,7 +149,9 @@ def attach(path: Path, *, read_only: bool = False, block_size: int = 0, dev: Pat
                 return device
     finally:
         os.close(backing)
-    raise Aborted("every free loop device was taken by others meanwhile", where=str(path), todo="Try again")
+    raise Aborted(
+        "cannot create a loop device: other programs took every free device first", where=str(path), todo="Try again"
+    )
 
 
 def _free_number(dev: Path) -> int:
@@ -152,7 +169,7 @@ def _free_number(dev: Path) -> int:
 
 
 def _configure(device: LoopDevice, backing: int, read_only: bool, block_size: int) -> LoopDevice | None:
-    """The binding; None when somebody else took the device first."""
+    """Bind the device to the open file `backing`. Return None if another program took the device first."""
     flags = _DIRECT_IO | (_READ_ONLY if read_only else 0)
     name = os.fsencode(device.backing)[-63:]
     info = _INFO.pack(0, 0, 0, 0, 0, 0, 0, 0, flags, name, b"", b"", 0, 0)
@@ -163,23 +180,23 @@ def _configure(device: LoopDevice, backing: int, read_only: bool, block_size: in
         except OSError as error:
             if error.errno == errno.EBUSY:
                 return None
-            raise CurveError(f"cannot set up the device: {error.strerror}", where=str(device.path)) from error
+            raise CurveError(f"cannot configure the loop device: {error.strerror}", where=str(device.path)) from error
         return replace(device, sequence=_sequence(device.number, device.sys))
 
 
 def set_capacity(device: LoopDevice) -> None:
-    """Take over the present size of the backing file."""
+    """Resize the device to the current size of its backing file."""
     with _opened(device, os.O_RDONLY) as fd:
         fcntl.ioctl(fd.number, _SET_CAPACITY)
 
 
 def size(device: LoopDevice) -> int:
-    """Bytes."""
+    """Return the size of the device in bytes."""
     return int((device.sys / "block" / f"loop{device.number}" / "size").read_text()) * 512
 
 
 def is_bound(device: LoopDevice) -> bool:
-    """Whether this very binding still holds."""
+    """Return whether this exact binding still exists."""
     return any(
         found.number == device.number and found.sequence == device.sequence and found.backing == device.backing
         for found in bound_devices(device.sys, device.dev)
@@ -189,9 +206,13 @@ def is_bound(device: LoopDevice) -> bool:
 def detach(
     device: LoopDevice, *, force: bool = False, patience: float = 2.0, sleep: Callable[[float], None] = time.sleep
 ) -> None:
-    """Unbind. Nothing to do is success. force: it unbinds by itself when the last holder closes it.
+    """Unbind the device, waiting up to `timeout` seconds for it to be closed. Succeed if it is already unbound.
 
-    Raises InUse when it is mounted or held open longer than `patience` seconds (scanners open devices for moments).
+    The wait is needed because scanners such as udev open devices briefly. With `force`, a device that stays open is
+    marked to unbind automatically when its last user closes it.
+
+    Raises:
+        InUse: The device is still mounted or open, and `force` is false.
     """
     waited, pause = 0.0, 0.02
     while True:
@@ -212,7 +233,8 @@ def detach(
 
 def _try_detach(device: LoopDevice) -> bool:
     try:
-        with _opened(device, os.O_RDWR | os.O_EXCL) as fd:  # EXCL fails while a file system is mounted
+        # O_EXCL fails while a file system on the device is mounted.
+        with _opened(device, os.O_RDWR | os.O_EXCL) as fd:
             fcntl.ioctl(fd.number, _CLR_FD)
     except NotFound:
         return True
@@ -228,7 +250,7 @@ def _try_detach(device: LoopDevice) -> bool:
 
 
 def _keep(device: LoopDevice) -> None:
-    """Undo a request to unbind at the last close."""
+    """Cancel a pending request to unbind the device on its last close."""
     buffer = bytearray(_INFO.size)
     try:
         with _opened(device, os.O_RDONLY) as fd:
@@ -237,11 +259,12 @@ def _keep(device: LoopDevice) -> None:
             fields[8] &= ~_AUTOCLEAR
             fcntl.ioctl(fd.number, _SET_STATUS, _INFO.pack(*fields))
     except (OSError, NotFound):
-        pass  # gone meanwhile
+        # The device has been unbound in the meantime.
+        pass
 
 
 class _opened:
-    """A descriptor for the time of a with block."""
+    """A context manager that opens a loop device and provides its descriptor as `number`."""
 
     def __init__(self, device: LoopDevice, flags: int) -> None:
         ensure_node(device)

@@ -1,6 +1,6 @@
-"""The NBD protocol: numbers, layouts, and the fixed newstyle negotiation as a machine without I/O.
+"""Constants, layouts and the fixed newstyle negotiation of the NBD protocol. This module performs no I/O.
 
-Source: the protocol document of the NetworkBlockDevice project. Everything is big-endian.
+It follows the protocol document of the NetworkBlockDevice project. All numbers are big-endian.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ CHUNK_ERROR: Final = Struct(">IH")  # error, message length
 
 
 class Option(IntEnum):
+    """Options that a client sends during negotiation (NBD_OPT_*)."""
+
     EXPORT_NAME = 1
     ABORT = 2
     LIST = 3
@@ -45,6 +47,8 @@ class Option(IntEnum):
 
 
 class OptionReply(IntEnum):
+    """The types of replies to an option (NBD_REP_*)."""
+
     ACK = 1
     SERVER = 2
     INFO = 3
@@ -54,6 +58,8 @@ class OptionReply(IntEnum):
 
 
 class Info(IntEnum):
+    """Details of an export that a client can request (NBD_INFO_*)."""
+
     EXPORT = 0
     NAME = 1
     DESCRIPTION = 2
@@ -61,6 +67,8 @@ class Info(IntEnum):
 
 
 class Transmission(IntFlag):
+    """Transmission flags, which advertise an export's capabilities (NBD_FLAG_*)."""
+
     HAS_FLAGS = 1 << 0
     READ_ONLY = 1 << 1
     SEND_FLUSH = 1 << 2
@@ -73,6 +81,8 @@ class Transmission(IntFlag):
 
 
 class Command(IntEnum):
+    """Request types (NBD_CMD_*)."""
+
     READ = 0
     WRITE = 1
     DISC = 2
@@ -83,12 +93,16 @@ class Command(IntEnum):
 
 
 class CommandFlag(IntFlag):
+    """Request flags (NBD_CMD_FLAG_*)."""
+
     FUA = 1 << 0
     NO_HOLE = 1 << 1
     DF = 1 << 2
 
 
 class ErrorNumber(IntEnum):
+    """The error values that a reply may carry."""
+
     EPERM = 1
     EIO = 5
     ENOMEM = 12
@@ -104,7 +118,7 @@ CHUNK_ERROR_TYPE: Final = (1 << 15) + 1
 
 @dataclass(frozen=True, slots=True)
 class Export:
-    """size in bytes."""
+    """A device that the server offers to clients. `size` is in bytes."""
 
     name: str
     description: str
@@ -113,7 +127,11 @@ class Export:
 
     @property
     def flags(self) -> int:
-        """A write is durable when answered, so a flush on any connection covers all: multi-conn holds."""
+        """The transmission flags to advertise.
+
+        CAN_MULTI_CONN is safe because every acknowledged write is durable, so a flush on one connection covers all of
+        them.
+        """
         flags = (
             Transmission.HAS_FLAGS
             | Transmission.SEND_FLUSH
@@ -127,12 +145,15 @@ class Export:
 
 
 class Negotiation:
-    """`feed` what arrived, send what it returns; then look at `transmission` (the export chosen) and `closed`.
+    """The server's state machine for the negotiation phase.
 
-    Raises InvalidArgument when the peer does not speak the protocol: close the connection.
+    Pass received bytes to `feed` and send the bytes that it returns. Then check `transmission`, which is the export
+    that the client chose, and `closed`. If `feed` raises InvalidArgument, the client has violated the protocol and the
+    connection must be closed.
     """
 
-    greeting = INIT_MAGIC + OPTION_MAGIC + (0b11).to_bytes(2, "big")  # fixed newstyle, no zeroes
+    # The handshake flags are NBD_FLAG_FIXED_NEWSTYLE and NBD_FLAG_NO_ZEROES.
+    greeting = INIT_MAGIC + OPTION_MAGIC + (0b11).to_bytes(2, "big")
 
     def __init__(self, exports: Sequence[Export]) -> None:
         self.transmission: Export | None = None
@@ -142,7 +163,7 @@ class Negotiation:
         self._flags: int | None = None
 
     def feed(self, data: memoryview) -> tuple[int, bytes]:
-        """Bytes consumed from the start of `data`, and the answer."""
+        """Process received bytes, and return the number of bytes consumed and the reply to send."""
         out = bytearray()
         used = 0
         while self.transmission is None and not self.closed:
@@ -165,7 +186,7 @@ class Negotiation:
         length: int
         magic, option, length = OPTION.unpack_from(data)
         if magic != OPTION_MAGIC or length > _MAX_OPTION:
-            raise InvalidArgument("not an NBD option")
+            raise InvalidArgument("invalid NBD option header")
         if len(data) < OPTION.size + length:
             return 0
         self._option(option, bytes(data[OPTION.size : OPTION.size + length]), out)
@@ -175,7 +196,8 @@ class Negotiation:
         if option == Option.EXPORT_NAME:
             export = self._find(body)
             if export is None:
-                raise InvalidArgument("no such export")  # this option has no way to say so but to hang up
+                # This option has no error reply; the protocol requires closing the connection.
+                raise InvalidArgument("no such export")
             out += export.size.to_bytes(8, "big") + export.flags.to_bytes(2, "big")
             if not (self._flags or 0) & 0b10:
                 out += bytes(124)
@@ -227,7 +249,7 @@ class Negotiation:
             self.transmission = export
 
     def _find(self, name: bytes) -> Export | None:
-        """The empty name is the default export: the first."""
+        """Return the export called `name`. The empty name selects the first export."""
         for export in self._exports:
             if not name or export.name.encode() == name:
                 return export

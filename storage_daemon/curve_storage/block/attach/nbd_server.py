@@ -1,7 +1,8 @@
-"""An NBD server for one device on a unix socket.
+"""An NBD server that exports one device on a Unix socket.
 
-Large payloads are received straight into the buffer that is written to the device; what was read is sent without being
-joined to its header. Small replies leave together, at the latest with the last one in hand.
+To avoid copies, a large write is received directly into the buffer that is passed to the device, and read data is sent
+without being joined to its header. Small replies are batched, and sent no later than the reply to the last request in
+flight.
 """
 
 from __future__ import annotations
@@ -23,12 +24,17 @@ from curve_storage.fuse.statistics import Statistics
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB, MiB
 
-_STAGE: Final = 256 * KiB  # where requests arrive
-_WINDOW: Final = 128 * KiB  # least room offered to the socket
-_MAX_REQUESTS: Final = 256  # in hand per connection; the peer waits beyond
+# The size of each connection's receive buffer.
+_STAGE: Final = 256 * KiB
+# The minimum free space in the receive buffer that is offered to the socket.
+_WINDOW: Final = 128 * KiB
+# Per connection, reading pauses while this many requests or _MAX_BYTES bytes are in flight.
+_MAX_REQUESTS: Final = 256
 _MAX_BYTES: Final = 64 * MiB
 _JOIN_BELOW: Final = 64 * KiB
-_POOLED: Final = 16  # large buffers kept for reuse
+# How many large write buffers are kept for reuse.
+"""Replies smaller than this many bytes are concatenated before they are sent."""
+_POOLED: Final = 16
 
 _READ: Final = int(nbd.Command.READ)
 _WRITE: Final = int(nbd.Command.WRITE)
@@ -39,7 +45,7 @@ _CHANGING: Final = {_WRITE, int(nbd.Command.TRIM), int(nbd.Command.WRITE_ZEROES)
 
 
 class NbdServer:
-    """path: of the socket, mode 0600; an old socket file there is replaced. name: of the export."""
+    """Serves `device` as the export `name` on the socket `path`, which is replaced and given mode 0600."""
 
     def __init__(self, path: Path, device: BlockDevice, *, name: str, description: str, clock: Clock) -> None:
         self.path = path
@@ -71,7 +77,7 @@ class NbdServer:
         self._server = await loop.create_unix_server(lambda: _Connection(self), sock=listener)
 
     async def stop(self, patience: float = 1.0) -> None:
-        """Take no more requests, answer those in hand for `patience` seconds, hang up."""
+        """Stop accepting requests, wait up to `timeout` seconds for those in flight, then close all connections."""
         if self._server is not None:
             self._server.close()
         for connection in list(self._connections):
@@ -82,7 +88,10 @@ class NbdServer:
         self.hang_up()
 
     def hang_up(self) -> None:
-        """What is in hand gets no answer, so that clients repeat it when they have connected anew. For good."""
+        """Close all current and future connections.
+
+        Requests in flight are not answered, so clients resend them after they reconnect.
+        """
         self._hung_up = True
         for connection in list(self._connections):
             connection.hang_up()
@@ -96,11 +105,12 @@ class NbdServer:
         return sum(len(connection.inflight) for connection in self._connections)
 
     def oldest(self) -> float:
-        """Age in seconds of the oldest request in hand; 0 without any."""
+        """Return the age in seconds of the oldest request in flight, or 0 if there is none."""
         started = [start for connection in self._connections for start in list(connection.inflight.values())[:1]]
         return self.clock.monotonic() - min(started) if started else 0.0
 
     def large_buffer(self, size: int) -> bytearray:
+        """Return a buffer of at least `size` bytes, from the pool if it has one of a similar size."""
         for index, buffer in enumerate(self._pool):
             if size <= len(buffer) <= 4 * size:
                 return self._pool.pop(index)
@@ -120,7 +130,7 @@ class NbdServer:
 
 
 class _Small:
-    """A read or write that the device takes without a task. buffer: to be given back."""
+    """A read or write that runs without a task. `buffer`, if any, is returned to the pool when it completes."""
 
     __slots__ = ("buffer", "connection", "cookie", "length", "offset", "started", "write")
 
@@ -140,6 +150,8 @@ class _Small:
 
 
 class _Connection(asyncio.BufferedProtocol):
+    """One client connection: negotiation, request parsing, replies and flow control."""
+
     def __init__(self, server: NbdServer) -> None:
         self.inflight: dict[object, float] = {}
         self._server = server
@@ -148,30 +160,34 @@ class _Connection(asyncio.BufferedProtocol):
         self._size = 0
         self._read_only = server.device.read_only
         self._stage = memoryview(bytearray(_STAGE))
-        self._start = self._end = 0  # unparsed bytes of the stage
-        self._large: memoryview | None = None  # what is missing of a large payload
+        # The range of the receive buffer that has not been parsed yet.
+        self._start = self._end = 0
+        # The part of a large write's buffer that has not been received yet.
+        self._large: memoryview | None = None
         self._large_request: Callable[[], None] | None = None
         self._bytes = 0
         self._out: list[Buffer] = []
         self._out_size = 0
         self._flush_due = False
         self._stopped = False
-        self._held = False  # the transport's reading is paused
+        # Whether reading from the transport is paused.
+        self._held = False
         self._writable = True
         self._leaving = False
         self._transport: asyncio.Transport
         self._loop = asyncio.get_running_loop()
 
-    # -- transport
+    # -- Transport callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
+        # uvloop's transports are not subclasses of asyncio.Transport.
+        self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=_MAX_BYTES)
         self._transport.write(self._negotiation.greeting)
         self._server.add(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """What is in hand runs to its end: the device may not be left with a write of unknown outcome."""
+        """Stop parsing, but let requests in flight finish, so that no write is left with an unknown outcome."""
         self._stopped = True
         self._server.remove(self)
 
@@ -217,7 +233,7 @@ class _Connection(asyncio.BufferedProtocol):
             self._end += nbytes
         self._parse()
 
-    # -- requests
+    # -- Parsing requests
 
     def _parse(self) -> None:
         try:
@@ -227,7 +243,9 @@ class _Connection(asyncio.BufferedProtocol):
                 if not self._request():
                     break
         except InvalidArgument as error:
-            self._server.log.warning("hung up on an NBD client", reason=str(error))
+            self._server.log.warning(
+                "closing an NBD connection after a protocol error by the client", reason=str(error)
+            )
             self._stopped = True
             self._transport.close()
         self._device.push()
@@ -235,7 +253,7 @@ class _Connection(asyncio.BufferedProtocol):
             self._hold()
 
     def _negotiate(self) -> bool:
-        """Whether requests may follow what has been read."""
+        """Advance the negotiation, and return whether the transmission phase has begun."""
         used, answer = self._negotiation.feed(self._stage[self._start : self._end])
         self._start += used
         if answer:
@@ -247,17 +265,17 @@ class _Connection(asyncio.BufferedProtocol):
             self._stopped = True
             self._transport.close()
         elif self._end - self._start >= _STAGE - _WINDOW:
-            raise InvalidArgument("an NBD option too large")
+            raise InvalidArgument("the NBD option is too large")
         return export is not None
 
     def _request(self) -> bool:
-        """Begin the next request of the stage; False when it is not complete."""
+        """Start the next request in the receive buffer. Return False if it is incomplete or is a disconnect."""
         available = self._end - self._start
         if available < nbd.REQUEST.size:
             return False
         magic, flags, command, cookie, offset, length = nbd.REQUEST.unpack_from(self._stage, self._start)
         if magic != nbd.REQUEST_MAGIC:
-            raise InvalidArgument("not an NBD request")
+            raise InvalidArgument("invalid magic number in the NBD request")
         body = self._start + nbd.REQUEST.size
         if command == _WRITE:
             return self._write_request(flags, cookie, offset, length, body)
@@ -282,7 +300,7 @@ class _Connection(asyncio.BufferedProtocol):
 
     def _write_request(self, flags: int, cookie: int, offset: int, length: int, body: int) -> bool:
         if length > nbd.MAX_PAYLOAD:
-            raise InvalidArgument(f"a write of {length} bytes, {nbd.MAX_PAYLOAD} are allowed")
+            raise InvalidArgument(f"the NBD write of {length} bytes exceeds the maximum of {nbd.MAX_PAYLOAD}")
         error = self._refusal(_WRITE, offset, length)
         arrived = min(self._end - body, length)
         if length < _WINDOW // 2:
@@ -313,7 +331,7 @@ class _Connection(asyncio.BufferedProtocol):
         return True
 
     def _refusal(self, command: int, offset: int, length: int) -> int:
-        """The error number for a request that must not be started; 0 for a good one."""
+        """Return the NBD error number with which to reject a request, or 0 if the request is valid."""
         if command not in _KNOWN:
             return int(nbd.ErrorNumber.EINVAL)
         if command in _CHANGING and self._read_only:
@@ -327,7 +345,8 @@ class _Connection(asyncio.BufferedProtocol):
     def _begin_write(self, flags: int, cookie: int, offset: int, data: memoryview, buffer: bytearray | None) -> None:
         small = _Small(self, True, cookie, offset, len(data), buffer)
         if self._device.start_write(offset, data, small.done):
-            self._begun(small)  # durable when done, FUA or not
+            # Fast-path writes are durable on completion, so the FUA flag needs no handling.
+            self._begun(small)
         else:
             self._begin(self._write(flags, cookie, offset, data, buffer), len(data))
 
@@ -339,7 +358,8 @@ class _Connection(asyncio.BufferedProtocol):
         server = self._server
         del self.inflight[small]
         last = not self.inflight
-        self._flush_due |= last  # there is nothing to wait for: its answer leaves now
+        # The last reply is flushed immediately below, so there is no need to schedule a flush.
+        self._flush_due |= last
         if error is not None:
             self._failed(_WRITE if small.write else _READ, small.cookie, error)
         elif small.write:
@@ -362,7 +382,9 @@ class _Connection(asyncio.BufferedProtocol):
 
     def _ended(self, task: asyncio.Task[None], size: int) -> None:
         if not task.cancelled() and task.exception() is not None:
-            self._server.log.error("an NBD request ended without an answer", reason=repr(task.exception()))
+            self._server.log.error(
+                "an NBD request raised an unexpected exception and was not answered", reason=repr(task.exception())
+            )
         self._finished(task, size)
 
     def _finished(self, key: object, size: int) -> None:
@@ -373,7 +395,7 @@ class _Connection(asyncio.BufferedProtocol):
         elif self._held:
             self._go_on()
 
-    # -- running
+    # -- Running requests
 
     async def _write(self, flags: int, cookie: int, offset: int, data: memoryview, buffer: bytearray | None) -> None:
         clock, length = self._server.clock, len(data)
@@ -414,7 +436,7 @@ class _Connection(asyncio.BufferedProtocol):
         self._server.log.warning("NBD request failed", reason=repr(error))
         self._answer_error(command, cookie, error_number(error))
 
-    # -- answering
+    # -- Sending replies
 
     def _answer(self, cookie: int) -> None:
         self._push(nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, cookie))
@@ -457,7 +479,7 @@ class _Connection(asyncio.BufferedProtocol):
         else:
             self._transport.writelines(out)
 
-    # -- flow
+    # -- Flow control
 
     def _full(self) -> bool:
         return len(self.inflight) >= _MAX_REQUESTS or self._bytes >= _MAX_BYTES or not self._writable
@@ -475,12 +497,14 @@ class _Connection(asyncio.BufferedProtocol):
                 self._parse()
 
     def _leave(self) -> None:
+        """Handle NBD_CMD_DISC: close the connection once the requests in flight have been answered."""
         self._stopped = self._leaving = True
         if not self.inflight:
             self._loop.call_soon(self.hang_up)
 
 
 def error_number(error: BaseException) -> int:
+    """Return the NBD error number to report for an exception."""
     if isinstance(error, NoSpace) or (isinstance(error, OSError) and error.errno == errno.ENOSPC):
         return int(nbd.ErrorNumber.ENOSPC)
     if isinstance(error, PermissionDenied):

@@ -1,6 +1,6 @@
-"""A FUSE file system whose one file, `volume`, is the volume: a loop device over it is the block device.
+"""A FUSE file system that presents a volume as a single file, `volume`, to be used by a loop device.
 
-Only root can enter. Reads and writes bypass the page cache and run in parallel; the loop device above caches.
+Only root can access it. Reads and writes use direct I/O and run in parallel; caching happens in the loop device above.
 """
 
 from __future__ import annotations
@@ -32,16 +32,20 @@ FILE_INODE: Final = 2
 _NAME: Final = FILE_NAME.encode()
 _ROOT: Final = Attributes(inode=abi.ROOT_INODE, mode=stat.S_IFDIR | 0o500, links=2)
 _OPENED: Final = Opened(flags=abi.Open.DIRECT_IO | abi.Open.NOFLUSH | abi.Open.PARALLEL_DIRECT_WRITES)
-"""NOFLUSH: a write is durable when it is answered. And a new process closes its copies of its parent's descriptors
-before it begins: if it had to wait for the volume's data process, it could not be started to replace that one. Kernels
-without it learn from the first answer, ENOSYS."""
+"""The reply to every OPEN.
+
+NOFLUSH is safe because acknowledged writes are already durable. It is also necessary: a new process closes the
+descriptors it inherited before it starts, and if that waited for the volume's data process, a replacement for that
+process could never start. Kernels without NOFLUSH stop sending FLUSH after the first ENOSYS reply.
+"""
 _DISCARDING: Final = (abi.Fallocate.PUNCH_HOLE, abi.Fallocate.ZERO_RANGE)
 
 
 class VolumeFile(Operations):
-    """The size changes only through `resized`, which the kernel is then told of: so attributes may be cached long.
+    """The FUSE operations that serve one `BlockDevice`.
 
-    A cached attribute also means that the kernel answers stat without us, even while no process serves the file.
+    Attributes can be cached for a long time, because the size changes only through `update_size`, after which the
+    caller invalidates the kernel's cache. Caching also lets stat(2) succeed while no process is serving the file.
     """
 
     caching = Caching(entry=86400, attributes=86400)
@@ -54,6 +58,7 @@ class VolumeFile(Operations):
         self._mode = stat.S_IFREG | (0o400 if device.read_only else 0o600)
 
     def resized(self) -> None:
+        """Adopt the device's current size."""
         self._size = self._device.size
 
     def _attributes(self) -> Attributes:
@@ -69,7 +74,9 @@ class VolumeFile(Operations):
 
     async def setattr(self, request: Request, inode: int, valid: abi.SetAttr, wanted: Attributes) -> Attributes:
         if valid & abi.SetAttr.SIZE and wanted.size != self._size:
-            raise PermissionError(errno.EPERM, "the size of a volume is changed by expanding it")
+            raise PermissionError(
+                errno.EPERM, "a volume cannot be resized by truncating its file; expand the volume instead"
+            )
         return await self.getattr(request, inode)
 
     async def open(self, request: Request, inode: int, flags: int) -> Opened:
@@ -100,9 +107,12 @@ class VolumeFile(Operations):
         self._device.push()
 
     async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:
-        """Where each write is durable when it is answered: ENOSYS. The kernel takes that for success, and from then on
-        ends this mount's flushes by itself. The loop device still says "write back": "write through" would outlast our
-        use of it (since Linux 6.11), and its next user's flushes would be dropped."""
+        """Flush the device, or fail with ENOSYS if its writes are always durable.
+
+        The kernel treats ENOSYS as success and stops sending FSYNC for this mount. The loop device is deliberately left
+        in "write back" mode: since Linux 6.11, "write through" persists after the device is unbound, and the flushes of
+        its next user would be dropped.
+        """
         if self._device.flushed:
             raise OSError(errno.ENOSYS, "nothing is ever left to flush")
         await self._device.flush()
@@ -114,7 +124,8 @@ class VolumeFile(Operations):
             raise OSError(errno.ENOSPC, "beyond the end of the volume")
         if any(mode & kind for kind in _DISCARDING):
             await self._device.discard(offset, length)
-        elif int(mode) & ~int(abi.Fallocate.KEEP_SIZE):  # as numbers: unknown bits count
+        # Compare as integers, so that bits unknown to the enum are rejected too.
+        elif int(mode) & ~int(abi.Fallocate.KEEP_SIZE):
             raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
 
     async def readdir(self, request: Request, inode: int, offset: int) -> Sequence[DirectoryEntry]:

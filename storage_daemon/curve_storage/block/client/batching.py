@@ -1,11 +1,12 @@
-"""Small requests that begin between two calls of `push` travel together: one frame, one log record, one reply.
+"""Batch small reads and writes, so that a batch needs only one frame, one Raft entry and one reply.
 
-What a vector costs hardly depends on its length, and a write passes three logs. So writes wait while a vector of the
-same copyset is under way, unless they are many already, and leave together when it is answered. One alone never waits.
+Requests that are queued between two calls to `submit` are sent together. The cost of a batch hardly depends on its
+size, and each write batch is logged by three replicas. Writes therefore wait while another write batch to the same
+copyset is in flight, unless enough have accumulated. A write to an idle copyset is never delayed.
 
-A vector holds requests of one kind for one copyset and is answered as a whole. Whatever goes wrong with it, its
-requests then go on one by one, as the data path's other requests do, writes with the numbers they have: each is applied
-once. A request that meets no trouble costs neither a task nor a future.
+A batch holds requests of one kind for one copyset, and succeeds or fails as a whole. If it fails, its requests are
+retried individually through `DataPath`. Writes keep their sequence numbers, so each is still applied only once. A
+request that succeeds at the first attempt needs neither a task nor a future.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from curve_storage.wire.channel import Reply
 from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
 
 SMALL: Final = 64 * KiB
-"""Bytes: longer requests go alone."""
+"""The length in bytes of the largest request that is batched."""
 MOST: Final = 128
 MOST_BYTES: Final = MiB
 ENOUGH: Final = 128 * KiB
-"""Bytes of writes that leave although others of their copyset are under way."""
+"""A write batch of this many bytes is sent even while another one to the same copyset is in flight."""
 
 _READ: Final = int(MessageType.CHUNK_READ)
 _WRITE: Final = int(MessageType.CHUNK_WRITE)
@@ -37,11 +38,14 @@ _READV: Final = int(MessageType.CHUNK_READV)
 _WRITEV: Final = int(MessageType.CHUNK_WRITEV)
 
 Done = Callable[[Buffer, BaseException | None], None]
-"""Called once, in a later turn: with the data read (empty after a write) and None, or with what went wrong."""
+"""The completion callback of a batched request. It is called once, in a later iteration of the event loop.
+
+Its arguments are the data that was read (empty for a write) and the error, which is None on success.
+"""
 
 
 class Small:
-    """Whole blocks within a chunk. payload: empty for a read; seq: 0 for a read."""
+    """A read or write of whole blocks within one chunk. For a read, `payload` is empty and `seq` is 0."""
 
     __slots__ = ("chunk", "done", "length", "offset", "payload", "seq")
 
@@ -55,7 +59,7 @@ class Small:
 
 
 class Vector:
-    """kind: CHUNK_READ or CHUNK_WRITE."""
+    """Requests for one copyset that are sent in one frame. `kind` is CHUNK_READ or CHUNK_WRITE."""
 
     __slots__ = ("generation", "group", "kind", "requests", "size")
 
@@ -68,7 +72,7 @@ class Vector:
 
 
 class VectorPath(DataPath):
-    """The data path of a volume, with a way for small requests beside that for all others."""
+    """A `DataPath` with an additional fast path that batches small requests."""
 
     def __init__(self, cluster: Cluster, session: Session, stall: StallMonitor, *, patience: float | None) -> None:
         super().__init__(cluster, session, stall, patience=patience)
@@ -77,7 +81,8 @@ class VectorPath(DataPath):
         self._due = False
         self._crowd = False
         self._alone: set[asyncio.Task[None]] = set()
-        self._writing: dict[int, int] = {}  # group → vectors of writes under way
+        # The number of write batches in flight for each Raft group.
+        self._writing: dict[int, int] = {}
         self.calls.on_look = self._send_waiting
 
     @property
@@ -85,10 +90,11 @@ class VectorPath(DataPath):
         return self.calls.inflight + len(self._alone) + len(self._open)
 
     def start_read(self, group: int, small: Small) -> None:
+        """Queue a read for the next batch."""
         self._add(_READ, group, small)
 
     def start_write(self, group: int, small: Small) -> None:
-        """Applied exactly once. The payload must not change until `done`."""
+        """Queue a write, which is applied exactly once. Its payload must not change until its callback runs."""
         small.seq = self.sequence(group).begin()
         self._add(_WRITE, group, small)
 
@@ -104,9 +110,11 @@ class VectorPath(DataPath):
         vector.size += small.length
 
     def push(self) -> None:
-        """What was started leaves, but for writes that have others of their copyset under way.
+        """Send the queued batches, except for small write batches whose copyset has writes in flight.
 
-        Where the last writes came in a crowd, the next ones are on their way, too: they get a turn to join."""
+        If the last batch held several writes, more are likely to follow, so sending is deferred by one iteration of the
+        event loop.
+        """
         if self._open and not self._due:
             if self._crowd:
                 self._due = True
@@ -124,7 +132,7 @@ class VectorPath(DataPath):
                 self._send(vector)
 
     def _send_waiting(self) -> None:
-        """What waits for a vector that takes so long need not: its leader may be another by now."""
+        """Send all queued batches, so that they do not wait behind a slow batch whose leader may have changed."""
         vectors, self._open = self._open, {}
         for vector in vectors.values():
             self._send(vector)
@@ -167,7 +175,8 @@ class VectorPath(DataPath):
                 self._read(vector, data)
                 return
             error = self.calls.wrong_length(vector.group, vector.size, len(data))
-        assert isinstance(error, CurveError)  # a channel gives no others
+        # A channel reports only CurveErrors.
+        assert isinstance(error, CurveError)
         self._one_by_one(vector, (flight, vector.generation, error))
 
     def _written(self, vector: Vector) -> None:
@@ -191,6 +200,7 @@ class VectorPath(DataPath):
             task.add_done_callback(self._alone.discard)
 
     async def _go_alone(self, vector: Vector, small: Small, failure: Failure | None) -> None:
+        """Run one request of a failed or unsent batch on its own, with retries, and call its callback."""
         group, writes = vector.group, vector.kind == _WRITE
         sequence = self.sequence(group) if writes else None
         data: Buffer = b""

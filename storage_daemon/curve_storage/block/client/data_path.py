@@ -1,4 +1,7 @@
-"""Chunk requests of one volume: each is applied once, however often it arrives, since repetitions keep their number."""
+"""Send a volume's chunk requests to the chunkservers.
+
+A retried mutation keeps its sequence number, so it is applied only once, however often it arrives.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ _log: Final = logs.get("client")
 
 
 class DataPath:
-    """calls: what carries the requests; it also says when nothing works any more."""
+    """Encodes the chunk reads, writes and discards of one volume.
+
+    `calls` sends and retries the requests, and records the error after which none can succeed.
+    """
 
     def __init__(self, cluster: Cluster, session: Session, stall: StallMonitor, *, patience: float | None) -> None:
         self._session = session
@@ -40,13 +46,18 @@ class DataPath:
         return self.calls.inflight
 
     async def read(self, group: int, chunk: int, offset: int, length: int) -> memoryview:
-        """Bytes of a chunk, block-aligned. Raises ChunkNotExist (zeros), Corruption, or what `judge` lets fail."""
+        """Read a block-aligned range of a chunk.
+
+        Raises:
+            ChunkNotExist: The chunk was never written, so the range consists of zeros.
+            CurveError: Corruption, or another error that `classify_error` does not retry.
+        """
         return (await self.request(_READ, group, chunk, offset, length, b"", None, 0)).payload
 
     async def mutate(
         self, kind: MessageType, group: int, chunk: int, offset: int, length: int, payload: Buffer
     ) -> None:
-        """A write or discard, block-aligned, applied exactly once. `payload` must not change until this returns."""
+        """Apply a block-aligned write or discard exactly once. `payload` must not change until this returns."""
         sequence = self.sequence(group)
         seq = sequence.begin()
         try:
@@ -55,6 +66,7 @@ class DataPath:
             sequence.end(seq)
 
     def sequence(self, group: int) -> Sequence:
+        """Return the sequence number allocator for a copyset, creating it on first use."""
         found = self._sequences.get(group)
         if found is None:
             found = self._sequences[group] = Sequence()
@@ -72,7 +84,7 @@ class DataPath:
         seq: int,
         failure: Failure | None = None,
     ) -> Coroutine[Any, Any, Reply]:
-        """failure: as of `GroupCaller.call`."""
+        """Return a coroutine that sends one chunk request, with retries. See `CopysetClient.call` for `failure`."""
         session = self._session
         attempts: Attempts | None = None
 

@@ -1,12 +1,12 @@
-"""Order between a read-modify-write of a block and every other mutation of the same block.
+"""A range lock that orders the read-modify-write of a block against other mutations of that block.
 
-A write that does not cover whole blocks reads the block, changes a part and writes it back. Were another mutation of
-the block applied in between, it would be lost although it was acknowledged. So such a write is exclusive on its
-blocks: it waits for earlier mutations there, and later ones wait for it. Whole-block mutations are shared: they do
-not wait for each other, and cost two dictionary operations each.
+A write that covers only part of a block reads the block, modifies it and writes it back. An acknowledged mutation that
+was applied in between would be lost. Such a write therefore locks its blocks exclusively: it waits for earlier
+mutations of them, and later ones wait for it. Whole-block mutations take shared locks, which do not wait for each other
+and cost two dictionary operations.
 
-Two overlapping whole-block writes that are in flight together may land in either order, as on any disk; who needs an
-order waits for the first before submitting the second.
+As on any disk, overlapping whole-block writes that are in flight together may be applied in either order. A caller that
+needs an order must wait for the first write before it submits the second.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ import asyncio
 
 
 class _Entry:
+    """A held or requested lock on the bytes [start, end). `done` is created only when another request has to wait."""
+
     __slots__ = ("done", "end", "exclusive", "start")
 
     def __init__(self, start: int, end: int, exclusive: bool) -> None:
@@ -25,15 +27,19 @@ class _Entry:
 
 
 class RangeOrder:
+    """Shared and exclusive locks on byte ranges of one volume, granted in order of arrival."""
+
     def __init__(self) -> None:
         self._entries: dict[int, _Entry] = {}
         self._next = 0
         self.exclusives = 0
-        """Registered now."""
+        """The number of exclusive locks that are held or requested."""
 
     def shared(self, start: int, end: int) -> tuple[int, list[asyncio.Future[None]]]:
-        """Registers a whole-block mutation of bytes [start, end). Returns its key for `leave` and what to wait for
-        before it may go (mostly nothing)."""
+        """Request a shared lock on the bytes [start, end) for a whole-block mutation.
+
+        Return the key to pass to `release`, and the futures that the caller must await first. Usually there are none.
+        """
         key = self._next
         self._next = key + 1
         waits = self._conflicts(start, end, only_exclusive=True) if self.exclusives else []
@@ -41,7 +47,7 @@ class RangeOrder:
         return key, waits
 
     def exclusive(self, start: int, end: int) -> tuple[int, list[asyncio.Future[None]]]:
-        """The same for a read-modify-write of the blocks in [start, end)."""
+        """Request an exclusive lock on the bytes [start, end) for a read-modify-write. See `acquire_shared`."""
         key = self._next
         self._next = key + 1
         waits = self._conflicts(start, end, only_exclusive=False)
@@ -60,7 +66,7 @@ class RangeOrder:
         return len(self._entries)
 
     def _conflicts(self, start: int, end: int, *, only_exclusive: bool) -> list[asyncio.Future[None]]:
-        # Only earlier entries are waited for, so there is no cycle and no deadlock.
+        # A request waits only for earlier requests, so deadlock is impossible.
         found: list[asyncio.Future[None]] = []
         for entry in self._entries.values():
             if entry.start < end and start < entry.end and (entry.exclusive or not only_exclusive):

@@ -1,9 +1,10 @@
-"""Segments of a volume: which chunks they have, from the MDS, kept for as long as the volume is open.
+"""Cache the mapping from a volume's segments to their chunks while the volume is open.
 
-A chunk's place never changes while its segment exists. That a segment is *not* allocated is remembered too: the
-writer is the only one to allocate, so it knows; a reader beside a writer asks again after a second.
+The mapping comes from the MDS and never changes while a segment exists. Unallocated segments are cached too. The writer
+can trust such an entry indefinitely, because only the writer allocates segments; a reader checks again after a second.
 
-A large volume has very many segments: all are kept packed (some 300 bytes each), those used lately also as lists.
+A large volume has many segments, so all are stored packed (about 300 bytes each), and only recently used ones are also
+kept as lists.
 """
 
 from __future__ import annotations
@@ -19,18 +20,21 @@ from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE
 from curve_storage.wire.messages import group_id, split_group
 
 ABSENT_SECONDS: Final = 1.0
+"""Seconds for which a reader assumes that an unallocated segment is still unallocated."""
 UNPACKED: Final = 1024
-"""Segments kept as lists, some 8 KiB each."""
+"""How many segments are also kept as lists, which take about 8 KiB each."""
 
-_PLAIN: Final = struct.Struct(f"<IQ{CHUNKS_PER_SEGMENT}I")  # one pool, consecutive ids: pool, first chunk, copysets
-_ANY: Final = struct.Struct(f"<{2 * CHUNKS_PER_SEGMENT}Q")  # groups, chunk ids
+# The layout for consecutive chunk IDs in one pool: the pool ID, the first chunk ID and the copyset IDs.
+_PLAIN: Final = struct.Struct(f"<IQ{CHUNKS_PER_SEGMENT}I")
+# The general layout: all Raft group IDs, then all chunk IDs.
+_ANY: Final = struct.Struct(f"<{2 * CHUNKS_PER_SEGMENT}Q")
 
 Chunks = list[tuple[int, int]]
-"""(group, chunk id) of each chunk of a segment, in order of offset."""
+"""The (Raft group ID, chunk ID) of each chunk in a segment, in order of offset."""
 
 
 class Absent:
-    """A segment that is not allocated: all zeros."""
+    """Marks a segment as unallocated, and so all zeros, until the monotonic time `until`."""
 
     __slots__ = ("until",)
 
@@ -39,7 +43,7 @@ class Absent:
 
 
 def chunks_of(segment: mds_pb2.Segment) -> Chunks:
-    """Raises CurveError when the reply is not a whole segment."""
+    """Extract the chunk list from the MDS's description of a segment. Raise CurveError if it is incomplete."""
     if len(segment.chunks) != CHUNKS_PER_SEGMENT:
         raise CurveError(
             f"the MDS described a segment of {len(segment.chunks)} chunks instead of {CHUNKS_PER_SEGMENT}",
@@ -50,6 +54,7 @@ def chunks_of(segment: mds_pb2.Segment) -> Chunks:
 
 
 def pack(chunks: Chunks) -> bytes:
+    """Encode a chunk list, using the compact layout if possible."""
     first, pool = chunks[0][1], split_group(chunks[0][0])[0]
     places = [split_group(group) for group, _ in chunks]
     ids = [chunk for _, chunk in chunks]
@@ -67,11 +72,14 @@ def unpack(packed: bytes) -> Chunks:
 
 
 class SegmentMap:
+    """The segment cache of one volume. `exclusive` is true for the writer, whose entries never become stale."""
+
     def __init__(self, clock: Clock, *, exclusive: bool) -> None:
         self._clock = clock
         self._exclusive = exclusive
         self._packed: dict[int, bytes] = {}
-        self._lists: dict[int, Chunks] = {}  # of some of them
+        # The recently used subset of the segments, unpacked.
+        self._lists: dict[int, Chunks] = {}
         self._absent: dict[int, Absent] = {}
         self.loading: dict[tuple[int, bool], asyncio.Task[Chunks | None]] = {}
 
@@ -88,10 +96,12 @@ class SegmentMap:
         self._lists[index] = chunks
 
     def known_absent(self, index: int) -> bool:
+        """Return whether the segment is known to be unallocated."""
         absent = self._absent.get(index)
         return absent is not None and (self._exclusive or absent.until > self._clock.monotonic())
 
     def store(self, index: int, reply: mds_pb2.GetSegmentReply) -> Chunks | None:
+        """Cache the MDS's reply, and return the segment's chunks, or None if it is unallocated."""
         if not reply.allocated:
             if index not in self._packed:
                 self._absent[index] = Absent(self._clock.monotonic() + ABSENT_SECONDS)
@@ -104,10 +114,11 @@ class SegmentMap:
         return chunks
 
     def claimed(self) -> list[mds_pb2.ClaimedSegment]:
-        """All that are known here, for an MDS whose metadata were restored."""
+        """Return all cached segments, to report them to an MDS that was restored from a backup."""
         found = []
         for index, packed in self._packed.items():
-            pool, first, *copysets = _PLAIN.unpack(packed)  # the MDS makes no others
+            # The MDS only allocates segments that fit the compact layout.
+            pool, first, *copysets = _PLAIN.unpack(packed)
             found.append(mds_pb2.ClaimedSegment(index=index, pool_id=pool, first_chunk=first, copyset_ids=copysets))
         return found
 

@@ -1,8 +1,8 @@
-"""The open session of a volume at the MDS: writer identity, capability token, renewal.
+"""A client's session for an open volume at the MDS, which provides its writer identity and capability token.
 
-Renewal runs beside I/O and never in its way: while the MDS is away, I/O goes on with what is known. A session that the
-MDS has forgotten is opened anew at the same epoch, which gives the writer a higher generation. An MDS whose
-metadata were restored is told what is known here, and the writer stays who it is.
+The session is renewed in the background and never blocks I/O: while the MDS is unavailable, I/O continues with cached
+information. If the MDS no longer has the session, it is reopened at the same epoch, which gives the writer a higher
+generation. If the MDS was restored from a backup, the client reports its own state to it and keeps its identity.
 """
 
 from __future__ import annotations
@@ -32,11 +32,21 @@ from curve_storage.telemetry import logs
 OPEN_TIMEOUT = 5.0
 RENEW_TIMEOUT = 5.0
 _CLAIM_PAUSE = 0.5
+"""Seconds between attempts to report the volume's state to a restored MDS."""
 _log = logs.get("client")
 
 
 class Session:
-    """epoch, generation: the writer's identity in every request; token: for the data port, b"" before `open`."""
+    """The session of one open volume.
+
+    Attributes:
+        epoch: The attachment epoch. Together with `generation`, it identifies the writer in every request.
+        generation: Distinguishes successive sessions within an epoch.
+        token: The capability token for chunkservers. It is empty until the session is opened.
+        on_volume: Called with the volume's record whenever the MDS sends it.
+        on_lost: Called when the MDS refuses to renew or reopen the session.
+        segments: Returns the cached segments, which are reported to a restored MDS.
+    """
 
     def __init__(
         self,
@@ -57,7 +67,8 @@ class Session:
         self._rights = mds_pb2.RIGHTS_READ if read_only else mds_pb2.RIGHTS_READ_WRITE
         self._id = ""
         self._opener = secrets.randbits(64) or 1
-        self._attempt = 0  # by it the MDS knows a request that arrives after we gave it up and opened again
+        # The attempt number lets the MDS recognize a delayed open request that a later one has superseded.
+        self._attempt = 0
         self._ttl = 30.0
         self._renewal: asyncio.Task[None] | None = None
         self._reopening: asyncio.Task[None] | None = None
@@ -80,7 +91,11 @@ class Session:
         return self._id
 
     async def open(self, timeout: float = OPEN_TIMEOUT) -> None:
-        """Raises NotFound, Fenced, InUse and the like when the MDS refuses; Unavailable when it cannot be reached."""
+        """Open the session at the MDS.
+
+        Raises:
+            CurveError: NotFound, Fenced, InUse or similar if the MDS refuses, and Unavailable if it is unreachable.
+        """
         self._attempt += 1
         request = mds_pb2.OpenVolumeRequest(
             volume=self._ref,
@@ -103,11 +118,15 @@ class Session:
         self._take(reply.volume)
 
     def keep(self) -> None:
-        """Starts the renewal, three times per TTL."""
+        """Start renewing the session in the background, three times per TTL."""
         self._renewal = asyncio.get_running_loop().create_task(self._renew_forever())
 
     async def renew(self, timeout: float = RENEW_TIMEOUT) -> None:
-        """One renewal; takes over size, throttle and token. NotFound: the MDS has forgotten the session."""
+        """Renew the session once, and adopt the current size, throttle limits and token.
+
+        Raises:
+            NotFound: The MDS no longer has the session.
+        """
         reply = await self._mds.namespace.RefreshSession(
             mds_pb2.RefreshSessionRequest(volume_id=self.volume_id, session=self._id), timeout=timeout
         )
@@ -124,12 +143,15 @@ class Session:
             reply = await self._mds.namespace.ClaimVolume(claim, timeout=timeout)
             self._claiming = False
         if reply.token and reply.token != self.token:
-            self.token = reply.token  # open connections present it with their next request
+            # Open connections send the new token with their next request.
+            self.token = reply.token
             self._take(reply.volume)
 
     async def renew_or_reopen(self, generation: int, timeout: float = RENEW_TIMEOUT) -> None:
-        """A fresh token, in a new session if need be; concurrent callers share one attempt. `generation`: of the
-        request that was refused; when the session is newer already, nothing is to be done."""
+        """Get a fresh token, reopening the session if necessary. Concurrent callers share one attempt.
+
+        `generation` is that of the rejected request. If the session has been reopened since then, this does nothing.
+        """
         if generation != self.generation:
             return
         if self._reopening is None or self._reopening.done():
@@ -137,7 +159,7 @@ class Session:
         await asyncio.shield(self._reopening)
 
     async def close(self) -> None:
-        """Gives the session back, if the MDS can be told soon; otherwise it runs out by itself."""
+        """Stop renewing and release the session. If the MDS does not reply promptly, the session is left to expire."""
         tasks = [task for task in (self._renewal, self._reopening) if task is not None]
         for task in tasks:
             task.cancel()
@@ -163,10 +185,11 @@ class Session:
             except NotFound:
                 await self.open(timeout)
         except (NotFound, FailedPrecondition, PermissionDenied, InvalidArgument) as error:
-            # The volume is gone, or somebody else writes to it: this session has no future.
+            # The volume was deleted or has another writer, so this session cannot continue.
             self.on_lost(error)
             raise
-        except Unauthenticated as error:  # of the certificate, which may be about to be replaced
+        # The TLS certificate was rejected. It may be about to be rotated, so treat the error as temporary.
+        except Unauthenticated as error:
             raise Unavailable(error.what, where=error.where, todo=error.todo) from error
 
     async def _renew_forever(self) -> None:
@@ -189,7 +212,10 @@ class Session:
 
 
 async def open_patiently(session: Session, patience: float | None, clock: Clock, stall: StallMonitor) -> None:
-    """Opens; while the cluster is away, waits up to `patience` seconds (None: without end). Refusals raise at once."""
+    """Open `session`, retrying for up to `timeout` seconds (forever if None) while the cluster is unavailable.
+
+    Errors that are not retryable are raised immediately.
+    """
     deadline = None if patience is None else clock.monotonic() + patience
     backoff = Backoff(0.1, 2.0)
     while True:

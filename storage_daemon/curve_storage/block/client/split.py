@@ -1,4 +1,4 @@
-"""A range of a volume, cut into the pieces that chunkservers take, which run together."""
+"""Split a byte range of a volume into requests that a chunkserver accepts."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from typing import Any, Final
 from curve_storage.units import CHUNK_SIZE, MiB
 
 MAX_REQUEST = MiB
+"""The maximum length of one chunk read or write, in bytes."""
 _CHUNK_MASK: Final = CHUNK_SIZE - 1
 _ZEROS: Final = memoryview(bytes(MAX_REQUEST))
 
 
 def pieces(offset: int, length: int, limit: int = MAX_REQUEST) -> Iterator[tuple[int, int]]:
-    """(offset, length) parts of a range that cross no chunk boundary and are at most `limit` bytes long."""
+    """Yield (offset, length) parts of a range that are at most `limit` bytes long and cross no chunk boundary."""
     end = offset + length
     while offset < end:
         part = min(end - offset, limit, CHUNK_SIZE - (offset & _CHUNK_MASK))
@@ -23,7 +24,7 @@ def pieces(offset: int, length: int, limit: int = MAX_REQUEST) -> Iterator[tuple
 
 
 def zeros(length: int) -> memoryview:
-    """A read-only view of `length` zero bytes."""
+    """Return a read-only view of `length` zero bytes."""
     return _ZEROS[:length] if length <= MAX_REQUEST else memoryview(bytes(length))
 
 

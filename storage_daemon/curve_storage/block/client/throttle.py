@@ -1,12 +1,12 @@
-"""The volume's own limit on requests and bytes per second, applied where the bytes enter."""
+"""Enforce a volume's limits on IOPS and bandwidth in the client."""
 
 from __future__ import annotations
 
 
 class Bucket:
-    """A token bucket that may go into debt: a request larger than the burst passes and delays the ones after it.
+    """A token bucket that can go into debt: a request larger than the burst is admitted and delays later ones.
 
-    rate: tokens per second, 0 = unlimited; burst: tokens that may be used at once, one second's worth by default.
+    `rate` is in tokens per second, and 0 means unlimited. `burst` defaults to one second's worth of tokens.
     """
 
     def __init__(self, rate: float, now: float, burst: float | None = None) -> None:
@@ -16,7 +16,7 @@ class Bucket:
         self._at = now
 
     def take(self, amount: float, now: float) -> float:
-        """Seconds to wait before the request may go. Callers are served in the order of their calls."""
+        """Take `amount` tokens and return the seconds that the caller must wait. Callers are served in order."""
         if not self.rate:
             return 0.0
         self._tokens = min(self.burst, self._tokens + (now - self._at) * self.rate)
@@ -26,7 +26,7 @@ class Bucket:
 
 
 class VolumeThrottle:
-    """IOPS and bytes together: a request waits for the later of the two."""
+    """Combines the IOPS limit and the bandwidth limit. A request waits until both allow it."""
 
     def __init__(self) -> None:
         self._iops = Bucket(0, 0.0)
@@ -35,6 +35,7 @@ class VolumeThrottle:
         self.active = False
 
     def configure(self, iops: int, bytes_per_second: int, now: float) -> None:
+        """Set the limits, where 0 means unlimited. The buckets are reset only if a limit has changed."""
         if (iops, bytes_per_second) == self.limits:
             return
         self.limits = (iops, bytes_per_second)
@@ -43,4 +44,5 @@ class VolumeThrottle:
         self.active = bool(iops or bytes_per_second)
 
     def take(self, length: int, now: float) -> float:
+        """Account for a request of `length` bytes and return the seconds that it must wait."""
         return max(self._iops.take(1, now), self._bytes.take(length, now))

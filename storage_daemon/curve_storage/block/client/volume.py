@@ -1,9 +1,11 @@
-"""One open block volume: reads, writes and discards of byte ranges, durable on a majority of replicas.
+"""Read, write and discard byte ranges of an open block volume.
 
-Requests are cut at chunk boundaries and at 1 MiB. Whole blocks go straight through; a write that does not cover whole
-4 KiB blocks reads the blocks at its edges, and `ordering.RangeOrder` keeps that right beside other writes. Writes that
-overlap and are in flight together may land in either order. A read beside a write of the same block sees the old or
-the new block, never a mixture of both.
+A mutation is durable on a majority of replicas when it completes. Requests are split at chunk boundaries and into parts
+of at most 1 MiB. A write that covers only part of a 4 KiB block reads, modifies and rewrites that block under a
+`RangeLock`.
+
+Overlapping writes that are in flight together may be applied in either order. A read that is concurrent with a write
+returns either the old or the new contents of each block, never a mixture.
 """
 
 from __future__ import annotations
@@ -38,8 +40,10 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE
 from curve_storage.wire.messages import MessageType
 
 DISCARD_WINDOW: Final = 16
+"""How many chunks are discarded concurrently."""
 SEGMENT_TIMEOUT: Final = 5.0
 CLOSE_GRACE: Final = 10.0
+"""Seconds for which `close` waits for requests in flight."""
 
 _BLOCK_MASK: Final = BLOCK_SIZE - 1
 _CHUNK_MASK: Final = CHUNK_SIZE - 1
@@ -51,12 +55,19 @@ _log: Final = logs.get("client")
 
 
 class BlockVolume:
-    """Made by `open`. size: bytes; (epoch, generation): this writer's identity; fenced: another writer has taken over,
-    nothing works any more. All methods raise Fenced then, OutOfRange beyond the end, PermissionDenied for writing to a
-    volume opened read-only, and DeadlineExceeded when a patience was given and ran out."""
+    """An open block volume. Create one with `BlockVolume.open`.
+
+    I/O methods raise Fenced after another writer has taken over, OutOfRange beyond the end of the volume,
+    PermissionDenied for mutations of a read-only volume, and DeadlineExceeded if a timeout was set and has expired.
+
+    Attributes:
+        size: The size in bytes.
+        fenced: Whether another writer has taken over. This is permanent.
+        throttled_seconds: The total time that requests were delayed by the volume's throttle.
+    """
 
     def __init__(self, cluster: Cluster, session: Session, stall: StallMonitor, *, patience: float | None) -> None:
-        """Use `open`."""
+        """Wrap a session that is already open. Callers should use `open` instead."""
         self._clock = cluster.clock
         self._session = session
         self._stall = stall
@@ -87,8 +98,12 @@ class BlockVolume:
         read_only: bool = False,
         patience: float | None = None,
     ) -> BlockVolume:
-        """Opens by path or id. epoch: from AttachVolume, 0 for the present one; Fenced when it is an old one.
-        patience: seconds that an operation keeps trying, None: for ever (a volume attached to a workload)."""
+        """Open a volume by path or by ID.
+
+        Args:
+            epoch: The epoch that AttachVolume returned, or 0 for the current one. An outdated epoch raises Fenced.
+            timeout: Seconds for which each operation is retried. None retries forever, as an attached volume should.
+        """
         session = Session(
             cluster.mds,
             cluster.clock,
@@ -122,20 +137,20 @@ class BlockVolume:
         return self._session.volume.path
 
     def stalled(self) -> str | None:
-        """What I/O has been waiting for, for more than a second; None when it flows."""
+        """Return what I/O has been waiting for, or None if no request has waited for more than a second."""
         return self._stall.reason()
 
     def on_fenced(self, callback: Callable[[], None]) -> None:
-        """`callback` runs once, when (or at once if) the volume is fenced."""
+        """Call `callback` once when the volume is fenced, or immediately if it already is."""
         if self.fenced:
             callback()
         else:
             self._fence_callbacks.append(callback)
 
-    # ---- operations
+    # ---- I/O operations
 
     async def read(self, offset: int, length: int) -> Buffer:
-        """`length` bytes from `offset`; a read-only view where possible."""
+        """Return `length` bytes at `offset`. The result may be a read-only view."""
         self._check(offset, length)
         if length == 0:
             return b""
@@ -150,11 +165,11 @@ class BlockVolume:
         return data
 
     async def read_into(self, offset: int, target: memoryview) -> None:
-        """The same into a writable buffer of bytes."""
+        """Fill the writable buffer `target` with the bytes at `offset`."""
         target[:] = await self.read(offset, len(target))
 
     async def write(self, offset: int, data: Buffer) -> None:
-        """Durable on a majority when done. `data` must not change until then."""
+        """Write `data` durably to a majority of replicas. The buffer must not change until this returns."""
         length = len(data)
         self._check_mutation(offset, length)
         if length == 0:
@@ -173,7 +188,7 @@ class BlockVolume:
                 self._order.leave(key)
 
     def start_read(self, offset: int, length: int, done: Done) -> bool:
-        """A small read of whole blocks without a task: it leaves with the next `push`. False: this one needs `read`."""
+        """Queue a small, block-aligned read for the next `submit`. Return False if the caller must use `read`."""
         place = self._simple(offset, length)
         if place is None:
             return False
@@ -181,7 +196,10 @@ class BlockVolume:
         return True
 
     def start_write(self, offset: int, data: Buffer, done: Done) -> bool:
-        """The same for `write`. `data` must not change until `done`."""
+        """Queue a small, block-aligned write for the next `submit`. Return False if the caller must use `write`.
+
+        `data` must not change until `done` is called.
+        """
         length = len(data)
         place = None if self.read_only or self._order.exclusives else self._simple(offset, length)
         if place is None:
@@ -196,11 +214,11 @@ class BlockVolume:
         return True
 
     def push(self) -> None:
-        """Sends what was started since the last call, together."""
+        """Send the requests that were queued since the last call, in batches."""
         self._data.push()
 
     def _simple(self, offset: int, length: int) -> tuple[int, int] | None:
-        """Group and chunk of a request that has to wait for nothing and cross nothing; None for all others."""
+        """Return the (Raft group ID, chunk ID) for a request that can use the fast path, or None if it cannot."""
         if (
             not 0 < length <= SMALL
             or (offset | length) & _BLOCK_MASK
@@ -214,7 +232,7 @@ class BlockVolume:
         return None if chunks is None else chunks[(offset & _SEGMENT_MASK) >> _CHUNK_SHIFT]
 
     async def discard(self, offset: int, length: int) -> None:
-        """The range reads as zeros afterwards; its whole blocks are freed, and its whole chunks given back."""
+        """Make the range read as zeros, and free the whole blocks and chunks in it."""
         self._check_mutation(offset, length)
         if length == 0:
             return
@@ -237,21 +255,21 @@ class BlockVolume:
 
     @property
     def flushed(self) -> bool:
-        """`flush` has nothing to do and nothing to complain of."""
+        """Whether `flush` can be skipped, which is true until the volume is fenced or closed."""
         return self._calls.dead is None
 
     async def flush(self) -> None:
-        """Nothing to do: a write is durable when it is answered. Raises Fenced when later ones cannot be."""
+        """Raise an error if the volume is fenced or closed. Completed writes are already durable."""
         if self._calls.dead is not None:
             raise self._calls.dead
 
     async def refresh(self) -> int:
-        """The size in bytes, from the MDS; the throttle is renewed too."""
+        """Fetch the current size and throttle limits from the MDS, and return the size in bytes."""
         await self._session.renew_or_reopen(self._session.generation)
         return self.size
 
     async def close(self, grace: float = CLOSE_GRACE) -> None:
-        """Waits so many seconds for what is in flight, then gives the session back. Idempotent."""
+        """Wait up to `grace` seconds for requests in flight, then release the session. Repeated calls do nothing."""
         if self._closed:
             return
         self._closed = True
@@ -265,14 +283,14 @@ class BlockVolume:
             task.cancel()
         await self._session.close()
 
-    # ---- checks
+    # ---- Validation and throttling
 
     def _check(self, offset: int, length: int) -> None:
         if self._calls.dead is not None:
             raise self._calls.dead
         if offset < 0 or length < 0 or offset + length > self.size:
             raise OutOfRange(
-                f"bytes {offset} to {offset + length} of a volume of {self.size}",
+                f"bytes {offset} to {offset + length} are outside the volume of {self.size} bytes",
                 where=self.path,
                 todo="Extend the volume, or refresh its size",
             )
@@ -288,7 +306,7 @@ class BlockVolume:
             self.throttled_seconds += delay
             await asyncio.sleep(delay)
 
-    # ---- whole blocks
+    # ---- Block-aligned I/O
 
     async def _read_aligned(self, offset: int, length: int) -> Buffer:
         if length <= MAX_REQUEST and (offset & _CHUNK_MASK) + length <= CHUNK_SIZE:
@@ -332,7 +350,7 @@ class BlockVolume:
         await self._data.mutate(MessageType.CHUNK_WRITE, group, chunk, offset & _CHUNK_MASK, len(data), data)
 
     async def _discard_aligned(self, first: int, last: int) -> None:
-        # Whole chunks one by one, a window of them at a time: a large volume has thousands.
+        # Limit the concurrency, because a large range spans thousands of chunks.
         window: list[Coroutine[Any, Any, None]] = []
         for start, size in pieces(first, last - first, CHUNK_SIZE):
             chunks = self._segments.get(start >> _SEGMENT_SHIFT)
@@ -353,7 +371,7 @@ class BlockVolume:
         except ChunkNotExist:
             return
 
-    # ---- parts of blocks
+    # ---- Partial blocks
 
     async def _write_unaligned(self, offset: int, data: memoryview) -> None:
         end = offset + len(data)
@@ -378,20 +396,21 @@ class BlockVolume:
             self._order.leave(key)
 
     async def _merge(self, block: int, offset: int, data: memoryview) -> None:
-        """Changes a part of the block at `block`; the caller holds it exclusively."""
+        """Read, modify and rewrite the block at offset `block`. The caller must hold an exclusive lock on it."""
         merged = bytearray(await self._read_piece(block, BLOCK_SIZE))
         merged[offset - block : offset - block + len(data)] = data
         await self._write_piece(block, merged)
 
     async def _zero_edge(self, offset: int, end: int) -> None:
+        """Write zeros to the unaligned edge of a discarded range, without allocating a segment for it."""
         for start, size in pieces(offset, end - offset):
             if await self._segment(start >> _SEGMENT_SHIFT, allocate=False) is not None:
                 await self._write_unaligned(start, zeros(size))
 
-    # ---- segments
+    # ---- Segment lookup
 
     async def _segment(self, index: int, *, allocate: bool) -> Chunks | None:
-        """The chunks of a segment; None when it is not allocated. Waits for the MDS like any other I/O."""
+        """Return the chunks of a segment, or None if it is unallocated. Concurrent lookups share one MDS request."""
         known = self._segments.get(index)
         if known is not None or (not allocate and self._segments.known_absent(index)):
             return known
@@ -409,6 +428,7 @@ class BlockVolume:
             raise
 
     async def _load_segment(self, index: int, allocate: bool) -> Chunks | None:
+        """Fetch or allocate a segment, retrying while the MDS is unavailable."""
         session = self._session
         key = self._calls.next_key()
         backoff = Backoff(0.02, 2.0)
@@ -432,9 +452,13 @@ class BlockVolume:
                     chunks = self._segments.store(index, reply)
                     if chunks is not None or not allocate:
                         return chunks
-                    error = CurveError("the MDS allocated nothing", where=self.path, todo="See the log of the MDS")
+                    error = CurveError(
+                        "the MDS did not allocate the requested segment", where=self.path, todo="See the log of the MDS"
+                    )
                 except (Fenced, NotFound, Unauthenticated) as lost:
-                    error = lost  # for good, or the MDS only lacks the session, as after a restore: a renewal tells
+                    # This may be permanent, or the MDS may only have lost the session, as after a restore. Renewing it
+                    # shows which.
+                    error = lost
                 except CurveError as failed:
                     if not failed.retryable:
                         raise
@@ -453,16 +477,18 @@ class BlockVolume:
             if not error.retryable:
                 raise
 
-    # ---- news from the session
+    # ---- Session callbacks
 
     def _take(self, volume: mds_pb2.Volume) -> None:
-        self.size = max(self.size, volume.size)  # volumes only grow; replies may arrive out of order
+        # Volumes only grow, and replies may arrive out of order.
+        self.size = max(self.size, volume.size)
         limits = volume.throttle
         self._throttle.configure(limits.iops, limits.bytes_per_second, self._clock.monotonic())
 
     def _lost(self, error: CurveError) -> None:
         if isinstance(error, InUse):
-            return  # held by somebody for now: asked again later
+            # Another client holds the volume for now. The session is retried later.
+            return
         self._calls.die(
             error
             if isinstance(error, Fenced)
