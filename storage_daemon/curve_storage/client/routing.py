@@ -101,7 +101,7 @@ class Router:
         return route
 
     def redirect(self, route: Route, sender: int, leader: int) -> bool:
-        """Record that `sender` named `leader` as the leader, and return whether the request can go there immediately."""
+        """Record that `sender` named `leader` as the leader. Return whether the request can be sent there now."""
         if leader in (0, sender) or leader not in route.members:
             return False
         route.leader = leader
@@ -193,7 +193,7 @@ class Router:
         return {node for task, node in members.items() if task.result() is not None}
 
     def _elect(self, route: Route, answers: Iterable[LeaderAnswer | None]) -> bool:
-        """Adopt the leader with the highest term. Return whether any reply was at least as recent as the cached term."""
+        """Adopt the leader with the highest term. Return whether any reply was as recent as the cached term."""
         found = False
         for answer in answers:
             if answer is None or answer.leader not in route.members or answer.term < route.term:

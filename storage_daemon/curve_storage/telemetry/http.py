@@ -123,7 +123,7 @@ class HttpEndpoint:
             return 405, _TEXT_TYPE, b"only GET\n", False
         page = self._pages.get(target)
         if page is None:
-            text = "not found; there are " + ", ".join(self._pages) + "\n"
+            text = "not found; available paths: " + ", ".join(self._pages) + "\n"
             return 404, _TEXT_TYPE, text.encode(), method == b"HEAD"
         try:
             status, kind, body = page()

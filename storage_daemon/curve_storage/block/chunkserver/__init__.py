@@ -1,6 +1,17 @@
-"""The chunkserver: one process per disk, block data of many copysets on one raft host.
+"""The chunkserver: one process per disk, which stores the chunks of many copysets.
 
-Bottom to top: `pool`, `chunk_file`, `chunk_directory` (bytes on the disk); `writers`,
-`commands`, `copyset_meta`, `copyset`, `snapshot` (one replicated state machine); `repair`, `scrub`;
-`service` (the data port); `daemon`, `main` (the process). `curve_storage.replica_server` has the rest.
+A copyset is a Raft group that replicates a set of 16 MiB chunks. A write is acknowledged once a majority has it in the
+write-ahead log (WAL). It is then applied to a chunk file in the page cache, and a periodic checkpoint makes the chunk
+files durable. Every 4 KiB block has a checksum, and a block that fails verification is fetched from another replica.
+
+- `disk`: the chunk file format and the pool of preallocated files.
+- `copyset`: the replicated state machine, its checkpoints and its Raft snapshots.
+- `integrity`: verified reads, repair and scrubbing.
+- `space`: what happens when this disk or a peer's disk is full.
+- `service`, `messages`: the data-plane request handlers.
+- `store`, `statistics`, `metrics`, `inventory`: what the chunkserver reports to the MDS and to Prometheus.
+- `config`, `daemon`, `main`: the process.
+
+Registration, heartbeats and the lifecycle of replicas are in `curve_storage.replica_server`, which the metaserver
+shares.
 """

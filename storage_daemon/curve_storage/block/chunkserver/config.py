@@ -1,4 +1,4 @@
-"""Configuration of a chunkserver (YAML, see docs/architecture.md for the keys common to all daemons)."""
+"""The chunkserver's configuration. `replica_server.config` defines the keys that it shares with the metaserver."""
 
 from __future__ import annotations
 
@@ -10,15 +10,24 @@ from curve_storage.units import MiB
 
 
 class PoolConfig(ConfigModel):
-    """Pre-allocated chunk files."""
+    """The pool of preallocated chunk files."""
 
-    size: str | int = Field(default="auto", description='"auto" (80 % of the file system), "75%" or bytes ("100Gi")')
-    first_batch: int = Field(default=8, ge=1, description="chunk files that must exist before service starts")
-    ready: int = Field(default=32, ge=1, description="files kept physically written ahead of use")
-    reserve: int | None = Field(
-        default=None, ge=0, description="files kept for applying what the group has already committed"
+    size: str | int = Field(
+        default="auto",
+        description='Size of the pool: "auto" (80% of the file system), a percentage ("75%") or a quantity ("100Gi")',
     )
-    bandwidth: Size = Field(default=256 * MiB, gt=0, description="bytes per second of writing files ahead of use")
+    first_batch: int = Field(
+        default=8, ge=1, description="Number of chunk files that must exist before the chunkserver is ready"
+    )
+    ready: int = Field(
+        default=32, ge=1, description="Number of chunk files that are kept zero-filled and ready for use"
+    )
+    reserve: int | None = Field(
+        default=None, ge=0, description="Number of chunk files reserved for applying writes that are already committed"
+    )
+    bandwidth: Size = Field(
+        default=256 * MiB, gt=0, description="Bandwidth limit for zero-filling chunk files, in bytes per second"
+    )
 
     @field_validator("size")
     @classmethod
@@ -30,19 +39,25 @@ class PoolConfig(ConfigModel):
                 except ValueError:
                     percent = -1.0
                 if not 0 < percent <= 95:
-                    raise ValueError(f"{value!r}: a percentage lies between 0 and 95")
+                    raise ValueError(f"{value!r}: the percentage must be greater than 0 and at most 95")
                 return value
             return int(as_size(value))
         return value
 
 
 class ScrubConfig(ConfigModel):
-    interval: float = Field(default=7 * 86400, gt=0, description="seconds within which every chunk is read once")
-    bandwidth: Size = Field(default=20 * MiB, gt=0, description="bytes per second at most")
+    """Background verification of all stored data against its checksums."""
+
+    interval: float = Field(default=7 * 86400, gt=0, description="Seconds within which every chunk is verified once")
+    bandwidth: Size = Field(default=20 * MiB, gt=0, description="Bandwidth limit for scrubbing, in bytes per second")
     enabled: bool = True
 
 
 class ChunkServerConfig(DaemonConfig):
+    """The configuration file of `curve-chunkserver`."""
+
     pool: PoolConfig = PoolConfig()
     scrub: ScrubConfig = ScrubConfig()
-    open_chunks: int = Field(default=4096, ge=16, description="chunks kept open, 18 KiB of memory each")
+    open_chunks: int = Field(
+        default=4096, ge=16, description="Maximum number of open chunk files; each uses 18 KiB of memory"
+    )

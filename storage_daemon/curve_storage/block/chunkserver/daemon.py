@@ -1,7 +1,13 @@
-"""A chunkserver assembled: a disk's pool of chunk files and copysets on what every daemon with replicas has.
+"""Assemble a chunkserver from its file pool, its copysets and the shared replica server daemon.
 
-Start: lock and identity, pool (formatting goes on in the background), data port bound, registration (a disk that is
-registered already serves at once and tells its address meanwhile), log replay, copysets, heartbeats.
+Startup proceeds in this order:
+
+1. Lock the data directory and read its identity.
+2. Scan the file pool. Preallocation continues in the background.
+3. Bind the data port and register with the MDS. A disk that is already registered serves immediately and reports its
+   address in the background.
+4. Load the copysets and replay the WAL.
+5. Start heartbeats and background tasks.
 """
 
 from __future__ import annotations
@@ -35,8 +41,10 @@ from curve_storage.units import CHUNK_SIZE
 
 
 class ChunkServer:
-    """start, then wait for `daemon.failure` or a signal, then stop. on_failed: the disk cannot be trusted any more;
-    called on the event loop, once."""
+    """A running chunkserver. Call `start`, wait for `daemon.failure` or a signal, then call `stop`.
+
+    `on_failed` is called once, on the event loop, when the disk can no longer be trusted.
+    """
 
     def __init__(
         self,
@@ -51,7 +59,12 @@ class ChunkServer:
         )
 
     async def start(self) -> None:
-        """Raises CurveError: a foreign or used directory, a refused registration, an address in use …"""
+        """Start serving.
+
+        Raises:
+            CurveError: For example, the data directory is locked or belongs to another cluster, the MDS rejects the
+                registration, or the address is in use.
+        """
         await self.daemon.open()
         self._open_disk()
         await self.daemon.connect()
@@ -72,7 +85,10 @@ class ChunkServer:
         daemon.closing.callback(self.pool.stop)
 
     def _serve(self) -> Host:
-        """Everything that needs the id. No await: requests find either no route or all of them."""
+        """Create the components that need the chunkserver's ID, and register the request handlers.
+
+        This does not await, so a request finds either all handlers or none.
+        """
         daemon = self.daemon
         host = daemon.make_host(self.disk.failed)
         self.statistics = Statistics()
@@ -106,10 +122,11 @@ class ChunkServer:
         self.daemon.loop.call_soon_threadsafe(self.disk.failed, error)
 
     def _missing(self) -> str | None:
+        """Return the reason why the chunkserver is not ready yet, or None."""
         if not self.pool.first_batch_ready:
-            return f"the chunk pool is being made: {self.pool.status().format_percent} %"
+            return f"preallocating the chunk pool: {self.pool.status().format_percent}% done"
         return None
 
     async def stop(self) -> None:
-        """Hands leaderships over (bounded in time), then ends everything. Safe after a failed start."""
+        """Transfer leaderships, with a time limit, then shut down. This is safe to call after a failed start."""
         await self.daemon.stop()

@@ -1,4 +1,4 @@
-"""What a copyset of chunks holds, for an MDS whose metadata were restored."""
+"""Report a copyset's chunks and writers to an MDS that has been restored from a backup."""
 
 from __future__ import annotations
 
@@ -9,7 +9,12 @@ from curve_storage.wire.inventory import Allocations, Inventory, InventoryReques
 
 
 async def take(copyset: Copyset, wish: InventoryRequest) -> Inventory:
-    """Raises DiskFailed, Unavailable."""
+    """Return the copyset's inventory, or only the owners of chunks if the request lists any.
+
+    Raises:
+        DiskFailed: A chunk cannot be read.
+        Unavailable: The replica was removed.
+    """
     if wish.owners:
         owners = []
         for chunk in wish.owners:

@@ -1,4 +1,4 @@
-"""Metas of the data port's rarer requests, as msgpack maps."""
+"""Headers of the chunkserver's infrequent data-plane requests, which are encoded as MessagePack maps."""
 
 from __future__ import annotations
 
@@ -12,28 +12,36 @@ StructT = TypeVar("StructT", bound=msgspec.Struct)
 
 
 class GroupMeta(msgspec.Struct):
+    """The header of a GET_LEADER request."""
+
     group: int
 
 
 class ChunkOfGroup(msgspec.Struct):
+    """The header of a CHUNK_INFO or CHUNK_CHECKSUMS request."""
+
     group: int
     chunk: int
 
 
 class FenceMeta(msgspec.Struct):
+    """The header of a FENCE request, which rejects a volume's requests with an epoch below `epoch` from then on."""
+
     group: int
     volume: int
     epoch: int
 
 
 class DeleteVolumeMeta(msgspec.Struct):
+    """The header of a DELETE_VOLUME request, which lists the volume's chunks in this copyset."""
+
     group: int
     volume: int
     chunks: list[int]
 
 
 class AllocateMeta(msgspec.Struct):
-    """chunks: (chunk, volume) pairs. complete: see `AllocationTable`."""
+    """The header of an ALLOCATE request. `chunks` holds (chunk, volume) pairs; see `AllocationTable` for `complete`."""
 
     group: int
     chunks: list[tuple[int, int]]

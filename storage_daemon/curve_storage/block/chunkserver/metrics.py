@@ -1,4 +1,4 @@
-"""Gauges of a chunkserver, read when the metrics page is asked for."""
+"""The chunkserver's Prometheus gauges, which are computed at scrape time."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from curve_storage.consensus.api import ConsensusHost, Role
 
 
 class ChunkServerGauges(Collector):
+    """Collects gauges for the chunk pool, the replicas and the disk."""
+
     def __init__(self, host: ConsensusHost, copysets: BlockCopysets, pool: ChunkPool, disk: DiskMonitor) -> None:
         self._host = host
         self._copysets = copysets
@@ -28,9 +30,9 @@ class ChunkServerGauges(Collector):
         statuses = self._host.statuses()
         hollow = sum(len(one.chunks.hollow) for one in self._copysets.by_group.values())
         values: dict[str, tuple[str, float]] = {
-            "pool_free": ("Chunk files ready for use", pool.free),
+            "pool_free": ("Free chunk files in the pool", pool.free),
             "pool_total": ("Chunk files, used and free", pool.total),
-            "pool_format_percent": ("Progress of making the chunk pool", pool.format_percent),
+            "pool_format_percent": ("Progress of preallocating the chunk pool, in percent", pool.format_percent),
             "copysets": ("Replicas on this disk", len(statuses)),
             "leaders": ("Copysets this chunkserver leads", sum(one.role is Role.LEADER for one in statuses)),
             "copysets_damaged": (
@@ -38,13 +40,16 @@ class ChunkServerGauges(Collector):
                 len(self._copysets.damaged) + sum(one.corrupt for one in statuses),
             ),
             "copysets_halted": (
-                "Replicas that apply nothing until a newer version runs here",
+                "Replicas that have stopped applying entries until this chunkserver is upgraded",
                 sum(bool(one.halted) for one in statuses),
             ),
-            "copysets_hibernating": ("Idle replicas without timers", sum(one.hibernating for one in statuses)),
+            "copysets_hibernating": (
+                "Idle replicas whose Raft timers are suspended",
+                sum(one.hibernating for one in statuses),
+            ),
             "apply_lag": ("Committed entries not yet applied", sum(one.commit - one.applied for one in statuses)),
             "chunks": ("Chunks on this disk", sum(len(one.chunks) for one in self._copysets.by_group.values())),
-            "chunks_hollow": ("Chunks whose content is still to be fetched", hollow),
+            "chunks_hollow": ("Chunks that have no file on this disk and must be fetched from another replica", hollow),
             "read_only": ("1 while the file system is full", float(self._disk.read_only)),
         }
         for name, (text, value) in values.items():

@@ -1,8 +1,8 @@
-"""The data port: chunk requests become proposals or reads.
+"""Handle the chunkserver's data-plane requests, turning them into Raft proposals or local reads.
 
-Writes go to the raft host with the request's own payload buffer; the reply is sent from the proposal's callback,
-without a task per request. Reads with a valid lease and cached pages are answered in the handler; only what must wait
-(for a read barrier, the disk, another replica) becomes a task.
+A write is proposed with the request's own payload buffer and answered from the proposal's callback, so it needs no
+task. A read is answered directly in the handler if the leader lease is valid and the data is in the page cache. Only
+requests that must wait for a read barrier, the disk or another replica get a task.
 """
 
 from __future__ import annotations
@@ -84,6 +84,8 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class ChunkService:
+    """The request handlers of a chunkserver. While `loading` is true, requests for unknown copysets are retryable."""
+
     def __init__(
         self,
         host: ConsensusHost,
@@ -114,6 +116,7 @@ class ChunkService:
         self.loading = True
 
     def register(self, server: Server) -> None:
+        """Register the handlers, each with the token scope that it requires."""
         kind = MessageType
         server.handle(kind.CHUNK_WRITE, self.write, scope="volume")
         server.handle(kind.CHUNK_READ, self.read, scope="volume")
@@ -135,14 +138,14 @@ class ChunkService:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    # ---- mutations
+    # ---- Mutations
 
     def write(self, request: Request) -> None:
         started = perf_counter()
         meta = unpack_chunk(request.meta)
         length = len(request.payload)
         if length != meta.length:
-            raise InvalidArgument(f"the payload has {length} bytes, the request says {meta.length}")
+            raise InvalidArgument(f"the payload has {length} bytes, but the request header specifies {meta.length}")
         copyset = self._check_mutation(request, meta)
         if copyset.applied_term != copyset.term:
             self._start(request, self._after_election(request, copyset, self.write))
@@ -158,7 +161,7 @@ class ChunkService:
             self._submit_new({meta.chunk}, copyset, meta.volume, (meta.chunk,), header, request.payload, ended)
 
     def write_vector(self, request: Request) -> None:
-        """One command for all: they share a record of the log, its sync, and the messages to the other replicas."""
+        """Propose a batch of writes as one command, so that they share a WAL record, a sync and the Raft messages."""
         started = perf_counter()
         meta, extents = unpack_vector(request.meta)
         copyset = self._check_writer(request, meta)
@@ -177,7 +180,9 @@ class ChunkService:
                 new.add(chunk)
             total += length
         if len(request.payload) != total:
-            raise InvalidArgument(f"the payload has {len(request.payload)} bytes, the request says {total}")
+            raise InvalidArgument(
+                f"the payload has {len(request.payload)} bytes, but the request header specifies {total}"
+            )
         ended = partial(self._written, request, started, len(extents))
         header = commands.WRITEV_PREFIX + request.meta
         touched = [extent[0] for extent in extents]
@@ -271,6 +276,7 @@ class ChunkService:
         self._chunk_mutation(request, prefix, wait=True)
 
     def fence(self, request: Request) -> None:
+        """Propose a fence that rejects the volume's requests from older epochs."""
         meta = decode(FenceMeta, request.meta)
         self._group(meta.group)
         self._host.submit(meta.group, commands.fence(meta.volume, meta.epoch), b"", partial(self._mutated, request))
@@ -305,7 +311,7 @@ class ChunkService:
         self._submit(meta.group, meta.volume, own, header, payload, partial(self._mutated, request))
 
     def _mutated(self, request: Request, refusal: CurveError | None, error: CurveError | None) -> None:
-        """The answer leaves at once: what the command still has to do is not waited for."""
+        """Send the reply to a mutation immediately, without waiting for its data to be written to the chunk file."""
         error = error or refusal
         if error is None:
             request.reply()
@@ -320,6 +326,7 @@ class ChunkService:
         return copyset
 
     def _check_writer(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
+        """Return the copyset if it may take writes from this client now, and raise the appropriate error otherwise."""
         if request.identity is not None:
             request.identity.check(VOLUME, meta.volume, write=True, epoch=meta.epoch)
         copyset = self._group(meta.group)
@@ -347,18 +354,21 @@ class ChunkService:
             self._disk.failed(error)
             raise
         if owner and owner != volume:
-            raise PermissionDenied(f"chunk {chunk} belongs to volume {owner}, the request is of volume {volume}")
+            raise PermissionDenied(f"chunk {chunk} belongs to volume {owner}, but the request is for volume {volume}")
         return True
 
     async def _read(self, copyset: Copyset, volume: int, chunk: int, offset: int, length: int) -> Buffer:
-        """Verified bytes, whatever it takes. Raises as `read`, PermissionDenied."""
+        """Return verified data.
+
+        Raise PermissionDenied for another volume's chunk, or any error of the module's `read`.
+        """
         await copyset.chunks.ready(chunk, copyset.around.io)
         self._check_chunk(copyset, chunk, volume)
         data = await read(copyset, chunk, offset, length, self._repairer)
         self._check_chunk(copyset, chunk, volume)  # Another volume may have created the chunk during the read.
         return data
 
-    # ---- reads
+    # ---- Reads
 
     def _check_reader(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
         if request.identity is not None:
@@ -399,6 +409,7 @@ class ChunkService:
         self._statistics.read(meta.length, perf_counter() - started, 1)
 
     def read_vector(self, request: Request) -> None:
+        """Serve a batch of reads in one reply. Chunks that were never written read as zeros."""
         started = perf_counter()
         meta, extents = unpack_vector(request.meta)
         total = 0
@@ -406,7 +417,9 @@ class ChunkService:
             _check_extent(offset, length, _LONGEST)
             total += length
         if total > _LONGEST:
-            raise InvalidArgument(f"a vector of {total} bytes, {_LONGEST} are allowed", todo="Split the request")
+            raise InvalidArgument(
+                f"the batch reads {total} bytes, but at most {_LONGEST} are allowed", todo="Split the request"
+            )
         copyset = self._check_reader(request, meta)
         leased = self._host.lease_valid(meta.group)
         if not leased and not copyset.leader:
@@ -444,7 +457,7 @@ class ChunkService:
         count: int,
         leased: bool,
     ) -> None:
-        """What needs the disk or another replica: side by side, into its places."""
+        """Concurrently read the extents that need the disk or another replica into `target`, then reply."""
         if not leased:
             await self._host.read_barrier(meta.group)
             _check_epoch(copyset, meta)
@@ -464,6 +477,7 @@ class ChunkService:
         self._statistics.read(len(target), perf_counter() - started, count)
 
     def info(self, request: Request) -> None:
+        """Report whether a chunk exists and how many of its blocks are written. This is a linearizable read."""
         self._start(request, self._info(request, decode(ChunkOfGroup, request.meta)))
 
     async def _info(self, request: Request, meta: ChunkOfGroup) -> None:
@@ -484,7 +498,7 @@ class ChunkService:
         request.reply(_encode(answer))
 
     def checksums(self, request: Request) -> None:
-        """Of the local replica, whatever its role: for comparing replicas."""
+        """Return the local replica's checksum table for a chunk, whether or not it leads, to compare replicas."""
         meta = decode(ChunkOfGroup, request.meta)
         copyset = self._group(meta.group)
         self._check_owner(request, copyset.allocations.volumes.get(meta.chunk, 0))
@@ -499,6 +513,7 @@ class ChunkService:
             request.identity.check(VOLUME, volume, write=False)
 
     def fetch(self, request: Request) -> None:
+        """Return verified blocks to another replica. See `FetchRequest`."""
         self._start(request, self._fetch(request, decode(FetchRequest, request.meta)))
 
     async def _fetch(self, request: Request, meta: FetchRequest) -> None:
@@ -512,7 +527,7 @@ class ChunkService:
             request.reply(*await show_deferred(copyset, meta, where))
             return
         if meta.chunk in copyset.chunks.hollow:
-            raise Corruption("this replica lacks the chunk's content itself", where=where)
+            raise Corruption("this replica does not have the chunk's data either", where=where)
         data: Buffer | None = None
         while data is None:
             chunk = copyset.chunks.get(meta.chunk)
@@ -521,8 +536,8 @@ class ChunkService:
                 return
             data, bad = await read_checked(copyset, chunk, meta.offset, meta.length)
             if data is not None and bad:
-                raise Corruption(f"blocks {bad[:8]} are bad here too", where=where)
-            # The entries belong to the bytes only while nothing was written in between: no await from here on.
+                raise Corruption(f"blocks {bad[:8]} are bad on this replica too", where=where)
+            # Do not await from here on: a write in between would make the checksums differ from the data.
             if data is not None:
                 request.reply(chunk.entries(first, count), data)
 
@@ -532,7 +547,7 @@ class ChunkService:
         status = self._host.status(meta.group)
         request.reply(_encode({"leader": status.leader, "term": status.term}))
 
-    # ---- what they share
+    # ---- Shared helpers
 
     def _group(self, group: int) -> Copyset:
         copyset = self._groups.get(group)
@@ -556,6 +571,7 @@ class ChunkService:
         task.add_done_callback(self._tasks.discard)
 
     async def _guarded(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work`, and make sure that the request is answered if it fails or is cancelled."""
         try:
             await work
         except CurveError as error:
@@ -568,7 +584,11 @@ class ChunkService:
                 request.fail(Aborted("this chunkserver is stopping", todo="Retry at the new leader"))
             raise
         except Exception as error:
-            log.exception("request failed", type=request.type, peer=request.peer)
+            log.exception(
+                "unexpected exception in a request handler; returning an internal error",
+                type=request.type,
+                peer=request.peer,
+            )
             if not request.answered:
                 request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this chunkserver's log"))
 
@@ -579,10 +599,14 @@ def _check_epoch(copyset: Copyset, meta: ChunkMeta | VectorMeta) -> None:
 
 
 def _check_number(volume: int, seq: int, low: int) -> None:
+    """Validate a mutation's sequence number, and reject it if the writer has too many requests outstanding."""
     if seq < 1 or not volume:
-        raise InvalidArgument(f"volume {volume}, number {seq}: both are counted from 1")
+        raise InvalidArgument(f"invalid volume ID {volume} or sequence number {seq}: both must be at least 1")
     if seq - low >= MAX_WINDOW:
-        raise Overloaded(f"{MAX_WINDOW} requests of this writer are not acknowledged", todo="Wait for the oldest ones")
+        raise Overloaded(
+            f"this writer has {MAX_WINDOW} unacknowledged requests, which is the limit",
+            todo="Wait for the oldest ones to complete",
+        )
 
 
 def _check_extent(offset: int, length: int, longest: int) -> None:
@@ -593,7 +617,7 @@ def _check_extent(offset: int, length: int, longest: int) -> None:
 def _check_span(offset: int, length: int, longest: int) -> None:
     if offset < 0 or (offset | length) & _MASK or not 0 < length <= longest or offset + length > CHUNK_SIZE:
         raise InvalidArgument(
-            f"offset {offset}, length {length}: both are multiples of {BLOCK_SIZE} within a chunk of {CHUNK_SIZE}, "
-            f"at most {longest} at once",
+            f"invalid offset {offset} or length {length}: both must be multiples of {BLOCK_SIZE} within a chunk of "
+            f"{CHUNK_SIZE} bytes, and the length must be at most {longest}",
             todo="Split the request",
         )

@@ -1,4 +1,4 @@
-"""Counts and latencies of chunk I/O: for the metrics endpoint and for rates in heartbeats."""
+"""Counters and latencies of chunk I/O, for Prometheus and for the rates in heartbeats."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from curve_storage.telemetry import metrics
 from curve_storage.telemetry.latencies import latencies
 
 _reads, _writes = latencies(
-    "curve_chunkserver_io_seconds", "From request to reply, by operation", "op", "read", "write"
+    "curve_chunkserver_io_seconds",
+    "Time from receiving a chunk request to replying, by operation",
+    "op",
+    "read",
+    "write",
 )
 _bytes: Final = metrics.counter(
     "curve_chunkserver_io_bytes", "Payload bytes of answered requests, by operation", ("op",)
@@ -18,7 +22,7 @@ _bytes: Final = metrics.counter(
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """Per second, since the last call."""
+    """Operations and bytes per second since the previous call to `IoStatistics.rates`."""
 
     read_iops: int = 0
     write_iops: int = 0
@@ -27,6 +31,8 @@ class Rates:
 
 
 class Statistics:
+    """The cumulative read and write counters of a chunkserver."""
+
     def __init__(self) -> None:
         self._read_bytes = _bytes.labels("read").inc
         self._write_bytes = _bytes.labels("write").inc
@@ -34,19 +40,23 @@ class Statistics:
         self._last: tuple[float, int, int, int, int] | None = None
 
     def read(self, length: int, seconds: float, count: int) -> None:
-        """`length` bytes in `count` requests that were answered together, after `seconds`."""
+        """Record `count` reads of `length` bytes in total that were answered together after `seconds`."""
         self.reads += count
         self.bytes_read += length
         _reads.observe(seconds, count)
 
     def wrote(self, length: int, seconds: float, count: int) -> None:
+        """Record `count` writes of `length` bytes in total that were answered together after `seconds`."""
         self.writes += count
         self.bytes_written += length
         _writes.observe(seconds, count)
 
     def rates(self, now: float) -> Rates:
-        """now: monotonic seconds. Called with every heartbeat, this also keeps the metrics of bytes: to a small request
-        one of their counters costs more than all else here."""
+        """Return the rates since the previous call, given the monotonic time `now`.
+
+        This runs for every heartbeat and also updates the Prometheus byte counters, which are too expensive to update
+        for each request.
+        """
         current = (now, self.reads, self.writes, self.bytes_read, self.bytes_written)
         last, self._last = self._last, current
         self._read_bytes(self.bytes_read - (last[3] if last else 0))

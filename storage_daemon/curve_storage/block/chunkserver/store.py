@@ -1,4 +1,4 @@
-"""A disk with chunks, as heartbeats report it and as it is kept in order every second."""
+"""Report a chunkserver's capacity and load in heartbeats, and run its periodic housekeeping."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from curve_storage.units import CHUNK_SIZE
 
 
 class ChunkStore:
-    """Implements replica.usage.Store. clock: this machine's."""
+    """The chunkserver's implementation of `replica_server.store.Store`. `clock` is the machine's local clock."""
 
     def __init__(
         self, copysets: BlockCopysets, pool: ChunkPool, disk: DiskMonitor, statistics: Statistics, clock: Clock
@@ -41,7 +41,7 @@ class ChunkStore:
         )
 
     async def housekeeping(self) -> None:
-        """The trash is recycled when old enough, and at once when the pool runs out."""
+        """Recheck the disk's state and recycle expired trash, or all trash if the pool has run out."""
         self._disk.look_again()
         urgent = not self._pool.accepts_new_chunk() and not self._pool.status().formatting
         self._copysets.empty_trash(self._clock.monotonic(), urgent=urgent)

@@ -1,7 +1,7 @@
-"""The chunks of one copyset that the MDS has allocated, and their volumes.
+"""Record which chunks of a copyset the MDS has allocated, and to which volumes.
 
-The table is part of the replicated state and changes only through log commands, so all replicas make the same
-decisions. It is empty below feature level 2. See docs/architecture.md, "Chunk allocations".
+The table is part of the replicated state and changes only through Raft commands, so all replicas make the same
+decisions. It is empty below feature level 2.
 """
 
 from __future__ import annotations

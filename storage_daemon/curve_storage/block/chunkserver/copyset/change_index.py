@@ -1,8 +1,9 @@
-"""When each chunk of a copyset has last changed: by it a member that lacks log entries receives only what it lacks.
+"""Track when each chunk of a copyset last changed, so that a Raft snapshot can omit what the receiver has.
 
-Kept in `changes` beside the checkpoint's `meta`, in sealed msgpack: versions before it leave the file as it is, and one
-that does not belong to `meta` (they have run meanwhile, or a crash came between the two) says nothing. Then the history
-begins anew at the checkpoint, and members that are behind it receive everything.
+The index is stored as checksummed MessagePack in the file `changes`, next to the checkpoint's `meta` file. Older
+versions leave that file untouched. It is ignored unless it matches `meta`, which it may not after an older version has
+run or after a crash between the two writes. Tracking then restarts at the checkpoint, and members that are further
+behind receive a full snapshot.
 """
 
 from __future__ import annotations
@@ -27,41 +28,52 @@ NEXT = "changes.next"
 _MAGIC = b"CURVECHG"
 _VERSION = 1
 _FORGOTTEN = 60
-"""Checkpoints after the last copy: with a load an hour, and without one there is nothing to remember."""
+"""For how many checkpoints after the last Raft snapshot changed blocks are tracked.
+
+Under load this is about an hour. An idle copyset has no changes to track.
+"""
 _PARTS = 8
+"""How many intervals between Raft snapshots are tracked separately."""
 
 
 class ChangedBlocks:
-    """Which blocks have changed, noted anew from the start of each copy of the replica on: the next copy for the same
-    member sends no more than these. In memory only."""
+    """An in-memory record of the blocks that changed since recent Raft snapshots began.
+
+    Each snapshot starts a new interval. The next snapshot for the same member then only needs to send the blocks that
+    changed since.
+    """
 
     __slots__ = ("_newest", "_parts", "age", "copies")
 
     def __init__(self) -> None:
         self._newest: dict[int, int] = {}
-        """Chunk → its blocks, as bits of a number."""
+        """The current interval: for each chunk, a bit mask of its changed blocks."""
         self._parts: list[tuple[int, dict[int, int]]] = []
-        """Changes after a log index, and up to that of the next part."""
+        """The intervals, oldest first, each with the log index after which it begins."""
         self.copies = 0
-        """Under way."""
+        """The number of Raft snapshots that are being sent."""
         self.age = 0
 
     def begin(self, applied: int) -> None:
+        """Start a new interval after the log index `applied`, dropping the oldest one if there are too many."""
         if not self._parts or self._parts[-1][0] < applied:
             self._newest = {}
             self._parts = [*self._parts[1 - _PARTS :], (applied, self._newest)]
 
     def note(self, chunk: int, offset: int, length: int) -> None:
+        """Record that a byte range of a chunk has changed."""
         first, end = offset // BLOCK_SIZE, -(-(offset + length) // BLOCK_SIZE)
         self._newest[chunk] = self._newest.get(chunk, 0) | (1 << end) - (1 << first)
 
     def knows(self, after: int) -> bool:
-        """Whether all changes after this log index are noted."""
+        """Return whether all changes after the log index `after` have been recorded."""
         return bool(self._parts) and self._parts[0][0] <= after
 
     def runs(self, chunk: int, after: int, first: int, count: int) -> list[tuple[int, int]]:
-        """(first block, count) of the stretches among `count` blocks that have changed after the log index `after`, or
-        a little earlier."""
+        """Return the (first block, count) runs within a range that changed after the log index `after`.
+
+        The result may include blocks that changed somewhat earlier.
+        """
         bits = 0
         for since, blocks in reversed(self._parts):
             bits |= blocks.get(chunk, 0)
@@ -80,8 +92,14 @@ class ChangedBlocks:
 
 @dataclass(slots=True)
 class ChangeIndex:
-    """since: nothing is known of changes up to this log index. last: chunk → log index, not below that of its last
-    change; chunks that are not named have not changed after `since`. recent: during copies and a while after."""
+    """The log index of the latest change to each chunk of a copyset.
+
+    Attributes:
+        since: Changes up to this log index are unknown.
+        last: For each chunk, an upper bound on the log index of its latest change. Chunks without an entry have not
+            changed after `since`.
+        recent: The changed blocks. They are tracked only during Raft snapshots and for a while afterwards.
+    """
 
     since: int = 0
     last: dict[int, int] = field(default_factory=dict)
@@ -91,39 +109,42 @@ class ChangeIndex:
         return ChangeIndex(self.since, dict(self.last))
 
     def changed(self, chunk: int, index: int, offset: int, length: int) -> None:
-        """index: that of the log entry, or a little more."""
+        """Record a change to a byte range of a chunk. `index` is the entry's log index, or an upper bound on it."""
         self.last[chunk] = index
         if self.recent is not None:
             self.recent.note(chunk, offset, length)
 
     def forget(self, chunks: Iterable[int]) -> None:
-        """They are deleted. Blocks that a new chunk of the number has are new, too."""
+        """Drop the entries of deleted chunks. If such a chunk is recreated, its blocks are recorded as new changes."""
         for chunk in chunks:
             self.last.pop(chunk, None)
 
     def copying(self, applied: int) -> None:
-        """A copy of the state at log index `applied` begins."""
+        """Start tracking changed blocks for a Raft snapshot of the state at the log index `applied`."""
         if self.recent is None:
             self.recent = ChangedBlocks()
         self.recent.begin(applied)
         self.recent.copies += 1
 
     def checkpointed(self, *, learners: bool = False) -> None:
-        """learners: there are some, and their next copy may wait for hours behind others."""
+        """Count a checkpoint, and stop tracking changed blocks once no Raft snapshot has needed them for a while.
+
+        Tracking continues while the group has `learners`, because their next snapshot may be queued for hours.
+        """
         if self.recent is not None and not self.recent.copies and not learners:
             self.recent.age += 1
             if self.recent.age > _FORGOTTEN:
                 self.recent = None
 
     def unchanged(self, chunks: Iterable[int], after: int) -> set[int]:
-        """Those of the chunks that are as they were when the log index `after` was applied."""
+        """Return those of `chunks` that are known not to have changed after the log index `after`."""
         if after < self.since:
             return set()
         last = self.last
         return {chunk for chunk in chunks if last.get(chunk, 0) <= after}
 
     def encode(self, group: int, index: int, term: int) -> bytes:
-        """group, index, term: of the `meta` that this belongs to."""
+        """Serialize the index for the checkpoint that has the given Raft group, log index and term."""
         body = {
             "version": _VERSION,
             "of": [group, index, term],
@@ -135,22 +156,22 @@ class ChangeIndex:
 
 
 def decode(data: bytes, group: int, index: int, term: int, *, where: str) -> ChangeIndex:
-    """Raises Corruption, also when it belongs to another state."""
+    """Deserialize an index. Raise Corruption if it is corrupt or belongs to a different checkpoint."""
     body = unseal(_MAGIC, data, where=where)
     try:
         state: dict[str, Any] = msgspec.msgpack.decode(body)
         if state["version"] != _VERSION or state["of"] != [group, index, term]:
-            raise Corruption("it belongs to another state", where=where)
+            raise Corruption("the change index belongs to a different checkpoint", where=where)
         chunks, indexes = array("Q"), array("Q")
         chunks.frombytes(state["chunks"])
         indexes.frombytes(state["indexes"])
         return ChangeIndex(state["since"], dict(zip(chunks, indexes, strict=True)))
     except (KeyError, TypeError, ValueError, msgspec.MsgspecError) as error:
-        raise Corruption(f"not readable: {error}", where=where) from error
+        raise Corruption(f"cannot decode the change index: {error}", where=where) from error
 
 
 def load(directory: Path, group: int, index: int, term: int) -> ChangeIndex:
-    """What is known of the checkpoint with this `meta`."""
+    """Load the index of the given checkpoint, or return an empty one that starts at that checkpoint."""
     for name in (FILE, NEXT):
         with suppress(Corruption, OSError):
             return decode((directory / name).read_bytes(), group, index, term, where=str(directory / name))
@@ -158,8 +179,16 @@ def load(directory: Path, group: int, index: int, term: int) -> ChangeIndex:
 
 
 def prepare(directory: Path, data: bytes) -> bool:
-    """Ahead of the `meta` that it belongs to, which makes the name durable. Until `settle` the old one stays beside it.
-    False: there is no space for it, and the checkpoint goes without. Raises OSError."""
+    """Write the next index beside the current one, before the `meta` file that it belongs to.
+
+    Writing `meta` makes the new file's name durable. The old index stays in place until `commit`.
+
+    Returns:
+        False if the disk is full, in which case the checkpoint has no index.
+
+    Raises:
+        OSError: The write failed for another reason.
+    """
     path = directory / NEXT
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -180,5 +209,5 @@ def prepare(directory: Path, data: bytes) -> bool:
 
 
 def settle(directory: Path) -> None:
-    """After the `meta`. Raises OSError."""
+    """Replace the current index with the prepared one, after `meta` has been written. Raise OSError on failure."""
     os.rename(directory / NEXT, directory / FILE)

@@ -1,7 +1,7 @@
-"""`meta` of a copyset: what a checkpoint says beside the chunk files. Sealed msgpack, replaced atomically.
+"""The `meta` file of a copyset's checkpoint, which is checksummed MessagePack and is replaced atomically.
 
-Written after the chunk files are on the disk, so everything up to `index` is there when it says so. The chunk files may
-hold later effects: replay of the log from index + 1 repeats them.
+It is written after the chunk files have been synced, so all effects up to its log index are on the disk. The chunk
+files may also contain later effects, which the replay of the log from index + 1 applies again.
 """
 
 from __future__ import annotations
@@ -21,16 +21,29 @@ FILE = "meta"
 MAGIC = b"CURVECPM"
 VERSION = 1
 WITH_DEFERRED = 2
-"""Only while there is something deferred: a chunkserver that does not know of it must not take the rest for all."""
+"""The format version that is used only while there are deferred writes.
+
+An older chunkserver then rejects the file instead of silently ignoring those writes.
+"""
 
 
 @dataclass(slots=True)
 class CopysetMeta:
-    """index, term: of the last applied entry. chunks: those that existed. hollow: those whose content is still to be
-    fetched from another replica; since, owners: for each of them, the index after which it has not changed, and the
-    volume that wrote it first (0: not known).
-    unfilled: chunks with a file that lacks content, each with its since and a `block_set` of what is to be fetched.
-    deferred: Deferred.dump(). writers: WriterTable.dump(). allocations: AllocationTable.dump()."""
+    """The state of a copyset at a checkpoint, apart from the contents of its chunks.
+
+    Attributes:
+        index: The log index of the last applied entry.
+        term: The term of that entry.
+        chunks: The chunks that have a file.
+        missing_chunks: The chunks without a file, which must be fetched from another replica. Stored as "hollow".
+        since: For each missing chunk, the log index after which it has not changed, or 0 if unknown.
+        owners: For each missing chunk, the volume that first wrote it, or 0 if unknown.
+        incomplete_chunks: For each file that lacks blocks, its chunk ID, the log index after which those blocks have
+            not changed, and a bitmap of them. Stored as "unfilled".
+        deferred: The result of `DeferredWrites.dump`.
+        writers: The result of `WriterTable.dump`.
+        allocations: The result of `AllocationTable.dump`.
+    """
 
     group: int
     index: int = 0
@@ -65,15 +78,15 @@ def encode(meta: CopysetMeta) -> bytes:
 
 
 def decode(data: bytes, *, where: str) -> CopysetMeta:
-    """Raises Corruption, NewerVersion."""
+    """Parse a `meta` file. Raise Corruption if it is corrupt, and NewerVersion if its format is unknown."""
     body = unseal(MAGIC, data, where=where)
     try:
         state = msgspec.msgpack.decode(body, strict=False)
         if state["version"] not in (VERSION, WITH_DEFERRED):
             raise NewerVersion(
-                f"format {state['version']} of the file is not known to this version",
+                f"checkpoint format {state['version']} is not known to this version",
                 where=where,
-                todo="Run a newer chunkserver here: the replica goes on by itself",
+                todo="Upgrade this chunkserver; the replica then resumes automatically",
             )
         chunks = array("Q")
         chunks.frombytes(state["chunks"])
@@ -91,14 +104,18 @@ def decode(data: bytes, *, where: str) -> CopysetMeta:
             allocations=state.get("allocations", {}),
         )
     except (KeyError, TypeError, ValueError, msgspec.MsgspecError) as error:
-        raise Corruption(f"not readable: {error}", where=where, todo="The replica must be rebuilt") from error
+        raise Corruption(
+            f"cannot decode the checkpoint file: {error}", where=where, todo="The replica must be rebuilt"
+        ) from error
 
 
 def load(directory: Path) -> CopysetMeta:
-    """Raises Corruption, also when the file is absent, and NewerVersion."""
+    """Read a copyset's `meta` file. Raise Corruption if it is missing or corrupt, or NewerVersion."""
     path = directory / FILE
     try:
         data = path.read_bytes()
     except FileNotFoundError as error:
-        raise Corruption("the file is missing", where=str(path), todo="The replica must be rebuilt") from error
+        raise Corruption(
+            "the checkpoint file is missing", where=str(path), todo="The replica must be rebuilt"
+        ) from error
     return decode(data, where=str(path))

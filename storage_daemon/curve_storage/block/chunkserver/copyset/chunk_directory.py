@@ -1,8 +1,11 @@
-"""The chunk files of one copyset: which exist, which are open, which have changed since the last checkpoint.
+"""Track the chunk files of one copyset: which exist, which are open and which changed since the last checkpoint.
 
-`hollow` chunks exist in the replicated state but have no file here (there was no space, and the other replicas have
-their content, or the file is lost): it is fetched from another replica as soon as there is a file for it. Which blocks
-of a file are still to be fetched, and since when they have not changed, is kept when it is closed, and by checkpoints.
+A missing chunk ("hollow" in the checkpoint format and in metrics) exists in the replicated state but has no file on
+this disk. Either the file was lost, or the disk was full and the other replicas hold the data. It is fetched from
+another replica as soon as a file is available.
+
+A chunk that has a file can also lack individual blocks. Which blocks those are, and the log index after which they have
+not changed, is kept when the file is closed and is saved in checkpoints.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from curve_storage.units import BLOCK_SIZE
 
 PREFIX: Final = CHUNK_PREFIX
 _SCAN: Final = 32
+"""How many open chunks one call to `trim` examines."""
 
 log: Final = logs.get("chunks")
 
@@ -39,8 +43,11 @@ _NAME_LENGTH: Final = len(chunk_file_name(0))
 
 
 def chunk_of(name: str) -> int | None:
-    """The chunk of a file that begins with PREFIX: -1 when its name has rotted (a flipped bit leaves the length), None
-    when it is none of this version's."""
+    """Return the chunk ID in a file name that starts with PREFIX.
+
+    Return -1 if the name has the right length but is corrupt, as after a bit flip. Return None if the name has a
+    different length, which means that a newer version created the file.
+    """
     if len(name) != _NAME_LENGTH:
         return None
     try:
@@ -51,7 +58,10 @@ def chunk_of(name: str) -> int | None:
 
 
 class OpenFiles:
-    """Bounds the open chunks of all copysets (second chance); changed ones stay open until their checkpoint."""
+    """Limits the number of open chunk files of all copysets, using second-chance eviction.
+
+    Dirty chunks stay open until their checkpoint, so the limit can be exceeded temporarily.
+    """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -61,15 +71,16 @@ class OpenFiles:
         return len(self._queue)
 
     def suspect(self) -> set[int]:
+        """Return the IDs of the Raft groups that have an open chunk with bad blocks."""
         return {directory.group for directory, chunk in self._queue if chunk.bad and not chunk.stale}
 
     def opened(self, directory: ChunkDirectory, chunk: ChunkFile) -> None:
         self.trim()
-        # Only now: the caller is about to use (and perhaps change) it.
+        # Append after trimming, so that the chunk is not closed before the caller has used it.
         self._queue.append((directory, chunk))
 
     def trim(self) -> None:
-        """Closes some of what is beyond the limit; also called after checkpoints, when nothing is changed any more."""
+        """Close some of the chunks that exceed the limit. This also runs after checkpoints, when chunks are clean."""
         for _ in range(min(_SCAN, len(self._queue))):
             if len(self._queue) < self._limit:
                 break
@@ -84,6 +95,8 @@ class OpenFiles:
 
 
 class ChunkDirectory:
+    """The chunks of one copyset replica, whose files are opened on demand."""
+
     def __init__(self, path: Path, group: int, pool: ChunkPool, files: OpenFiles) -> None:
         self.path = path
         self.group = group
@@ -91,28 +104,36 @@ class ChunkDirectory:
         self._files = files
         self._chunks: dict[int, ChunkFile | None] = {}
         self.hollow: set[int] = set()
+        """The chunks that exist in the replicated state but have no file on this disk."""
         self._since: dict[int, int] = {}
-        """Chunk → log index: what is missing of it here has not changed after that."""
+        """For each chunk with missing data, the log index after which that data has not changed."""
         self.missing: dict[int, bytes] = {}
-        """Of files with bad blocks that are not open: those that are still to be fetched, without damaged ones, as
-        `block_set` packs them."""
+        """For each closed chunk with bad blocks, a bitmap of the blocks to fetch, excluding those that were corrupted.
+        """
         self.renewals = 0
-        """Times that another replica's state, or a chunk of it, took the place of what was here."""
+        """Increases whenever the whole state is reloaded or a chunk is replaced from a Raft snapshot."""
         self._reached: dict[int, int] = {}
-        """Of such chunks the log index that the other replica had reached, when this one is not there yet."""
+        """For each chunk replaced from a Raft snapshot, that snapshot's log index, which this replica may not have
+        reached.
+        """
         self.removed = False
-        """The replica was removed: the files are in the trash, and the path may be another replica's by now."""
+        """Whether the replica was removed. Its files are then in the trash, and a new replica may be using the path."""
         self._dirty: list[ChunkFile] = []
         self.fetched: set[int] = set()
-        """Chunks with blocks of other replicas that no checkpoint holds yet. A loss of power takes them away, and the
-        log does not bring them back."""
+        """The chunks with blocks that were fetched from other replicas since the last checkpoint.
+
+        A power failure would lose those blocks, and replaying the log would not restore them.
+        """
         self._owners: dict[int, int] = {}
-        """Volumes of the chunks that were open once, and of hollow ones."""
+        """The owning volume of each missing chunk, and of each chunk whose owner has been read."""
 
     def load(self, meta: CopysetMeta) -> None:
-        """Takes over what the last checkpoint lists. Files made after it are recycled (the log makes them again);
-        listed chunks without a file become hollow (unless the log deletes them); what a newer version has made stays.
-        Raises OSError."""
+        """Reconcile the directory with the last checkpoint. Raise OSError on failure.
+
+        Files that were created after the checkpoint are recycled, because replaying the log recreates them. Listed
+        chunks without a file are marked as missing, although the replay may delete them. Files created by a newer
+        version are left alone.
+        """
         self.removed = False
         self.renewals += 1
         self._reached = {}
@@ -131,7 +152,7 @@ class ChunkDirectory:
                 self._pool.give_back(self.path / name)
         if newer:
             log.warning(
-                "chunk files of a newer version, left alone", path=str(self.path), count=len(newer), one=newer[0]
+                "ignoring chunk files that a newer version created", path=str(self.path), count=len(newer), one=newer[0]
             )
         self._chunks = dict.fromkeys(sorted(present))
         self.hollow = (listed | hollow) - present
@@ -150,18 +171,19 @@ class ChunkDirectory:
         return len(self._chunks) + len(self.hollow)
 
     def ids(self) -> list[int]:
-        """Every chunk of the replicated state, hollow ones included."""
+        """Return the IDs of all chunks in the replicated state, including missing ones."""
         return sorted({*self._chunks, *self.hollow})
 
     def with_files(self) -> list[int]:
+        """Return the IDs of the chunks that have a file on this disk."""
         return sorted(self._chunks)
 
     def suspect(self) -> list[int]:
-        """Chunks with a file, and blocks that are known to be bad."""
+        """Return the IDs of the chunks that have a file with known bad blocks."""
         return [*self.missing, *[number for number, chunk in self._chunks.items() if chunk is not None and chunk.bad]]
 
     def unfilled(self) -> list[tuple[int, int, bytes]]:
-        """Of each of them what `missing` and `since_of` say, for the checkpoint."""
+        """Return (chunk ID, unchanged-since index, bitmap of blocks to fetch) for each chunk with bad blocks."""
         found = [(number, self._since.get(number, 0), blocks) for number, blocks in self.missing.items()]
         for number, chunk in self._chunks.items():
             if chunk is not None and chunk.bad:
@@ -172,8 +194,13 @@ class ChunkDirectory:
         return chunk in self._chunks or chunk in self.hollow
 
     def get(self, chunk: int, wait: bool = True) -> ChunkFile | None:
-        """The open chunk, None when it has no file here (it may be hollow). Raises DiskFailed, Unavailable; without
-        `wait` BlockingIOError when opening it takes the disk: see `ready`."""
+        """Return the open chunk, opening it if necessary, or None if it has no file on this disk.
+
+        Raises:
+            BlockingIOError: `wait` is false and the header is not in the page cache. Use `prefetch`, then retry.
+            DiskFailed: The file cannot be opened.
+            Unavailable: The replica was removed.
+        """
         found = self._chunks.get(chunk)
         if found is not None:
             found.used = True
@@ -196,7 +223,7 @@ class ChunkDirectory:
         return found
 
     def owner(self, chunk: int, wait: bool = True) -> int:
-        """The volume that wrote the chunk first; 0: not known here. Raises as `get`."""
+        """Return the ID of the volume that first wrote the chunk, or 0 if unknown. Errors are as for `get`."""
         found = self._owners.get(chunk)
         if found is None:
             opened = self.get(chunk, wait)
@@ -206,7 +233,7 @@ class ChunkDirectory:
         return found
 
     async def ready(self, chunk: int, io: Executor) -> None:
-        """What `get` reads is in the page cache afterwards."""
+        """Read the chunk's header into the page cache in a thread, so that `get` does not block the event loop."""
         if chunk in self._chunks and self._chunks[chunk] is None:
             path = self.path / chunk_file_name(chunk)
             await asyncio.get_running_loop().run_in_executor(io, fetch_head, path)
@@ -215,7 +242,7 @@ class ChunkDirectory:
         return self._chunks.get(chunk) is not None
 
     def for_write(self, chunk: int, volume: int, sn: int) -> ChunkFile | None:
-        """The chunk, created when absent and marked as changed. None: there is no space for a file."""
+        """Return the chunk, creating it if necessary, and mark it as dirty. Return None if there is no space for it."""
         found = self._chunks.get(chunk)
         if found is None:
             found = self.get(chunk) or self._create(chunk, volume, sn)
@@ -226,7 +253,8 @@ class ChunkDirectory:
         if not found.dirty:
             found.dirty = True
             self._dirty.append(found)
-            found.volume = found.volume or volume  # lost with a damaged header
+            # The owner is 0 if the header was corrupt.
+            found.volume = found.volume or volume
         return found
 
     def _create(self, chunk: int, volume: int, sn: int) -> ChunkFile | None:
@@ -234,7 +262,8 @@ class ChunkDirectory:
         path = self.path / chunk_file_name(chunk)
         try:
             if chunk in self.hollow:
-                self._pool.take(path)  # others have its content: no need to go beyond the pool
+                # Other replicas hold this chunk's data, so it does not justify exceeding the pool's size.
+                self._pool.take(path)
             else:
                 self._pool.take_beyond(path)
         except NoSpace:
@@ -252,21 +281,21 @@ class ChunkDirectory:
         return found
 
     def materialize(self, chunk: int) -> bool:
-        """Gives a hollow chunk a file whose blocks are all to be fetched. False: still no space."""
+        """Create a file for a missing chunk, with all blocks marked as bad. Return False if there is still no space."""
         return self.for_write(chunk, 0, 0) is not None
 
     def lacks_file(self, chunk: int) -> bool:
         return chunk not in self._chunks
 
     def leave_to_others(self, chunk: int, since: int, owner: int) -> None:
-        """Every other replica that has reached `since` has what is missing here."""
+        """Record that every other replica that has reached the log index `since` holds the chunk's missing data."""
         if chunk not in self._chunks:
             self.hollow.add(chunk)
             self._owners.setdefault(chunk, owner)
         self._since[chunk] = since
 
     def left_to_others(self, chunk: ChunkFile) -> list[int]:
-        """The blocks that are still missing for that reason."""
+        """Return the blocks that were dropped for lack of space and have not been fetched back yet."""
         if chunk.id in self._since:
             blocks = chunk.bad - chunk.damaged
             if blocks:
@@ -275,7 +304,7 @@ class ChunkDirectory:
         return []
 
     def unchanged_since(self, chunk: int, blocks: Collection[int], now: int) -> int:
-        """Since when these blocks, missing here, have not changed; `now` or later when that is not known."""
+        """Return the log index after which these missing blocks have not changed, or at least `now` if unknown."""
         found, unknown = self._chunks.get(chunk), max(now, self._reached.get(chunk, 0))
         if chunk in self.hollow or (
             found is not None and found.bad.issuperset(blocks) and found.damaged.isdisjoint(blocks)
@@ -284,25 +313,26 @@ class ChunkDirectory:
         return unknown
 
     def since_of(self, chunks: Sequence[int]) -> list[int]:
-        """0 where that is not known."""
+        """Return for each chunk the log index after which its missing data has not changed, or 0 if it is unknown."""
         return [self._since.get(chunk, 0) for chunk in chunks]
 
     def changed(self, chunk: ChunkFile) -> None:
+        """Include the chunk in the next checkpoint."""
         if not chunk.dirty:
             chunk.dirty = True
             self._dirty.append(chunk)
 
     def has_fetched(self, chunk: ChunkFile) -> None:
-        """Some blocks of another replica are in it now."""
+        """Record that blocks from another replica were written to the chunk and are not durable yet."""
         self.fetched.add(chunk.id)
         self.changed(chunk)
 
     def checkpointed(self) -> None:
-        """The chunks last taken as dirty are durable, and so is what is known of them. Some were changed since."""
+        """Record that the chunks from `take_dirty` are durable, except those that have been changed again."""
         self.fetched &= {chunk.id for chunk in self._dirty}
 
     def delete(self, chunks: Iterable[int]) -> None:
-        """Absent ones are fine. Their files leave the disk by and by."""
+        """Delete chunks, ignoring those that do not exist. Their files are returned to the pool in the background."""
         names = []
         for chunk in chunks:
             self.hollow.discard(chunk)
@@ -318,10 +348,20 @@ class ChunkDirectory:
             self._pool.left.leave(self.path, names)
 
     def exchange(self, chunk: int, received: Path, reached: int) -> Path:
-        """A durable file of another replica, at log index `reached`, takes the place of this chunk's. Returns where
-        that is: it goes to the pool when the directory is synced. A crash leaves one of them. Raises DiskFailed."""
+        """Atomically replace a chunk's file with the durable file `received` from a Raft snapshot.
+
+        `snapshot_index` is the log index of that snapshot. A crash leaves either the old file or the new one.
+
+        Returns:
+            The new path of the old file. The caller returns it to the pool after syncing the directory.
+
+        Raises:
+            DiskFailed: The link or the rename failed.
+        """
         found, path = self._chunks[chunk], self.path / received.name
-        aside = received.with_name(f"replaced_{chunk:016x}")  # whoever clears up after a crash only takes the name away
+        # The name lacks the chunk prefix, so cleanup after a crash only unlinks it and does not recycle a file still in
+        # use.
+        aside = received.with_name(f"replaced_{chunk:016x}")
         try:
             os.link(path, aside)
             os.rename(received, path)
@@ -338,7 +378,7 @@ class ChunkDirectory:
         return aside
 
     def close(self, chunk: ChunkFile) -> None:
-        """Forgets the open file (never a changed one); the next use opens it again."""
+        """Close a chunk, which must not be dirty. Its next use reopens it."""
         if self._chunks.get(chunk.id) is chunk:
             self._chunks[chunk.id] = None
             if chunk.bad:
@@ -348,7 +388,7 @@ class ChunkDirectory:
             chunk.stale = True
 
     def close_all(self) -> None:
-        """The directory is about to be another one."""
+        """Close all chunks, because the directory is about to be replaced or removed."""
         self._pool.left.replaced(self.path)
         for chunk, found in self._chunks.items():
             if found is not None:
@@ -357,12 +397,12 @@ class ChunkDirectory:
         self._dirty = []
 
     def remove(self) -> None:
-        """For those who still hold this replica: nothing is opened or made under its path any more."""
+        """Close all chunks, and prevent tasks that still hold this replica from opening or creating files."""
         self.close_all()
         self.removed = True
 
     def refuse_removed(self) -> None:
-        """Raises Unavailable."""
+        """Raise Unavailable if the replica was removed."""
         if self.removed:
             raise Unavailable(
                 "this replica was removed", where=str(self.path), todo="Ask the copyset's other chunkservers"
@@ -373,20 +413,25 @@ class ChunkDirectory:
         return bool(self._dirty)
 
     def take_dirty(self) -> list[ChunkFile]:
-        """The chunks changed since the last call. The caller calls `flush` on each and syncs them."""
+        """Return the chunks that changed since the last call. The caller must `flush` and sync each of them."""
         taken, self._dirty = self._dirty, []
         return taken
 
     def flush(self, chunk: ChunkFile) -> bool:
-        """Header and table into the page cache; False when the chunk was deleted meanwhile. Raises OSError."""
+        """Write the chunk's header and checksums to the page cache. Return False if it has been deleted or closed.
+
+        Raises:
+            OSError: The write failed.
+        """
         if chunk.stale:
             return False
-        chunk.dirty = False  # from here on a change belongs to the next checkpoint
+        # Any change from here on belongs to the next checkpoint.
+        chunk.dirty = False
         chunk.flush()
         return True
 
     def put_back_dirty(self, chunks: list[ChunkFile]) -> None:
-        """The checkpoint did not succeed: these are still to be synced."""
+        """Mark chunks as dirty again after a failed checkpoint."""
         waiting = set(map(id, self._dirty))
         for chunk in chunks:
             current = self.get(chunk.id)
@@ -396,9 +441,14 @@ class ChunkDirectory:
 
 
 def _recall(chunk: ChunkFile, missing: Set[int]) -> None:
-    """Tells what the file, just opened, was known to lack from what has gone bad by itself. Raises DiskFailed."""
+    """Split the bad blocks of a newly opened chunk into those known to be `missing` and those that were corrupted.
+
+    Raises:
+        DiskFailed: A block cannot be read.
+    """
     for block in missing - chunk.bad:
-        # Fetched, but a loss of power may have kept the checksum and not the data.
+        # The block was fetched after the checkpoint, but a power failure may have preserved its checksum without its
+        # data.
         if chunk.check(block * BLOCK_SIZE, chunk.read_blocking(block * BLOCK_SIZE, BLOCK_SIZE)):
             chunk.mark_bad([block])
     chunk.damaged = chunk.bad - missing

@@ -1,9 +1,15 @@
-"""Commands of a copyset's log: a small header; the payload is the data itself and never touched.
+"""Encode and decode the commands in a copyset's Raft log.
 
-Header: op u8, version u8, then the request's ChunkMeta as it came (WRITE, DISCARD, DELETE), a vector's meta as it came
-(WRITEV), volume and epoch (FENCE), or volume and, from feature level 2 on, deleted ones to forget (DELETE_VOLUME, whose
-payload is the chunk ids); ids are u64 each. ALLOCATE (feature level 2) has one byte, the flag `complete`, and its
-payload is pairs of chunk id and volume. Little-endian.
+A command is a small header and a payload. Write data is passed through as the payload without being copied. All
+integers are little-endian, and IDs are u64. The header starts with the operation (u8) and the format version (u8),
+followed by:
+
+- WRITE, DISCARD, DELETE: the request's `ChunkMeta`, unchanged.
+- WRITEV: the batch's `VectorMeta` and extents, unchanged.
+- FENCE: the volume and the epoch.
+- DELETE_VOLUME: the volume and, from feature level 2, the deleted volumes whose tombstones expire. The payload lists
+  the chunk IDs.
+- ALLOCATE (feature level 2): the flag `complete` as one byte. The payload holds (chunk, volume) pairs.
 """
 
 from __future__ import annotations
@@ -39,15 +45,17 @@ DELETE_PREFIX: Final = PREFIX.pack(DELETE, VERSION)
 
 
 def chunk_command(prefix: bytes, meta: Buffer) -> bytes:
-    """Header of WRITE, DISCARD or DELETE from the request's packed ChunkMeta."""
+    """Build the header of a WRITE, DISCARD or DELETE command from the request's packed `ChunkMeta`."""
     return prefix + meta
 
 
 def chunk_meta(header: bytes) -> ChunkMeta:
+    """Decode the header of a WRITE, DISCARD or DELETE command."""
     return ChunkMeta._make(CHUNK.unpack_from(header, PREFIX.size))
 
 
 def vector(header: bytes) -> tuple[VectorMeta, list[Extent]]:
+    """Decode the header of a WRITEV command."""
     return unpack_vector(memoryview(header)[PREFIX.size :])
 
 
@@ -61,13 +69,17 @@ def parse_fence(header: bytes) -> tuple[int, int]:
 
 
 def delete_volume(volume: int, chunks: Iterable[int], forgotten: Iterable[int] = ()) -> tuple[bytes, bytes]:
-    """(header, payload). forgotten: see `WriterTable.delete`; only where `Feature.FORGET_DELETED` is allowed."""
+    """Return the header and payload of a DELETE_VOLUME command.
+
+    `expired` lists the tombstones to drop (see `WriterTable.delete`). It must be empty unless `Feature.FORGET_DELETED`
+    is allowed.
+    """
     header = PREFIX.pack(DELETE_VOLUME, VERSION) + _VOLUME.pack(volume)
     return header + array("Q", forgotten).tobytes(), array("Q", chunks).tobytes()
 
 
 def parse_delete_volume(header: bytes, payload: Buffer) -> tuple[int, Sequence[int], Sequence[int]]:
-    """(volume, chunk ids, deleted volumes to forget)"""
+    """Return the volume, the IDs of its chunks, and the deleted volumes whose tombstones expire."""
     (volume,) = _VOLUME.unpack_from(header, PREFIX.size)
     chunks, forgotten = array("Q"), array("Q")
     chunks.frombytes(bytes(payload))
@@ -87,14 +99,17 @@ def parse_allocate(header: bytes, payload: Buffer) -> tuple[list[tuple[int, int]
 
 
 def operation(header: bytes) -> int:
-    """The op; 0 for a header of another version: applying it wrongly would make replicas differ."""
+    """Return the command's operation, or 0 for an unknown format, which must not be applied lest replicas diverge."""
     return header[0] if len(header) >= PREFIX.size and header[1] == VERSION else 0
 
 
 def not_known(header: bytes) -> NewerVersion:
-    """Never damage: the log's checksums have shown that this is what a leader wrote."""
+    """Build the error for an unknown command.
+
+    The cause must be a newer version and not corruption, because the WAL's checksums have verified the entry.
+    """
     op, version = (*header[: PREFIX.size], 0, 0)[:2]
     return NewerVersion(
         f"command {op} of format {version} is not known to this version",
-        todo="Run a newer chunkserver here: the replica goes on by itself",
+        todo="Upgrade this chunkserver; the replica then resumes automatically",
     )

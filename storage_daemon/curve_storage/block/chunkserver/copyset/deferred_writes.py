@@ -1,8 +1,9 @@
-"""Changes of applied commands whose data has found no space on this disk yet.
+"""Hold committed writes for which this disk has no space yet.
 
-Their writers were answered. Reads take the data from here, checkpoints and snapshots carry them, and what this disk
-cannot take is let go only when every other replica shows that it has it. Leaders admit no writes when it gets much
-(`space_notice`), so that it fits into memory and into the room that the file system keeps for checkpoints.
+These writes have already been acknowledged. Reads overlay them on the chunk file, and checkpoints and Raft snapshots
+include them. A deferred write is dropped only after every other replica has proved that it holds the data. Leaders stop
+admitting writes when too much is deferred (see `space.peer_space`), so that it all fits in memory and in the disk space
+that is reserved for checkpoints.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from curve_storage.units import BLOCK_SIZE
 
 
 class Change(NamedTuple):
-    """A write, or with `data` None a discard. offset, length: whole blocks of the chunk."""
+    """A write to whole blocks of a chunk, or a discard if `data` is None."""
 
     volume: int
     sn: int
@@ -31,20 +32,21 @@ class Change(NamedTuple):
 
     @property
     def cost(self) -> int:
+        """The approximate memory that the change occupies, in bytes."""
         return len(self.data) if self.data is not None else _COST
 
 
 _COST: Final = 256
-"""Bytes of memory of a discard."""
+"""The bytes of memory that are accounted for a discard."""
 
 
 class Deferred:
-    """Per chunk, in the order of the log."""
+    """The deferred changes of one copyset, kept per chunk in log order."""
 
     def __init__(self) -> None:
         self._changes: dict[int, list[Change]] = {}
         self.size = 0
-        """Bytes held in memory."""
+        """The total bytes held in memory."""
 
     def __len__(self) -> int:
         return len(self._changes)
@@ -63,7 +65,7 @@ class Deferred:
         self.size += change.cost
 
     def drop(self, chunk: int, count: int | None = None) -> None:
-        """The first `count` changes of the chunk, or all."""
+        """Remove the first `count` changes of a chunk, or all of them if `count` is None."""
         changes = self._changes.get(chunk, [])
         done = changes[:count]
         self.size -= sum(change.cost for change in done)
@@ -72,7 +74,7 @@ class Deferred:
             self._changes.pop(chunk, None)
 
     def dump(self) -> list[tuple[int, Change]]:
-        """For `restore`, with the chunks' numbers."""
+        """Return all changes as (chunk ID, change) pairs, in the form that `restore` accepts."""
         return [(chunk, change) for chunk, changes in self._changes.items() for change in changes]
 
     def restore(self, dumped: Sequence[tuple[int, Change]]) -> None:
@@ -82,13 +84,19 @@ class Deferred:
             self.add(chunk, change)
 
     def covers(self, chunk: int, block: int) -> bool:
+        """Return whether a deferred change affects this block."""
         return any(block in change.blocks for change in self._changes.get(chunk, ()))
 
     def overlay(
         self, chunk: int, offset: int, found: Buffer, bad: Sequence[int], earlier: Sequence[Change] = ()
     ) -> tuple[bytearray, list[int]]:
-        """What the bytes read at `offset` are with the changes, and which of the `bad` blocks are still unknown.
-        earlier: changes that were deferred when the reading began."""
+        """Apply a chunk's deferred changes to data that was read at `offset`.
+
+        `earlier` holds the changes that were deferred when the read began, which may have been dropped since.
+
+        Returns:
+            The resulting data, and those of the `bad` blocks that no change has overwritten.
+        """
         data, unknown = bytearray(found), set(bad)
         first, end = offset // BLOCK_SIZE, (offset + len(data)) // BLOCK_SIZE
         for change in (*earlier, *self._changes.get(chunk, ())):
@@ -100,8 +108,14 @@ class Deferred:
         return data, sorted(unknown)
 
     def put_into(self, path: Path, group: int, chunk: int) -> bool:
-        """The chunk's changes go to a file of it that nobody has open; the caller syncs. False: there is no space.
-        Raises OSError, DiskFailed."""
+        """Write a chunk's deferred changes to the file at `path`, which must not be open. The caller syncs it.
+
+        Returns:
+            False if there is no space.
+
+        Raises:
+            OSError, DiskFailed: The file cannot be read or written.
+        """
         opened = ChunkFile.open(path, group, chunk)
         for change in self.of(chunk):
             opened.volume = opened.volume or change.volume

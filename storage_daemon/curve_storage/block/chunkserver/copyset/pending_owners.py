@@ -1,7 +1,7 @@
-"""Tracks which volume has proposed commands for a chunk that the leader has not applied yet.
+"""Track which volume has proposed commands for a chunk that the leader has not applied yet.
 
-The leader compares a request with the chunk's owner before it proposes the command. That comparison is only valid
-if no command of another volume precedes it in the log, because such a command could create the chunk.
+The leader compares a request with the chunk's owner before it proposes the command. That comparison is only valid if no
+command of another volume precedes it in the log, because such a command could create the chunk.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ _Key = tuple[int, int]
 
 
 class PendingOwners:
+    """The volume and the number of pending commands for each (Raft group, chunk)."""
+
     def __init__(self) -> None:
         self._volumes: Final[dict[_Key, int]] = {}
         self._counts: Final[dict[_Key, int]] = {}

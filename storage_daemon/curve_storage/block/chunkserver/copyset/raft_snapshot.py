@@ -1,20 +1,25 @@
-"""Moving a replica: chunk files and meta, in pieces of at most 1 MiB, only what was ever written.
+"""Send and receive the Raft snapshot of a copyset: its `meta` file and the written blocks of its chunks.
 
-A receiver that has an older state keeps its own files of the chunks that have not changed since, and the others are
-sent whole: they need free files of the pool, not the replica. What is missing or bad over there is sent in any case.
-When there is no free file, chunks that have arrived take the place of the old ones ahead of the rest. Until that has
-come too, the replica has its old state with later effects in it, as after a crash: the log or the next copy goes on.
-What a full disk had left to the others stays left to them: without it the replica could not come back.
+The sender streams pieces of at most 1 MiB while writes continue. `meta` describes the snapshot's log index, but chunk
+contents may be newer. The receiver replays the log from index + 1, which rewrites every block that changed in the
+meantime and deletes every chunk that was removed.
 
-The source streams while writes go on: the meta is that of the snapshot's index, chunk content may be later. The
-receiver replays from index + 1, which rewrites every block that changed meanwhile and deletes every chunk that went.
-What this replica left to others for want of space is fetched from them on the way (it may be the receiver who has it):
-no good copy is ever replaced by the news that there is none here. Nor by a block that has rotted here unnoticed: the
-source repairs what does not match its checksum, and where no other replica can help, the receiver takes the block from
-its old file, if it has the right one there.
+Incremental snapshots. A receiver with an older state keeps its files for the chunks that have not changed since. Each
+other chunk arrives in a new file from the pool, so the transfer needs free files only for those. Chunks that are
+missing or bad on the receiver are always sent.
 
-The sink fills `<group>.incoming`; its commit point is the rename to `<group>.ready`, after everything is on the disk.
-Start-up completes a `ready` directory and recycles an `incoming` one (`replica.exchange`).
+A full receiver. If the pool runs out, chunks that have already arrived replace their old files early, which frees
+those. Until the snapshot completes, the replica then has its old state mixed with newer effects, as after a crash, and
+either the log or another snapshot can complete it. Chunks that the receiver had dropped for lack of space may stay
+missing, because otherwise it could never rejoin.
+
+Bad blocks on the sender. Blocks that the sender dropped for lack of space are fetched from its peers, which may include
+the receiver, so a good copy is never replaced by a missing one. The sender also repairs blocks that fail verification.
+If no peer can help, the receiver takes such a block from its old file, provided that it matches the checksum.
+
+Commit. The receiver fills `<group>.incoming` and, once everything is durable, commits by renaming it to
+`<group>.ready`. At startup, a `ready` directory is installed and an `incoming` one is recycled (see
+`replica_server.snapshot_install`).
 """
 
 from __future__ import annotations
@@ -61,14 +66,17 @@ _RUN = MiB // BLOCK_SIZE
 _BLANK_PAGE = bytes(HEADER_SIZE)
 
 _ASKING = 10.0
-"""Seconds that the receiver waits while others are asked for what has rotted here: it gives up a silent sender."""
+"""Seconds that the sender spends on repairing a bad block. It is limited because the receiver times out when idle."""
 _CLEANING = 5.0
-"""Seconds that the pool's worker may need to blank what was set free."""
+"""Seconds to wait for the pool's worker to clean the files that an early replacement has freed."""
 _PAUSE = 0.05
 
 
 class CopysetSource:
-    """Implements consensus.api.SnapshotSource. Files: "meta" and one per chunk, named as on the disk."""
+    """The sending side of a Raft snapshot. It implements `consensus.api.SnapshotSource`.
+
+    It sends "meta", optionally the delta, and one file per chunk under its name on disk.
+    """
 
     def __init__(self, copyset: Copyset, meta: CopysetMeta) -> None:
         self.index = meta.index
@@ -81,14 +89,14 @@ class CopysetSource:
         self._held: Held | None = None
         self._closed = False
         self._alone = False
-        """Some replica that may have what is bad here does not answer: it is not asked for each block again."""
+        """Set once a peer has failed to respond to a repair, so that later bad blocks do not wait for it again."""
 
     def leave_out(self, held: bytes) -> None:
         self._held = raft_snapshot_delta.held(held)
 
     async def pieces(self) -> AsyncIterator[Piece]:
         hollow = set(self._meta.hollow)
-        # What nobody has, or what is damaged here, is looked for over there too.
+        # Keep the list of incomplete chunks, so that the receiver also tries to repair the blocks that are still bad.
         unfilled = [(number, 0, b"") for number, _, _ in self._meta.unfilled]
         chunks = sorted({*self._meta.chunks, *hollow})
         meta = replace(self._meta, chunks=chunks, hollow=[], since=[], owners=[], unfilled=unfilled)
@@ -116,14 +124,17 @@ class CopysetSource:
             if chunk is not None and chunk.bad:
                 left = self._copyset.chunks.left_to_others(chunk)
                 await self._complete(number, left)
-                if number not in self._copyset.deferred:  # else `meta` has what is bad in the file
+                # With deferred writes, the bad blocks are merely outdated, and `meta` carries their new contents.
+                if number not in self._copyset.deferred:
                     await self._repair(number, sorted(chunk.bad.difference(left)))
                 chunk = self._copyset.chunks.get(number)
             if chunk is None:
-                # Deleted or emptied since: blank over there too, and the replay does the same to it as here.
+                # The chunk was deleted or emptied after the snapshot's index. Send a blank file, which the receiver's
+                # replay of the log deletes in the same way.
                 yield Piece(name, 0, _BLANK_PAGE)
                 continue
-            runs = chunk.written_runs(_RUN)  # as of the head: what is discarded after it comes all the same
+            # Compute the runs together with the header, so that blocks discarded later are still sent and match it.
+            runs = chunk.written_runs(_RUN)
             yield Piece(name, 0, chunk.head())
             async for piece in self._data(name, chunk, runs):
                 yield piece
@@ -131,12 +142,21 @@ class CopysetSource:
     def _others(self) -> OtherReplicas:
         others = self._copyset.around.others
         if others is None:
-            raise Unavailable("this replica lacks content, and there is no network yet", where=self._copyset.path.name)
+            raise Unavailable(
+                "cannot send a Raft snapshot yet: this replica lacks data, and its connections to peers are not ready",
+                where=self._copyset.path.name,
+            )
         return others
 
     async def _fetched(self, name: str, number: int) -> AsyncIterator[Piece]:
-        """A chunk that has no file here. Raises Unavailable when nobody who has it can be asked. Who does not answer is
-        not waited for: it may be dead and this copy its successor, or the receiver, which has no more than it gets."""
+        """Yield the pieces of a chunk that has no local file, fetching them from peers.
+
+        Unresponsive peers are not waited for. Such a peer may be the failed replica that this snapshot replaces, or the
+        receiver itself, which has no better data.
+
+        Raises:
+            Unavailable: No peer that has the data can be reached.
+        """
         others, table, lost = self._others(), list[int](), set[int]()
         for first in range(0, BLOCKS, _RUN):
             entries: Sequence[int]
@@ -151,7 +171,7 @@ class CopysetSource:
         yield Piece(name, 0, head_of_copy(self._copyset.group, number, owner, table, lost))
 
     async def _fetched_one_by_one(self, number: int, first: int, lost: set[int]) -> tuple[list[int], bytearray]:
-        """Each from whoever has it. lost: takes those that nobody has."""
+        """Fetch a run of blocks individually, and add those that no peer has to `lost`."""
         others, entries, data = self._others(), [0] * _RUN, bytearray(_RUN * BLOCK_SIZE)
         for block in range(_RUN):
             try:
@@ -162,6 +182,7 @@ class CopysetSource:
         return entries, data
 
     async def _complete(self, number: int, blocks: list[int]) -> None:
+        """Repair the given blocks from peers, skipping those that no peer has."""
         if not blocks:
             return
         others = self._others()
@@ -169,11 +190,12 @@ class CopysetSource:
             await others.repair(self._copyset, number, blocks, patient=False)
         except Corruption:
             for block in blocks:
-                with suppress(Corruption):  # nobody has it: so much is certain
+                # No peer has a good copy of this block.
+                with suppress(Corruption):
                     await others.repair(self._copyset, number, [block], patient=False)
 
     async def _repair(self, number: int, blocks: list[int]) -> None:
-        """As well as it can be done now: the receiver may be needed for a majority."""
+        """Try to repair blocks without delaying the snapshot for long, since a quorum may depend on the receiver."""
         if not self._alone:
             try:
                 await asyncio.wait_for(self._complete(number, blocks), _ASKING)
@@ -195,7 +217,7 @@ class CopysetSource:
             yield Piece(name, DATA_START + offset, data)
 
     def _needed(self, chunk: ChunkFile, runs: list[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-        """(first block, count) of what is sent of a chunk, as of when it is its turn."""
+        """Yield the (first block, count) runs to send, deciding on each as late as possible."""
         for first, count in runs:
             recent, held = self._copyset.changes.recent, self._held
             if chunk.id not in self._partly or held is None or recent is None or recent is not self._recent:
@@ -203,7 +225,9 @@ class CopysetSource:
             elif recent.knows(held.index):
                 yield from recent.runs(chunk.id, held.index, first, count)
             else:
-                yield first, count  # too many copies have begun since
+                # So many snapshots have started since that the record of changed blocks no longer reaches back far
+                # enough.
+                yield first, count
 
     def close(self) -> None:
         if not self._closed and self._recent is not None:
@@ -213,7 +237,7 @@ class CopysetSource:
 
 
 class CopysetSink:
-    """Implements consensus.api.SnapshotSink."""
+    """The receiving side of a Raft snapshot. It implements `consensus.api.SnapshotSink`."""
 
     def __init__(self, copyset: Copyset) -> None:
         self._copyset = copyset
@@ -224,28 +248,36 @@ class CopysetSink:
         self._texts = {checkpoint.FILE: bytearray(), raft_snapshot_delta.FILE: bytearray()}
         self._handles: dict[str, Handle] = {}
         self._head = bytearray(DATA_START)
-        """Header page and table of the chunk that is coming."""
+        """The header page and the checksum table of the chunk that is being received."""
         self._kept: KeptBlocks | None = None
-        """When only a part of it is coming."""
+        """Merges in the old file's blocks if the current chunk is sent only partially."""
         self._partly: frozenset[int] | None = None
         self._ahead: dict[int, int] = {}
-        """Chunks that have taken their old ones' place, and the log index that the replica had applied then."""
+        """The chunks that replaced their old files early, each with the log index that was applied at that time."""
         self._replaced: list[Path] = []
-        """The old ones, until that is durable."""
+        """The old files of those chunks. They are recycled once the replacement is durable."""
         self._left: set[int] = set()
-        """Chunks that had no file here, and get none now."""
+        """The chunks that were missing on this replica and stay missing, because there is no space for them."""
         self._given_up = False
         self._index = 0
         self._waiting = Deferred()
-        """From the snapshot's `meta`: its index, and what waits for space at the sender: chunks come without."""
+        """The sender's deferred writes, from the snapshot's `meta`. The chunk files that arrive do not include them."""
         self.held = Held(copyset.applied, frozenset(self._lacking())).encode()
 
     def _lacking(self) -> set[int]:
+        """Return the chunks of which this replica has no complete, current file."""
         chunks = self._copyset.chunks
         return {*chunks.hollow, *chunks.suspect(), *self._copyset.deferred.chunks()}
 
     async def piece(self, piece: Piece) -> None:
-        """Raises NoSpace when the pool is empty, InvalidArgument for a piece that cannot be, NewerVersion, Aborted."""
+        """Store one piece of the snapshot.
+
+        Raises:
+            NoSpace: The pool has no file for the chunk.
+            InvalidArgument: The piece is malformed or out of order.
+            NewerVersion: The snapshot has an unknown format.
+            Aborted: The snapshot was aborted or must be restarted.
+        """
         self._refuse_given_up()
         text = self._texts.get(piece.name)
         if text is not None:
@@ -269,7 +301,9 @@ class CopysetSink:
                     return
                 handle = self._handles[piece.name] = Handle(path)
             except OSError as error:
-                self.abort()  # it may be a sync's: a second one would not tell that the pages are gone
+                # The error may come from a sync. A retry would succeed although the pages were lost, so abort the
+                # snapshot.
+                self.abort()
                 raise disk_failed(error, path) from error
             self._head[:] = bytes(DATA_START)
             if _number(piece.name) in self._sent_partly():
@@ -288,24 +322,32 @@ class CopysetSink:
             raise disk_failed(error, path) from error
 
     def _sent_partly(self) -> frozenset[int]:
-        """Raises Corruption."""
+        """Return the chunks of which only changed blocks are sent. Raise Corruption if the delta is malformed."""
         if self._partly is None:
             text = bytes(self._texts[raft_snapshot_delta.FILE])
             self._partly = raft_snapshot_delta.difference(text, where=self._path.name).partly if text else frozenset()
         return self._partly
 
     async def _complete(self) -> None:
-        """The last chunk has come. Raises Aborted, DiskFailed, and again when the piece behind it is repeated."""
+        """Finish the chunk that was received last, by merging in its unchanged blocks.
+
+        Raises:
+            Aborted, DiskFailed: The merge failed. It fails again if the sender repeats the next piece.
+        """
         if self._kept is not None:
             await self._kept.fill()
             self._kept = None
 
     async def _checked(self, piece: Piece) -> Buffer:
-        """The piece's data. Blocks that do not match the table that came ahead have rotted over there, or were written
-        since, and then they come with the log too. What this replica had of them is right when it matches."""
+        """Return the piece's data, with blocks that fail their checksum replaced from the old file where that matches.
+
+        A block that differs from the table that was sent before it is either corrupt on the sender or was rewritten
+        since. In the second case, the log brings the new contents anyway.
+        """
         start, data = piece.offset - DATA_START, memoryview(piece.data)
         if (start | len(data)) % BLOCK_SIZE:
-            return data  # cut elsewhere
+            # The piece is not aligned to blocks, so it cannot be verified.
+            return data
         first = start // BLOCK_SIZE
         table = memoryview(self._head)[HEADER_SIZE:].cast("I")[first : first + len(data) // BLOCK_SIZE]
         if joined(table) == crc32c(data):
@@ -327,7 +369,7 @@ class CopysetSink:
         return mended
 
     def _check_known(self, piece: Piece) -> None:
-        """Before gigabytes of it have come. Raises NewerVersion."""
+        """Raise NewerVersion if the snapshot has an unknown format, before gigabytes of it are transferred."""
         text = self._texts[checkpoint.FILE]
         if not self._index and text:
             meta = checkpoint.decode(bytes(text), where=f"snapshot for {self._copyset.path.name}")
@@ -341,8 +383,12 @@ class CopysetSink:
             )
 
     async def _take(self, path: Path) -> bool:
-        """A file for one more chunk; False: its content stays with the others. Raises NoSpace when this copy sets none
-        free, Aborted."""
+        """Get a file for an incoming chunk. Return False if the chunk stays missing for lack of space.
+
+        Raises:
+            NoSpace: The pool is empty and this snapshot cannot free any file.
+            Aborted: The snapshot was aborted.
+        """
         patience, number, chunks = 0.0, _number(path.name), self._copyset.chunks
         while True:
             self._refuse_given_up()
@@ -354,7 +400,8 @@ class CopysetSink:
                     patience = _CLEANING
                 if not (chunks.lacks_file(number) or (patience > 0 and self._pool.returning)):
                     with suppress(NoSpace):
-                        self._pool.take_beyond(path, share=4)  # for a while: it is exchanged for the old one
+                        # Exceeding the pool's size is temporary, because this file will replace the chunk's old one.
+                        self._pool.take_beyond(path, share=4)
                         return True
                 if patience <= 0 and number in chunks.hollow:
                     self._left.add(number)
@@ -365,7 +412,7 @@ class CopysetSink:
             await asyncio.sleep(_PAUSE)
 
     async def _make_room(self) -> bool:
-        """False: no chunk has arrived that has an old file here."""
+        """Free files by replacing old chunks with those already received. Return whether any were replaced."""
         copyset, found, loop = self._copyset, len(self._ahead), asyncio.get_running_loop()
         for name, handle in list(self._handles.items()):
             number = _number(name)
@@ -386,7 +433,11 @@ class CopysetSink:
         return len(self._ahead) > found
 
     async def _make_whole(self, number: int, path: Path) -> bool:
-        """This replica may have had what waits, and the rest of the copy may never come. False: there is no space."""
+        """Write the sender's deferred changes into a received file. Return False if there is no space.
+
+        This must precede an early replacement: the old file may contain these changes, and the snapshot may never
+        complete.
+        """
         if number in self._waiting:
             await asyncio.get_running_loop().run_in_executor(self._copyset.around.io, fetch_head, path)
             self._refuse_given_up()
@@ -394,17 +445,19 @@ class CopysetSink:
         return True
 
     def _give_back_replaced(self) -> None:
-        """Their directory is synced. Raises OSError."""
+        """Recycle the replaced files. Their directory must have been synced. May raise OSError."""
         while self._replaced:
             self._pool.give_back(self._replaced.pop())
 
     def _may_exchange(self, number: int) -> bool:
-        """What is deferred for a chunk is older than what has arrived, and must not get into it."""
+        """Return whether a chunk's file can be replaced early.
+
+        It cannot if the chunk has local deferred writes, which are older than the received data and would overwrite it.
+        """
         return number not in self._copyset.deferred and not self._copyset.chunks.lacks_file(number)
 
     def _overwritten(self) -> set[int]:
-        """Chunks that came ahead and are not as they came: the replica has gone on applying its log, in which there are
-        older writes to them."""
+        """Return the chunks that were replaced early and then modified by older entries of the local log."""
         return {each for each, applied in self._ahead.items() if self._copyset.changes.last.get(each) != applied}
 
     def _wrong(self, piece: Piece) -> InvalidArgument:
@@ -420,7 +473,8 @@ class CopysetSink:
         meta = checkpoint.decode(bytes(self._texts[checkpoint.FILE]), where=where)
         if meta.group != copyset.group or meta.index != index:
             raise InvalidArgument(
-                f"the snapshot is of group {meta.group} at {meta.index}, expected {copyset.group} at {index}",
+                f"the snapshot is for group {meta.group} at index {meta.index}, but group {copyset.group} at index "
+                f"{index} was expected",
                 where=copyset.path.name,
                 todo="Send the snapshot again",
             )
@@ -429,7 +483,7 @@ class CopysetSink:
         if sent := bytes(self._texts[raft_snapshot_delta.FILE]):
             told = raft_snapshot_delta.difference(sent, where=where)
             own |= told.unchanged & {*copyset.chunks.with_files()}
-            # Those without a file here were emptied, here and there.
+            # An unchanged chunk without a local file was emptied by discards on both replicas.
             meta.chunks = [number for number in meta.chunks if number in own or number not in told.unchanged]
             meta.unfilled = [each for each in meta.unfilled if each[0] not in told.unchanged]
             files[change_index.FILE] = told.changes
@@ -438,46 +492,60 @@ class CopysetSink:
         meta.owners = [copyset.owner(number) for number in meta.hollow]
         if own:
             files[UNCHANGED] = "\n".join(map(chunk_file_name, sorted(own))).encode()
-            await copyset.checkpoint()  # the files that stay count as of now: all of them must be on the disk
+            # The files that are kept become part of the new state, so they must be durable.
+            await copyset.checkpoint()
         files[checkpoint.FILE] = checkpoint.encode(meta)
         io, loop = copyset.around.io, asyncio.get_running_loop()
         async with copyset.exchange:
             copyset.chunks.refuse_removed()
             if bad := own & self._lacking():
                 raise Aborted(
-                    f"{len(bad)} chunks that were to stay have gone bad", where=copyset.path.name, todo="It is repeated"
+                    f"cannot install the Raft snapshot: {len(bad)} local chunks that it omits have gone bad",
+                    where=copyset.path.name,
+                    todo="The snapshot is retried automatically",
                 )
             if old_writes := self._overwritten():
                 raise Aborted(
-                    f"{len(old_writes)} chunks that had arrived were written to", where=copyset.path.name,
-                    todo="It is repeated",
+                    f"cannot install the Raft snapshot: {len(old_writes)} received chunks were written to by older "
+"log entries", where=copyset.path.name,
+                    todo="The snapshot is retried automatically",
                 )  # fmt: skip
             try:
                 handles = list(self._handles.values())
                 await loop.run_in_executor(io, make_ready, copyset.path, handles, files)
-                await copyset.save_chunks()  # repaired since
-                copyset.chunks.remove()  # until the new state is loaded nobody may look for its files
+                # Also sync the blocks that were repaired since the checkpoint.
+                await copyset.save_chunks()
+                # Block access to the files until the new state is loaded.
+                copyset.chunks.remove()
                 old = await with_space(copyset.path, lambda: loop.run_in_executor(io, complete, copyset.path))
                 copyset.load()
                 if old is not None:
                     await with_space(copyset.path, lambda: self._discard(old))
             except OSError as error:
-                # Once the copy counts, the old replica must not go on: the next start completes it.
+                # After the commit point, the old replica must not continue. The next startup completes the
+                # installation.
                 raise (disk_failed if self._path.exists() else data_lost)(error, self._path) from error
 
     async def _discard(self, old: Path) -> None:
         self._pool.left.discard(old)
 
     def _refuse_given_up(self) -> None:
-        """The next copy may be in the same directory by now. Raises Aborted."""
+        """Raise Aborted if this snapshot was aborted, since a new one may already be using the same directory."""
         if self._given_up:
-            raise Aborted("the copy was given up", where=self._path.name, todo="Send the snapshot again")
+            raise Aborted("the Raft snapshot was aborted", where=self._path.name, todo="Send the snapshot again")
 
     def _refuse_overtaken(self) -> None:
-        """Another leader, whose log reaches further back, may have sent what was missing: then the replica's own chunks
-        are newer than those that come. Raises Aborted."""
+        """Raise Aborted if the replica has applied entries beyond the snapshot's index.
+
+        A new leader with a longer log may have sent the missing entries. The local chunks are then newer than the
+        incoming ones.
+        """
         if self._copyset.applied > self._index:
-            raise Aborted("the log has overtaken the copy", where=self._path.name, todo="Let the log go on")
+            raise Aborted(
+                "the Raft snapshot is obsolete: log replication has overtaken it",
+                where=self._path.name,
+                todo="No action is required",
+            )
 
     def abort(self) -> None:
         if self._given_up:
@@ -491,7 +559,7 @@ class CopysetSink:
 
 
 def _number(name: str) -> int:
-    """Of a chunk file."""
+    """Return the chunk ID in a chunk file's name."""
     return int(name[len(PREFIX) :], 16)
 
 

@@ -1,6 +1,6 @@
-"""What a receiver says it has, and what the sender leaves out for that: the words between the two ends of a snapshot.
+"""The messages with which the sender and the receiver of a Raft snapshot agree on what can be omitted.
 
-Versions before it know neither: they send everything, and are sent everything.
+Versions that predate these messages always send and receive full snapshots.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _VERSION = 2
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """index: the state up to which the receiver has applied the log; lacking: chunks of which it has no good copy."""
+    """The receiver's state: the log index that it has applied, and the chunks of which it has no good copy."""
 
     index: int
     lacking: frozenset[int]
@@ -28,7 +28,7 @@ class Held:
 
 
 def held(data: bytes) -> Held | None:
-    """None: of a version that this one does not know, so everything is sent."""
+    """Decode the receiver's state. Return None for an unknown format, in which case a full snapshot is sent."""
     try:
         version, index, lacking = msgspec.msgpack.decode(data, type=tuple[int, int, bytes])
     except (msgspec.MsgspecError, ValueError):
@@ -38,8 +38,13 @@ def held(data: bytes) -> Held | None:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """unchanged: chunks of the snapshot that are not sent, for they are as they were at the receiver's index. partly:
-    those of which only the blocks are sent that have changed since. changes: the sender's `ChangeIndex`, encoded."""
+    """The sender's description of what the snapshot omits.
+
+    Attributes:
+        unchanged: The chunks that are not sent, because they have not changed since the receiver's log index.
+        partial: The chunks of which only the blocks that changed since then are sent.
+        changes: The sender's encoded `ChangeIndex`.
+    """
 
     unchanged: frozenset[int]
     partly: frozenset[int]
@@ -50,12 +55,14 @@ class Difference:
 
 
 def difference(data: bytes, *, where: str) -> Difference:
-    """Raises Corruption."""
+    """Decode the sender's description of the delta. Raise Corruption if it is malformed."""
     try:
         _, unchanged, partly, changes = msgspec.msgpack.decode(data, type=tuple[int, bytes, bytes, bytes])
         return Difference(frozenset(_unpack(unchanged)), frozenset(_unpack(partly)), changes)
     except (msgspec.MsgspecError, ValueError) as error:
-        raise Corruption(f"not readable: {error}", where=where, todo="Send the snapshot again") from error
+        raise Corruption(
+            f"cannot decode the delta of the Raft snapshot: {error}", where=where, todo="Send the snapshot again"
+        ) from error
 
 
 def _pack(chunks: frozenset[int]) -> bytes:

@@ -1,6 +1,7 @@
-"""A chunk of which a copy brings only the changed blocks: its receiver takes the others from its old file.
+"""Complete a partially sent chunk of a Raft snapshot with the unchanged blocks from the receiver's old file.
 
-That they have not changed is known from the log; their checksums tell only whether they have rotted here.
+The sender knows from the log that those blocks have not changed. Their checksums are compared only to detect local
+corruption.
 """
 
 from __future__ import annotations
@@ -31,8 +32,13 @@ _RUN = MiB // BLOCK_SIZE
 
 
 class KeptBlocks:
-    """handle: the new file. head: its header page and table, as they come. refuse_overtaken: raises Aborted when the
-    old file may be newer than the copy."""
+    """Tracks which blocks of a chunk have arrived, and copies the others from the old file.
+
+    Args:
+        handle: The new file.
+        head: The new file's header page and checksum table, which are filled in as they arrive.
+        check_not_overtaken: Raises Aborted if the old file may be newer than the snapshot.
+    """
 
     def __init__(
         self, copyset: Copyset, number: int, handle: Handle, head: bytearray, refuse_overtaken: Callable[[], None]
@@ -45,12 +51,12 @@ class KeptBlocks:
         self._came = 0
 
     def came(self, offset: int, length: int) -> None:
-        """A piece of the file."""
+        """Record that the given byte range of the file has arrived."""
         first, end = (offset - DATA_START) // BLOCK_SIZE, -(-(offset + length - DATA_START) // BLOCK_SIZE)
         self._came |= (1 << end) - (1 << first)
 
     def _missing(self) -> list[tuple[int, int]]:
-        """(first block, count) of stretches that have a checksum and did not come."""
+        """Return the (first block, count) runs of blocks that have a checksum but were not sent."""
         table, runs = memoryview(self._head)[HEADER_SIZE:].cast("I"), list[tuple[int, int]]()
         for block in range(BLOCKS):
             if table[block] and not self._came >> block & 1:
@@ -61,7 +67,12 @@ class KeptBlocks:
         return runs
 
     async def fill(self) -> None:
-        """Everything that was sent has come. Raises Aborted when a block is not there or has rotted, DiskFailed."""
+        """Copy the unsent blocks from the old file. Call this after all pieces of the chunk have arrived.
+
+        Raises:
+            Aborted: A block is missing from the old file or is corrupt.
+            DiskFailed: A read or write failed.
+        """
         missing, chunks, io = self._missing(), self._copyset.chunks, self._copyset.around.io
         if not missing:
             return
@@ -74,18 +85,23 @@ class KeptBlocks:
                 bad = await loop.run_in_executor(io, _copy, own, self._handle, first, table[first : first + count])
             if bad:
                 self._refuse_overtaken()
-                if own is not None:  # so that the next copy brings the whole chunk
+                # Marking the blocks as bad makes the next snapshot send the whole chunk.
+                if own is not None:
                     own.mark_bad(bad)
                     chunks.changed(own)
                 raise Aborted(
-                    f"blocks {bad[:8]} of chunk {self._number} were to stay and have gone bad",
+                    f"cannot complete the Raft snapshot: local blocks {bad[:8]} of chunk {self._number} have gone bad",
                     where=self._copyset.path.name,
-                    todo="It is repeated",
+                    todo="The snapshot is retried automatically",
                 )
 
 
 def _copy(own: ChunkFile, handle: Handle, first: int, table: memoryview) -> list[int]:
-    """Blocks from `first` on, as many as `table` has checksums; returns those that do not match. Raises DiskFailed."""
+    """Copy one block per checksum in `table`, starting at `first`. If any fail to verify, return them instead.
+
+    Raises:
+        DiskFailed: A read or write failed.
+    """
     data = memoryview(own.read_blocking(first * BLOCK_SIZE, len(table) * BLOCK_SIZE))
     if crc32c(data) != joined(table):
         blocks = [data[start : start + BLOCK_SIZE] for start in range(0, len(data), BLOCK_SIZE)]

@@ -1,4 +1,4 @@
-"""The replicas of a chunkserver: directories of chunk files, which come from its pool and go back to it."""
+"""Create, load and remove the copyset replicas on a chunkserver's disk. Each is a directory of chunk files."""
 
 from __future__ import annotations
 
@@ -15,14 +15,17 @@ from curve_storage.system.atomic_file import fsync_directory, write_atomic
 
 
 def create_directory(path: Path, group: int) -> None:
-    """An empty copyset on the disk, durably. Raises OSError."""
+    """Durably create the directory of an empty copyset. Raise OSError on failure."""
     path.mkdir(parents=True, exist_ok=True)
     write_atomic(path / checkpoint.FILE, checkpoint.encode(CopysetMeta(group)))
     fsync_directory(path.parent)
 
 
 class ChunkReplicas:
-    """Implements replica.copysets.Machines. The pool must be scanned before anything is loaded."""
+    """Creates and destroys the `Copyset` state machines for `replica_server.copysets`.
+
+    The file pool must be scanned before any copyset is loaded.
+    """
 
     def __init__(self, around: Surroundings) -> None:
         self._around = around
@@ -34,16 +37,20 @@ class ChunkReplicas:
         return Copyset(path, group, self._around)
 
     async def end(self, machine: Copyset, take_away: Callable[[], None]) -> None:
+        """Close a replica and move its directory away, after any running checkpoint has finished."""
         async with machine.exchange:
             machine.chunks.remove()
             self._around.crowded.discard(machine)
             take_away()
 
     def discard(self, path: Path) -> None:
+        """Schedule the chunk files in a directory for return to the pool."""
         self._around.pool.left.discard(path)
 
 
 class BlockCopysets(Copysets[Copyset]):
+    """The registry of all copyset replicas on this chunkserver's disk."""
+
     def __init__(self, data: Path, around: Surroundings, *, trash_retention: float) -> None:
         super().__init__(data, ChunkReplicas(around), trash_retention=trash_retention)
         self._around = around
@@ -53,7 +60,7 @@ class BlockCopysets(Copysets[Copyset]):
         self._around.pool.give_up_one()
 
     def count_chunk_files(self) -> int:
-        """Chunk files outside the pool. Raises OSError."""
+        """Count the chunk files in copysets and in the trash. Raise OSError on failure."""
         return sum(
             name.startswith(PREFIX)
             for parent in (self.root, self.trash)
@@ -63,6 +70,6 @@ class BlockCopysets(Copysets[Copyset]):
         )
 
     def suspect(self) -> set[int]:
-        """Groups with chunk files of which blocks are known to be bad."""
+        """Return the IDs of the Raft groups that have a chunk with known bad blocks."""
         closed = {group for group, copyset in self.by_group.items() if copyset.chunks.missing}
         return self._around.files.suspect() | closed

@@ -1,9 +1,11 @@
-"""One copyset as a replicated state machine: chunks, and who may write to them.
+"""The replicated state machine of a copyset: its chunks, and which writers may change them.
 
-`apply` is synchronous, goes to the page cache only, and decides by replicated state alone, so that replicas never
-differ; data for which only this disk has no space is `deferred`. A checkpoint makes chunk files
-durable first and says so in `meta` afterwards, with the writers' table exactly as it was at its index: a newer table
-would make the replay skip commands whose data is not on the disk yet.
+`apply` is synchronous, writes only to the page cache, and bases its decisions only on replicated state, so replicas
+never diverge. If this particular disk has no space for a write, the data is kept as a deferred write.
+
+A checkpoint first makes the chunk files durable and then writes the `meta` file. `meta` holds the writer table exactly
+as it was at the checkpoint's log index. With a newer table, the replay would treat commands as duplicates although
+their data is not on the disk.
 """
 
 from __future__ import annotations
@@ -42,17 +44,20 @@ from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
 _FLUSH_PER_TURN: Final = 16
+"""How many chunk headers a checkpoint writes before it yields to the event loop."""
 log: Final = logs.get("copyset")
 
 
 class DiskSpace(Protocol):
+    """The interface through which a copyset reports that the file system is full."""
+
     def exhausted(self, what: str) -> StoreReadOnly:
-        """Small files cannot be written for want of space: the store is read-only from now on."""
+        """Make the store read-only because even small files cannot be written, and return the error to raise."""
         ...
 
 
 class OtherReplicas(Protocol):
-    """Good copies of what this disk lacks, see `Repairer`."""
+    """The interface for fetching blocks from other replicas, which `Repairer` implements."""
 
     async def repair(self, copyset: Copyset, chunk: int, blocks: Sequence[int], *, patient: bool = True) -> None: ...
     async def fetch(
@@ -61,7 +66,7 @@ class OtherReplicas(Protocol):
 
 
 class Surroundings:
-    """What all copysets of a process share. io: threads for fsync and blocking reads."""
+    """The resources that all copysets of a chunkserver share. `io` runs syncs and blocking reads in threads."""
 
     def __init__(
         self,
@@ -77,18 +82,18 @@ class Surroundings:
         self.space = space
         self.on_failed = on_failed
         self.crowded: set[Copyset] = set()
-        """Those with deferred data."""
+        """The copysets that have deferred writes."""
         self.deferring: Callable[[Copyset], None] = lambda _: None
-        """Told of each change that is deferred, see `Relief`."""
+        """Called whenever a copyset defers a write. See `DeferredWriteDrainer`."""
         self.others: OtherReplicas | None = None
-        """None until there is a network."""
+        """The source of blocks from other replicas. It is None until the network has been set up."""
 
 
 class Copyset:
-    """Implements consensus.api.StateMachine."""
+    """One replica of a copyset. It implements `consensus.api.StateMachine`."""
 
     def __init__(self, path: Path, group: int, around: Surroundings) -> None:
-        """Loads the last checkpoint of an existing directory. Raises Corruption, OSError."""
+        """Load the last checkpoint from the existing directory `path`. May raise Corruption or OSError."""
         self.group = group
         self.path = path
         self.around = around
@@ -102,19 +107,23 @@ class Copyset:
         self._durable = 0
         self._meta_rotten = False
         self._emptied: set[int] = set()
-        self._later: list[tuple[int, int, int, int, Buffer]] = []  # writes of `apply`: chunk, volume, sn, offset, data
+        # Writes that `apply` accepted but has not yet written to their chunks: (chunk, volume, sn, offset, data).
+        self._later: list[tuple[int, int, int, int, Buffer]] = []
         self.changes = change_index.ChangeIndex()
         self.deferred = Deferred()
         self.crowded = False
-        """Something is deferred."""
+        """Whether this replica has deferred writes."""
         self._checkpointing = asyncio.Lock()
         self.load()
 
     def load(self) -> None:
+        """Reset the in-memory state to the checkpoint on disk."""
         meta = copyset_meta.load(self.path)
         if meta.group != self.group:
             raise Corruption(
-                f"the file is of group {meta.group}", where=str(self.path), todo="The replica must be rebuilt"
+                f"the checkpoint file belongs to another Raft group, {meta.group}",
+                where=str(self.path),
+                todo="The replica must be rebuilt",
             )
         self.chunks.close_all()
         self.chunks.load(meta)
@@ -128,7 +137,7 @@ class Copyset:
         self.applied = self._durable = meta.index
         self.applied_term = meta.term
 
-    # ---- commands
+    # ---- Applying the log
 
     def durable_index(self) -> int:
         return self._durable
@@ -140,8 +149,14 @@ class Copyset:
         return result
 
     def settle(self) -> None:
-        """The data of admitted writes go to their chunks. Their writers need not wait for it: they are in the log.
-        Raises DiskFailed, Unavailable (removed)."""
+        """Write the data of the applied commands to their chunk files.
+
+        Clients do not wait for this step, because the data is already durable in the WAL.
+
+        Raises:
+            DiskFailed: A write failed.
+            Unavailable: The replica was removed.
+        """
         later, self._later = self._later, []
         if self.crowded:
             return self._settle_crowded(later)
@@ -155,25 +170,29 @@ class Copyset:
             if chunk is None or not chunk.write(offset, data):
                 return self._settle_crowded(later[position:])
 
-    # ---- without space
+    # ---- Deferred writes, when the disk is full
 
     def _settle_crowded(self, later: list[tuple[int, int, int, int, Buffer]]) -> None:
         for number, volume, sn, offset, data in later:
             self._change(number, Change(volume, sn, offset, len(data), data))
 
     def _change(self, number: int, change: Change) -> None:
-        """Changes of one chunk keep their order."""
+        """Apply a change to its chunk, or defer it if there is no space or the chunk has deferred changes."""
         self.changes.changed(number, self.applied + 1, change.offset, change.length)
         if number in self.deferred or not self._put(number, change):
-            # The buffer may be part of a larger one.
+            # Copy the data, because it may be a view that keeps a larger buffer alive.
             self.deferred.add(number, change._replace(data=change.data and bytes(change.data)))
             self._hide(number, change)
             self._count_deferred()
             self.around.deferring(self)
 
     def retry(self) -> bool:
-        """Deferred data go to their chunks where there is space by now, what waited longest first. Returns whether
-        nothing is left. Raises DiskFailed, Unavailable (removed)."""
+        """Write deferred changes for which there is now space, oldest first. Return whether none remain.
+
+        Raises:
+            DiskFailed: A write failed.
+            Unavailable: The replica was removed.
+        """
         no_files = False
         for number in self.deferred.chunks():
             new = self.chunks.lacks_file(number)
@@ -194,8 +213,11 @@ class Copyset:
         return True
 
     def _put(self, number: int, change: Change) -> bool:
-        """False: there is no space. A chunk without a file has none for it, also when it is hollow: others may lack
-        this very change."""
+        """Apply a change to its chunk file, and return False if there is no space.
+
+        This also fails for a missing chunk that cannot get a file. The change cannot simply be dropped then, because
+        the other replicas may lack it too.
+        """
         chunk = self.chunks.for_write(number, change.volume, change.sn)
         if chunk is None:
             return False
@@ -203,41 +225,50 @@ class Copyset:
             return chunk.write(change.offset, change.data)
         chunk.discard(change.offset, change.length)
         if chunk.blank:
-            # Freed by the next checkpoint. Not here: a file of the same name made in the same interval could not
-            # be told from this one after a crash.
+            # The next checkpoint frees the file. If it were freed here and the chunk recreated before that checkpoint,
+            # the two files could not be told apart after a crash.
             self._emptied.add(number)
         return True
 
     def _hide(self, number: int, change: Change) -> None:
-        """What the chunk's file holds there is out of date."""
+        """Mark the blocks of a deferred change as bad, because the chunk file's contents there are outdated."""
         chunk = self.chunks.get(number)
         if chunk is not None:
             chunk.mark_bad(change.blocks)
             self.chunks.changed(chunk)
 
     def forgo(self, number: int, changes: Sequence[Change], shown: int) -> None:
-        """Every other replica has shown these changes: this one fetches them when it has space. Nothing happens when
-        they are not all that is deferred for the chunk. shown: the log index that the others had reached."""
+        """Drop deferred changes that every other replica holds. They are fetched back when there is space.
+
+        This does nothing unless `changes` are exactly the chunk's deferred changes. `peer_index` is the log index that
+        the other replicas had reached.
+        """
         if self.deferred.of(number) != tuple(changes):
-            return  # newer ones came, these found their place, or the chunk was deleted
+            # In the meantime more changes were deferred, these were written, or the chunk was deleted.
+            return
         self.deferred.drop(number)
         self.chunks.leave_to_others(number, shown, changes[0].volume)
         self._count_deferred()
 
     def needed(self, number: int, blocks: Collection[int]) -> int:
-        """The log index that another replica must have reached for its copy of these blocks to be good here, but for
-        deferred changes."""
+        """Return the log index that another replica must have applied for its copy of these blocks to be current.
+
+        Deferred changes are not taken into account.
+        """
         return self.chunks.unchanged_since(number, blocks, self.applied)
 
     def owner(self, number: int, wait: bool = True) -> int:
-        """The volume that wrote the chunk first; 0: there is none, or it is not known here. Raises as `chunks.get`."""
+        """Return the ID of the volume that first wrote the chunk, or 0 if unknown.
+
+        See `ChunkDirectory.get` for errors.
+        """
         owner = self.chunks.owner(number, wait)
         if not owner and self.crowded and number in self.deferred:
             return self.deferred.of(number)[0].volume
         return owner
 
     def _forget(self, numbers: Sequence[int]) -> None:
-        """These chunks are deleted."""
+        """Delete chunks together with their deferred changes."""
         if self.crowded:
             for number in numbers:
                 self.deferred.drop(number)
@@ -252,7 +283,7 @@ class Copyset:
         else:
             self.around.crowded.discard(self)
 
-    # ---- the commands
+    # ---- Commands
 
     def _execute(self, header: bytes, payload: memoryview) -> CurveError | None:
         op = commands.operation(header)
@@ -280,7 +311,12 @@ class Copyset:
             self.allocations.add([pair for pair in pairs if self.writers.epoch(pair[1]) != DELETED], complete)
             return None
         error = commands.not_known(header)
-        log.error("the replica applies nothing more", group=self.group, what=error.what, todo=error.todo)
+        log.error(
+            "unknown Raft command; this replica stops applying entries until it is upgraded",
+            group=self.group,
+            what=error.what,
+            todo=error.todo,
+        )
         raise error
 
     def _not_allocated(self, chunk: int, volume: int, epoch: int, generation: int) -> CurveError:
@@ -299,8 +335,11 @@ class Copyset:
         return None
 
     def _write_vector(self, header: bytes, payload: memoryview) -> CurveError | None:
-        """Each write of the vector as if it had come alone; the first refusal is the answer for all, and its writer
-        repeats them one by one."""
+        """Apply a batch of writes, each as if it had arrived alone.
+
+        If any write is rejected, the first error is returned for the whole batch, and the client retries the writes
+        individually.
+        """
         meta, extents = commands.vector(header)
         volume, epoch, generation, sn, low = meta.volume, meta.epoch, meta.generation, meta.sn, meta.low
         admit, later = self.writers.admit, self._later
@@ -332,6 +371,7 @@ class Copyset:
         return None
 
     def _still_empty(self) -> set[int]:
+        """Return the chunks that were emptied by discards and have not been written since."""
         found = set()
         for number in self._emptied:
             chunk = self.chunks.get(number)
@@ -340,14 +380,15 @@ class Copyset:
         return found
 
     def _refusal(self, verdict: Verdict, volume: int) -> CurveError | None:
+        """Return the error for a command that was not admitted, or None for a duplicate of an applied command."""
         if verdict is Verdict.ALREADY_APPLIED:
             return None
         if verdict is Verdict.FENCED:
             return fenced(volume, self.writers.epoch(volume))
         return FailedPrecondition(
-            "the request's number lies below those the writer has acknowledged",
+            "the request's sequence number is below the writer's low-water mark",
             where=f"volume {volume}",
-            todo="Drop it: it is a late duplicate",
+            todo="Ignore the request; it is a delayed duplicate",
         )
 
     def on_role(self, leader: bool, term: int) -> None:
@@ -357,17 +398,22 @@ class Copyset:
     def on_membership(self, membership: Membership) -> None:
         self.membership = membership
 
-    # ---- repair
+    # ---- Repair
 
     def is_bad(self, chunk: ChunkFile, block: int) -> bool:
-        """Reads the block again and compares; blocking, for the rare moment of a repair. Raises DiskFailed."""
+        """Reread a block and return whether it is bad. This blocks, so it is only for repairs. May raise DiskFailed."""
         offset = block * BLOCK_SIZE
         return block in chunk.bad or bool(chunk.check(offset, chunk.read_blocking(offset, BLOCK_SIZE)))
 
     def install(self, chunk_id: int, first: int, entries: Sequence[int], data: Buffer) -> int:
-        """Puts another replica's blocks where this one's are still bad (a newer write wins). Returns how many.
+        """Replace bad blocks with another replica's copies, and return how many were replaced.
 
-        entries: one per block from `first`, 0 for an unwritten one. Raises DiskFailed, StoreReadOnly.
+        Blocks that have been rewritten in the meantime are left alone. `entries` has one checksum per block starting at
+        `first`, with 0 for an unwritten block.
+
+        Raises:
+            DiskFailed: A read or write failed.
+            StoreReadOnly: There is no space for the blocks.
         """
         if chunk_id in self.chunks.hollow and not self.chunks.materialize(chunk_id):
             return 0
@@ -381,17 +427,19 @@ class Copyset:
             if self.is_bad(chunk, block) and not (self.crowded and self.deferred.covers(chunk_id, block)):
                 if not chunk.install(block, entry, view[position * BLOCK_SIZE : (position + 1) * BLOCK_SIZE]):
                     raise StoreReadOnly(
-                        "there is no space for the good copy of a bad block", where=str(self.path), todo="Free space"
+                        "cannot repair a bad block: there is no space for the good copy",
+                        where=str(self.path),
+                        todo="Free space on this disk",
                     )
                 repaired += 1
         if repaired:
             self.chunks.has_fetched(chunk)
         return repaired
 
-    # ---- checkpoint
+    # ---- Checkpoints
 
     def describe(self) -> CopysetMeta:
-        """The state as of `applied`, without the chunks' content (and without those that have none)."""
+        """Return the checkpoint metadata for the applied state. Chunks that discards have emptied are omitted."""
         empty = self._still_empty()
         return CopysetMeta(
             group=self.group,
@@ -411,10 +459,16 @@ class Copyset:
         return None
 
     async def checkpoint(self) -> int:
-        """Raises StoreReadOnly while the file system is full, DiskFailed after any other error of the disk."""
+        """Make the applied state durable, and return its log index.
+
+        Raises:
+            StoreReadOnly: The file system is full.
+            DiskFailed: The disk returned any other error.
+        """
         async with self._checkpointing:
             if self.chunks.removed:
-                return self._durable  # removed while this waited for its turn
+                # The replica was removed while this call waited for the lock.
+                return self._durable
             if self.crowded:
                 self.retry()
             meta = self.describe()
@@ -448,7 +502,7 @@ class Copyset:
             return meta.index
 
     async def renew_meta(self) -> bool:
-        """Writes `meta` anew when the one on the disk has rotted. Raises as `checkpoint`."""
+        """Rewrite the `meta` file if it is corrupt, and return whether it was. Errors are as for `checkpoint`."""
         if self.chunks.removed:
             return False
         try:
@@ -467,13 +521,17 @@ class Copyset:
         await asyncio.get_running_loop().run_in_executor(self.around.io, _sync, self.path, handles, changes, encoded)
 
     async def save_chunks(self) -> None:
-        """Chunk files alone, by who holds `exchange`. Raises DiskFailed, OSError."""
+        """Sync the dirty chunk files without writing `meta`. The caller must hold `checkpoint_lock`.
+
+        Raises:
+            DiskFailed, OSError: A write or sync failed.
+        """
         while self.chunks.has_dirty:
             handles = await self._flush(self.chunks.take_dirty())
             await asyncio.get_running_loop().run_in_executor(self.around.io, _sync_chunks, self.path, handles)
 
     async def _flush(self, dirty: list[ChunkFile]) -> list[Handle]:
-        """Headers and tables of the chunks that are still there into the page cache; what is to be synced then."""
+        """Write the headers of the dirty chunks that still exist to the page cache, and return the files to sync."""
         handles = []
         for number, chunk in enumerate(dirty, 1):
             handle = chunk.handle
@@ -483,7 +541,7 @@ class Copyset:
                 await asyncio.sleep(0)
         return handles
 
-    # ---- snapshots
+    # ---- Raft snapshots
 
     async def snapshot(self) -> SnapshotSource:
         if self.crowded:
@@ -495,26 +553,26 @@ class Copyset:
 
     @property
     def exchange(self) -> asyncio.Lock:
-        """Held by a sink that exchanges the directory: no checkpoint runs meanwhile."""
+        """The lock that excludes checkpoints. It is held while the directory is replaced or removed."""
         return self._checkpointing
 
 
 def _sync_chunks(path: Path, handles: list[Handle]) -> None:
-    """Raises DiskFailed when data was taken and could not be written."""
+    """Sync chunk files. Raise DiskFailed if the kernel accepted data and then failed to write it."""
     try:
         for handle in handles:
             write_back(handle.fd)
             os.fdatasync(handle.fd)
     except OSError as error:
-        # A lack of space too: the kernel has dropped the pages, and a second sync would find nothing to complain of.
+        # Even ENOSPC is fatal here: the kernel has dropped the pages, and a second sync would wrongly succeed.
         raise data_lost(error, path) from error
 
 
 def _sync(path: Path, handles: list[Handle], changes: bytes, meta: bytes) -> None:
-    """Raises DiskFailed as `_sync_chunks`, OSError for everything else."""
+    """Make a checkpoint durable. Raise DiskFailed if chunk data was lost, and OSError for other failures."""
     _sync_chunks(path, handles)
     known = change_index.prepare(path, changes)
-    # New names of chunk files become durable with the meta file's, in the same directory.
+    # New chunk files must have durable names before `meta` lists them.
     fsync_directory(path)
     write_atomic(path / copyset_meta.FILE, meta)
     if known:
@@ -522,6 +580,7 @@ def _sync(path: Path, handles: list[Handle], changes: bytes, meta: bytes) -> Non
 
 
 def not_allocated(chunk: int, volume: int) -> PermissionDenied:
+    """Build the error for a request that addresses a chunk which is not allocated to its volume."""
     return PermissionDenied(
         f"chunk {chunk} is not allocated to volume {volume} in this copyset",
         todo="Use only the chunks that the MDS has returned for the volume",
@@ -529,6 +588,7 @@ def not_allocated(chunk: int, volume: int) -> PermissionDenied:
 
 
 def fenced(volume: int, epoch: int) -> Fenced:
+    """Build the error for a request from a writer that has been superseded."""
     return Fenced(
         f"a newer writer has the volume (epoch {epoch})" if epoch else "a newer writer has the volume",
         where=f"volume {volume}",

@@ -1,7 +1,7 @@
-"""Who may write to a volume in one copyset, and which of its requests were applied already.
+"""Fence outdated writers and detect duplicate requests, so that each mutation is applied exactly once.
 
-Part of the replicated state: every decision depends on applied commands only, so all replicas decide alike.
-Rules: docs/architecture.md, "Writers and exactly once".
+The table is part of a copyset's replicated state. Every decision depends only on applied commands, so all replicas
+decide alike. `client.sequence` describes the client's side.
 """
 
 from __future__ import annotations
@@ -12,16 +12,19 @@ from itertools import islice
 from typing import Any, Final
 
 DELETED: Final = (1 << 64) - 1
-"""Fence epoch of a deleted volume: nothing can reach it. Volume ids are never used again."""
+"""The fence epoch that serves as a deleted volume's tombstone. No writer can reach it, and volume IDs are not reused.
+"""
 REMEMBERED: Final = 4096
-"""Deleted volumes that need be remembered, the last ones: their writers are long gone when so many have followed."""
+"""How many tombstones are kept. After this many further deletions, a volume's writers are long gone."""
 _FORGOTTEN_AT_ONCE: Final = 64
 MAX_WINDOW: Final = 1 << 18
-"""Requests a writer may have without acknowledgement; the service refuses what lies beyond."""
+"""How many unacknowledged requests a writer may have. The service rejects requests beyond that."""
 _PRUNE_FROM: Final = 128
 
 
 class Verdict(Enum):
+    """The decision on a mutation. STALE means that its sequence number is below the writer's low-water mark."""
+
     APPLY = "apply"
     ALREADY_APPLIED = "already_applied"
     FENCED = "fenced"
@@ -29,7 +32,10 @@ class Verdict(Enum):
 
 
 class Writer:
-    """The present writer: applied holds the applied numbers ≥ low (and perhaps a few below, pruned lazily)."""
+    """The current writer of a volume.
+
+    `applied` holds the applied sequence numbers from the low-water mark `low` upwards. Lower numbers are pruned lazily.
+    """
 
     __slots__ = ("applied", "epoch", "generation", "low", "prune_at")
 
@@ -42,35 +48,40 @@ class Writer:
 
 
 class WriterTable:
-    """Fence epochs and present writers of the volumes of one copyset."""
+    """The fence epoch and the current writer of each volume in one copyset."""
 
     __slots__ = ("_deleted", "_fences", "_writers")
 
     def __init__(self) -> None:
         self._fences: dict[int, int] = {}
-        self._deleted: dict[int, None] = {}  # in order of their deletion, as far as this replica knows it
+        # The deleted volumes, in order of deletion as far as this replica knows it.
+        self._deleted: dict[int, None] = {}
         self._writers: dict[int, Writer] = {}
 
     def epoch(self, volume: int) -> int:
-        """Requests of lower epochs are refused, reads too. 0: nothing known."""
+        """Return the volume's fence epoch, or 0 if it has none. Reads and writes with a lower epoch are rejected."""
         return self._fences.get(volume, 0)
 
     def fence(self, volume: int, epoch: int) -> None:
-        """Raises the volume's fence to `epoch`; lower or equal ones change nothing."""
+        """Raise the volume's fence to `epoch`, unless it is already at least that high."""
         if epoch > self._fences.get(volume, 0):
             self._fences[volume] = epoch
 
     def too_old(self) -> list[int]:
-        """Deleted volumes that need not be remembered any more, a part of them when they are many."""
+        """Return a limited number of the oldest deleted volumes whose tombstones are no longer needed."""
         surplus = min(len(self._deleted) - REMEMBERED, _FORGOTTEN_AT_ONCE)
         return list(islice(self._deleted, surplus)) if surplus > 0 else []
 
     def delete(self, volume: int, forgotten: Iterable[int] = ()) -> None:
-        """Whatever still comes from the volume's writers is refused. forgotten: earlier deleted ones of which nothing
-        is kept any more. The command names them: replicas that ran older versions may know another order."""
+        """Reject all further requests for a volume, and drop the tombstones of the `expired` volumes.
+
+        The command lists the expired volumes explicitly, because replicas that ran an older version may have recorded
+        deletions in a different order.
+        """
         self._writers.pop(volume, None)
         if volume not in self._deleted:
-            self._fences.pop(volume, None)  # to the end: `dump` keeps the order
+            # Reinsert the entry at the end, because `dump` preserves the order of deletion.
+            self._fences.pop(volume, None)
             self._fences[volume] = DELETED
             self._deleted[volume] = None
         for old in forgotten:
@@ -78,14 +89,14 @@ class WriterTable:
                 del self._deleted[old], self._fences[old]
 
     def fenced(self, volume: int, epoch: int, generation: int) -> bool:
-        """Would this writer be refused now? For refusing before proposing."""
+        """Return whether this writer would be rejected now, so that the leader can reject it without proposing."""
         if epoch < self._fences.get(volume, 0):
             return True
         writer = self._writers.get(volume)
         return writer is not None and (epoch, generation) < (writer.epoch, writer.generation)
 
     def admit(self, volume: int, epoch: int, generation: int, seq: int, low: int) -> Verdict:
-        """Decides on one command and, when it is to be applied, records it as applied."""
+        """Decide whether to apply a mutation and, if so, record its sequence number as applied."""
         if epoch < self._fences.get(volume, 0):
             return Verdict.FENCED
         writer = self._writers.get(volume)
@@ -109,7 +120,7 @@ class WriterTable:
         return Verdict.APPLY
 
     def dump(self) -> dict[str, Any]:
-        """msgpack-able; the inverse of `restore`."""
+        """Return the table in a form that MessagePack can encode and `restore` accepts."""
         return {
             "fences": dict(self._fences),
             "writers": {

@@ -1,5 +1,8 @@
-"""A set of a chunk's blocks as a bitmap: 512 bytes, where a set of numbers takes up to 250 KB. A disk that refills has
-very many of them, and every checkpoint writes them."""
+"""Encode a set of a chunk's block numbers as a bitmap.
+
+A bitmap takes 512 bytes, while a Python set takes up to 250 KB. A disk that is being refilled has many such sets, and
+every checkpoint writes them.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ _ALL: Final = frozenset(range(_BLOCKS))
 
 
 def pack(blocks: Set[int]) -> bytes:
-    """Bit b & 7 of byte b >> 3 for block b."""
+    """Return a bitmap in which block `b` is bit `b & 7` of byte `b >> 3`."""
     few = 2 * len(blocks) <= _BLOCKS
     bitmap = bytearray(_BLOCKS // 8) if few else bytearray(b"\xff" * (_BLOCKS // 8))
     for block in blocks if few else _ALL - blocks:

@@ -1,17 +1,19 @@
-"""One chunk on the disk: header page, table of block checksums, 16 MiB of data. All integers little-endian.
+"""The on-disk format of a chunk: a header page, a table of block checksums and 16 MiB of data.
 
-    0      header page: magic, version, block count, group, chunk, volume, sn; bitmap of written blocks (512 bytes);
-           CRC32C of all that; zeros
-    4096   table: CRC32C of each of the 4096 blocks (u32); 0 = none (a checksum of 0 is stored as 1)
+All integers are little-endian. The file offsets are:
+
+    0      header page: magic, version, block count, group, chunk, volume, sn; a bitmap of the written blocks
+           (512 bytes); the CRC32C of all that; zeros
+    4096   table: the CRC32C (u32) of each of the 4096 blocks. 0 means none, so a checksum of 0 is stored as 1.
     20480  data
 
-A block is *unwritten* (reads as zeros) when its bit is clear and its entry 0; *written* when its bit is set and the
-entry is its checksum. Everything else is *bad*: its content must come from another replica. So no single rotten sector
-in header, table or data can turn data into zeros, and a file whose content is still to be fetched is simply one with
-all bits set and all entries 0.
+A block is *unwritten*, and reads as zeros, if its bit is clear and its table entry is 0. It is *written* if its bit is
+set and the entry matches its data. In every other case it is *bad* and must be fetched from another replica. A single
+corrupt sector in the header, the table or the data can therefore never turn data into zeros. A file whose contents all
+have to be fetched simply has every bit set and every entry 0.
 
-Data goes to the page cache at once, header and table with `flush` at checkpoints: a crash may leave any mixture, which
-the replay of the log repairs before anything is served.
+Data is written to the page cache immediately, but the header and the table only at checkpoints. A crash can leave any
+mixture of old and new pages, which the replay of the log repairs before any request is served.
 """
 
 from __future__ import annotations
@@ -51,22 +53,26 @@ _BLANK_TABLE: Final = bytes(TABLE_SIZE)
 _BLANK_BITMAP: Final = bytes(_BITMAP_SIZE)
 _IS_SET: Final = b"\0" + b"\1" * 255
 _BITS: Final = [bytes(byte >> bit & 1 for bit in range(8)) for byte in range(256)]
-"""For each byte of the bitmap, one byte per block."""
+"""Expands each possible byte of the bitmap to one byte per block."""
 _FULL: Final = b"\1" * BLOCKS
 _FULL_BITMAP: Final = b"\xff" * _BITMAP_SIZE
 ZERO_BLOCK: Final = bytes(BLOCK_SIZE)
 _SHIFT: Final = BLOCK_SIZE.bit_length() - 1
 PIECE: Final = 128 * KiB
-"""Larger writes go to the page cache in such pieces: small ones into the same place cost less later, see
-`python -m bench.micro.folios`."""
-_POOLED: Final = 64 * KiB  # from here on reads use recycled buffers
+"""The maximum length of one write to the page cache, in bytes.
+
+Larger writes create large folios, which make later small writes to the same range slower.
+`python -m bench.micro.folios` measures this.
+"""
+# Reads of at least this many bytes use recycled buffers.
+_POOLED: Final = 64 * KiB
 
 _buffers: Final = BufferPool()
 _nowait = os.RWF_NOWAIT
 
 
 class Handle:
-    """A file descriptor closed with its last reference: a read or fsync under way in a thread keeps it open."""
+    """A file descriptor that is closed with its last reference, so a read or fsync in a thread keeps it open."""
 
     __slots__ = ("fd",)
 
@@ -80,17 +86,29 @@ class Handle:
 
 
 def write_all(handle: Handle, data: Buffer, offset: int) -> None:
-    """All of it. Raises OSError."""
+    """Write all of `data` at `offset` and start its writeback. Raise OSError on failure."""
     view, start = memoryview(data), offset
     while view:
         done = os.pwrite(handle.fd, view, offset)
         view, offset = view[done:], offset + done
-    # On its way to the disk now: a whole copy at once would hold up the log's syncs. The sync still tells errors.
+    # Start writeback now, because flushing a whole Raft snapshot at once would delay the WAL's syncs. The final sync
+    # still reports any errors.
     os.posix_fadvise(handle.fd, start, offset - start, os.POSIX_FADV_DONTNEED)
 
 
 class ChunkFile:
-    """An open chunk. Used from the event loop only, except `handle` and `read_blocking`."""
+    """An open chunk file, with its header and checksum table in memory.
+
+    Use it only on the event loop, except for `handle` and `read_blocking`.
+
+    Attributes:
+        volume: The ID of the volume that first wrote the chunk, or 0 if unknown.
+        sn: The highest volume snapshot sequence number with which the chunk was written.
+        table: The checksum of each block, or 0 for an unwritten or bad block.
+        bad: The blocks that must be fetched from another replica.
+        dirty: Whether the chunk has changed since the last checkpoint.
+        used: Whether the chunk was accessed since `OpenFiles` last considered closing it.
+    """
 
     __slots__ = (
         "_bitmap", "_raw_table", "bad", "damaged", "dirty", "fd", "group", "handle", "id", "path", "sn", "stale",
@@ -110,20 +128,26 @@ class ChunkFile:
         self._bitmap = bytearray(_BITMAP_SIZE)
         self.bad: set[int] = set()
         self.damaged: set[int] = set()
-        """Those of the bad blocks that were here before the file was opened, and are not any more."""
+        """The bad blocks that were corrupted on this disk, as opposed to never having been stored on it."""
         self.dirty = False
-        self.stale = False  # deleted or closed: another object may stand for the file now
+        # Set when the chunk is deleted or closed. Another object may then represent the same file.
+        self.stale = False
         self.used = True
 
     @classmethod
     def create(cls, path: Path, group: int, chunk: int, volume: int, sn: int) -> ChunkFile:
-        """A blank file of the pool becomes this chunk. Raises OSError."""
+        """Open a blank file from the pool as a new chunk. Raise OSError on failure."""
         return cls(path, group, chunk, volume, sn)
 
     @classmethod
     def open(cls, path: Path, group: int, chunk: int, wait: bool = True) -> ChunkFile:
-        """Reads header and table; whatever contradicts itself there is marked bad. Raises OSError, NewerVersion, and
-        without `wait` BlockingIOError when they are not in the page cache."""
+        """Open a chunk, and mark every block as bad for which the header and the table disagree.
+
+        Raises:
+            BlockingIOError: `wait` is false and the header or the table is not in the page cache.
+            NewerVersion: The file has a newer format.
+            OSError: The file cannot be read.
+        """
         self = cls(path, group, chunk)
         if not wait and not self._cached(0, bytearray(DATA_START)):
             raise BlockingIOError
@@ -135,8 +159,8 @@ class ChunkFile:
             self._bitmap[:] = raw[_HEADER.size : _CRC_AT]
             self.bad.update(self._contradictions())
         elif self._raw_table != _BLANK_TABLE or raw.count(0, 0, HEADER_SIZE) < HEADER_SIZE - 1:
-            # The header is lost: entries still prove their blocks, but "unwritten" is proven by nothing. (A blank page
-            # is that of an emptied chunk, also with one flipped bit.)
+            # The header is corrupt. Checksums still verify their blocks, but nothing proves that the other blocks are
+            # unwritten. A blank header, even with one flipped bit, belongs to an emptied chunk and is not handled here.
             self.bad.update(block for block in range(BLOCKS) if not self.table[block])
             self._bitmap[:] = _FULL_BITMAP
         for block in self.bad:
@@ -144,7 +168,7 @@ class ChunkFile:
         return self
 
     def _with_checksum(self) -> bytes:
-        """One byte per block, 1 where the table has an entry."""
+        """Return one byte per block, which is 1 if the block has a checksum and 0 otherwise."""
         raw = bytes(self._raw_table)
         found = 0
         for part in range(4):
@@ -152,7 +176,10 @@ class ChunkFile:
         return found.to_bytes(BLOCKS, "little").translate(_IS_SET)
 
     def _contradictions(self) -> list[int]:
-        """Blocks whose bit and entry differ. All at once: random reads of many chunks open one after the other."""
+        """Return the blocks for which the bitmap and the table disagree.
+
+        The comparison is done in bulk, because random reads open many chunks in quick succession.
+        """
         entries = self._with_checksum()
         bits = _FULL if self._bitmap == _FULL_BITMAP else b"".join([_BITS[each] for each in bytes(self._bitmap)])
         if bits == entries:
@@ -171,10 +198,17 @@ class ChunkFile:
     def blank(self) -> bool:
         return self._bitmap == _BLANK_BITMAP
 
-    # ---- changes
+    # ---- Mutations
 
     def write(self, offset: int, payload: Buffer) -> bool:
-        """Whole blocks into the page cache. False: there is no space, and the blocks are bad now. Raises DiskFailed."""
+        """Write whole blocks to the page cache and update their checksums.
+
+        Returns:
+            False if the file system is full, in which case the blocks are marked as bad.
+
+        Raises:
+            DiskFailed: The write failed for another reason.
+        """
         length = len(payload)
         block = offset >> _SHIFT
         try:
@@ -200,7 +234,7 @@ class ChunkFile:
         return True
 
     def discard(self, offset: int, length: int) -> None:
-        """The blocks read as zeros from now on. Their bytes stay allocated, so that later writes need no space."""
+        """Make whole blocks read as zeros. Their disk space stays allocated, so that later writes cannot run out."""
         block, count = offset >> _SHIFT, length >> _SHIFT
         self._raw_table[4 * block : 4 * (block + count)] = bytes(4 * count)
         self._fill_bits(block, count, False)
@@ -227,7 +261,7 @@ class ChunkFile:
             self._bitmap[block >> 3] &= ~(1 << (block & 7)) & 0xFF
 
     def mark_bad(self, blocks: Sequence[int]) -> None:
-        """Their content is unknown here: reads fetch it from another replica."""
+        """Mark blocks as having unknown contents, so that reads fetch them from another replica."""
         self.bad.update(blocks)
         self.damaged.difference_update(blocks)
         for block in blocks:
@@ -239,31 +273,31 @@ class ChunkFile:
         self._bitmap[:] = _FULL_BITMAP
 
     def install(self, block: int, entry: int, data: Buffer) -> bool:
-        """Replaces a bad block by a good copy; entry 0: it is unwritten. False: there is no space."""
+        """Replace a bad block with a good copy, or mark it unwritten if `entry` is 0. Return False if out of space."""
         if entry:
             return self.write(block << _SHIFT, data)
         self.discard(block << _SHIFT, BLOCK_SIZE)
         return True
 
     def flush(self) -> None:
-        """Header and table into the page cache; the caller syncs afterwards. Raises OSError."""
+        """Write the header and the table to the page cache, for the caller to sync. Raise OSError on failure."""
         header = _HEADER.pack(MAGIC, VERSION, 0, BLOCKS, self.group, self.id, self.volume, self.sn) + self._bitmap
         page = header + _CRC.pack(crc32c(header)) + _PADDING
         done = os.pwritev(self.fd, [page, self._raw_table], 0)
         if done != DATA_START:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.path))
 
-    # ---- reads
+    # ---- Reads
 
     def read_now(self, offset: int, length: int) -> Buffer | None:
-        """Unchecked bytes when they are in the page cache, None when reading would block. Raises DiskFailed."""
+        """Return unverified data from the page cache, or None if the read would block. May raise DiskFailed."""
         if length == BLOCK_SIZE and not self.table[offset >> _SHIFT] and not self.bad:
             return ZERO_BLOCK
         buffer = read_buffer(length)
         return buffer if self.read_into(offset, buffer) else None
 
     def read_into(self, offset: int, target: Buffer) -> bool:
-        """The same into `target`; False when reading would block."""
+        """Fill `target` with unverified data from the page cache. Return False if the read would block."""
         return self._cached(DATA_START + offset, target)
 
     def _cached(self, position: int, target: Buffer) -> bool:
@@ -274,16 +308,17 @@ class ChunkFile:
             return False
         except OSError as error:
             if error.errno == errno.EOPNOTSUPP and _nowait:
-                _nowait = 0  # this file system cannot say: read in place from now on
+                # This file system does not support RWF_NOWAIT, so use blocking reads from now on.
+                _nowait = 0
                 return self._cached(position, target)
             raise disk_failed(error, self.path) from error
 
     def read_blocking(self, offset: int, length: int) -> bytearray:
-        """Unchecked bytes; may be called in a thread. Raises DiskFailed."""
+        """Return unverified data, waiting for the disk if necessary. Safe in a thread. May raise DiskFailed."""
         return read_blocking(self.handle, self.path, DATA_START + offset, length)
 
     def check(self, offset: int, data: Buffer) -> list[int]:
-        """Verifies what was read, in place: unwritten blocks become zeros. Returns the numbers of the bad blocks."""
+        """Verify data that was read at `offset`, zero its unwritten blocks in place, and return its bad blocks."""
         block = offset >> _SHIFT
         table, bad = self.table, self.bad
         if len(data) == BLOCK_SIZE:
@@ -308,24 +343,26 @@ class ChunkFile:
         return found
 
     def entries(self, block: int, count: int) -> bytes:
-        """The table's entries as they are on the disk: 4 bytes per block, 0 for unwritten (and bad) ones."""
+        """Return `count` raw table entries from `block` on: 4 bytes each, and 0 for unwritten or bad blocks."""
         return bytes(self._raw_table[4 * block : 4 * (block + count)])
 
     def head(self) -> bytes:
-        """Header page and table as `flush` would write them, for a snapshot."""
+        """Return the header page and the table as `flush` would write them."""
         return _head(self.group, self.id, self.volume, self.sn, self._bitmap, self._raw_table)
 
     def head_on_disk_differs(self) -> bool:
-        """Whether header or table have rotted since they were read or written; only for an unchanged chunk. Blocking.
-        Raises DiskFailed."""
+        """Return whether the header or the table on disk differs from memory, which means corruption in a clean chunk.
+
+        This call blocks and may raise DiskFailed.
+        """
         return bytes(read_blocking(self.handle, self.path, 0, DATA_START)) != self.head()
 
     def forget_cached(self) -> None:
-        """The next reads come from the disk itself."""
+        """Drop the file from the page cache, so that the next reads come from the disk."""
         os.posix_fadvise(self.fd, 0, FILE_SIZE, os.POSIX_FADV_DONTNEED)
 
     def written_runs(self, longest: int) -> list[tuple[int, int]]:
-        """(first block, count) of the stretches that have a checksum, each of at most `longest` blocks."""
+        """Return the (first block, count) runs of blocks that have a checksum, each at most `max_blocks` long."""
         runs = []
         entries = self._with_checksum() + b"\0"
         end = 0
@@ -336,7 +373,7 @@ class ChunkFile:
 
 
 def head_of_copy(group: int, chunk: int, volume: int, table: Sequence[int], bad: Collection[int] = ()) -> bytes:
-    """Header page and table of a chunk known by its blocks' checksums only, 0 for unwritten and bad ones."""
+    """Build the header page and the table of a chunk from its checksums, which are 0 for unwritten and bad blocks."""
     written = sum(1 << block for block, entry in enumerate(table) if entry or block in bad)
     return _head(group, chunk, volume, 0, written.to_bytes(_BITMAP_SIZE, "little"), array("I", table).tobytes())
 
@@ -347,19 +384,19 @@ def _head(group: int, chunk: int, volume: int, sn: int, bitmap: Buffer, table: B
 
 
 def fetch_head(path: Path) -> None:
-    """Brings what `ChunkFile.open` reads into the page cache; for a thread. A file that is gone is fine."""
+    """Read a chunk's header and table into the page cache, ignoring errors. Call this in a thread."""
     with suppress(OSError):
         handle = Handle(path)
         os.pread(handle.fd, DATA_START, 0)
 
 
 def read_buffer(length: int) -> bytearray | memoryview:
-    """`length` bytes of unspecified content."""
+    """Return a buffer of `length` bytes with unspecified contents."""
     return bytearray(length) if length < _POOLED else _buffers.take(length)
 
 
 def read_blocking(handle: Handle, path: Path, position: int, length: int) -> bytearray:
-    """`length` bytes of the file from `position`; bytes past its end are zeros. Raises DiskFailed."""
+    """Read `length` bytes at the file offset `position`, padding with zeros at the end. May raise DiskFailed."""
     buffer = bytearray(length)
     view = memoryview(buffer)
     done = 0
@@ -375,6 +412,7 @@ def read_blocking(handle: Handle, path: Path, position: int, length: int) -> byt
 
 
 def _header_intact(raw: bytes, group: int, chunk: int) -> bool:
+    """Return whether `raw` starts with a valid header for this chunk. Raise NewerVersion for a newer format."""
     (checksum,) = _CRC.unpack_from(raw, _CRC_AT)
     if checksum != crc32c(raw[:_CRC_AT]):
         return False

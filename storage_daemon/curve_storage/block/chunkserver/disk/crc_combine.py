@@ -1,7 +1,8 @@
-"""The CRC32C of several blocks in a row, from those of each: for a long read, one pass over its data is then enough.
+"""Combine the CRC32C checksums of consecutive blocks, so that a long read is verified in a single pass.
 
-CRC32C(A + B) = S(CRC32C(A)) ^ CRC32C(B), where S appends as many zero bytes as B has. S is linear: for one length of B
-it is four tables, one for each byte of its argument. Source: how zlib's `crc32_combine` works.
+CRC32C(A + B) = S(CRC32C(A)) ^ CRC32C(B), where S advances the checksum over as many zero bytes as B has. S is linear,
+so for a fixed length of B it reduces to four lookup tables, one for each byte of its argument. This is the method of
+zlib's `crc32_combine`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from curve_storage.units import BLOCK_SIZE
 
 
 def _tables() -> list[list[int]]:
+    """Build the four lookup tables that advance a checksum over one block of zeros."""
     zeros = bytes(BLOCK_SIZE)
     unit = [crc32c(zeros, 1 << bit) ^ crc32c(zeros) for bit in range(32)]
     tables = []
@@ -33,7 +35,10 @@ _FOURTH: Final = _TABLES[3]
 
 
 def joined(entries: memoryview) -> int:
-    """entries: the checksums (format "I") of blocks of 4 KiB. -1 when one is 0: it says nothing of its block."""
+    """Return the CRC32C of consecutive 4 KiB blocks from their checksums, given as a view of format "I".
+
+    Return -1 if any entry is 0, because that block has no checksum.
+    """
     whole = 0
     for entry in entries:
         if not entry:

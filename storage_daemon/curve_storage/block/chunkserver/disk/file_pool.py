@@ -1,17 +1,20 @@
-"""Chunk files made ahead, so that a write never makes a file grow and never waits for the file system's allocation.
+"""A pool of preallocated chunk files, so that a write never has to extend a file or wait for block allocation.
 
-Directories under `pool/`; a file moves between them by rename:
+Files move by rename between these directories under `pool/`:
 
-    new     allocated, never written            clean  used before, header and table zeroed again (durably)
-    ready   staged: the next ones to be taken   dirty  given back, to be cleaned
+    new     allocated but never written
+    dirty   returned by a copyset, and not cleaned yet
+    clean   used before, with the header and the checksum table durably zeroed
+    ready   staged as the next files to be taken
 
-A taken file is written to before its rename is durable, so after a crash it may be back here with a few stray pages.
-Therefore only files of `ready` are taken, their move to `ready` is durable beforehand, and at start everything in
-`ready` and `dirty` is cleaned again. Data bytes need no zeroing: a chunk's table says which blocks were written.
+A file is written to before its rename out of the pool is durable, so after a crash it may reappear here with stray
+pages. Files are therefore taken only from `ready`, their move to `ready` is made durable first, and at startup
+everything in `ready` and `dirty` is cleaned again. The data area needs no zeroing, because a chunk's checksum table
+shows which blocks were written.
 
-A worker thread formats, cleans, and writes the data of staged files once, so that first writes do not split extents. It
-also fetches what copysets have left behind (`left`). Everything else is called from the event loop, which never waits
-for the worker. Errors of the disk go to `on_failed` (in the worker's thread).
+A worker thread preallocates ("formats") and cleans files, and recycles those that copysets have released. It also
+zero-fills new files as it stages them, so that the first writes do not split extents. Everything else runs on the event
+loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in its own thread.
 """
 
 from __future__ import annotations
@@ -38,12 +41,23 @@ from curve_storage.units import MiB, format_size
 
 _FORMAT_BATCH = 8
 _STAGE_NOW = 8
-_RETRY = 10.0  # seconds between attempts to format when the file system is full
+# Seconds between attempts to preallocate files while the file system is full.
+"""How many files the event loop stages itself when `ready` is empty."""
+_RETRY = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class PoolStatus:
-    """Counts of chunk files. total: existing ones, in the pool and in copysets; target: what formatting aims at."""
+    """A snapshot of the pool's counters, in chunk files.
+
+    Attributes:
+        total: All existing files, in the pool and in copysets.
+        free: The files that can be taken.
+        target: The total that preallocation aims for.
+        reserve: The free files that are kept for writes that are already committed.
+        format_percent: The progress of preallocation.
+        message: Why preallocation stopped short of the target, or an empty string.
+    """
 
     total: int
     free: int
@@ -58,16 +72,18 @@ class PoolStatus:
 
     @property
     def usable(self) -> int:
-        """How many of them clients can fill: those beyond the reserve."""
+        """The number of files that clients can fill, which excludes the reserve."""
         return max(0, (self.target if self.formatting else min(self.total, self.target)) - self.reserve)
 
     @property
     def full(self) -> bool:
-        """No new chunk may be created by clients; what is committed already still finds the reserve."""
+        """Whether clients may no longer create chunks. Committed writes can still use the reserve."""
         return self.free <= self.reserve
 
 
 class ChunkPool:
+    """The preallocated chunk files of one disk. `log_size` is the space in bytes to leave for the WAL."""
+
     def __init__(self, root: Path, config: PoolConfig, on_failed: Callable[[CurveError], None], *, log_size: int = 0):
         self._config = config
         self._on_failed = on_failed
@@ -82,15 +98,17 @@ class ChunkPool:
         self._clean: deque[str] = deque()
         self._ready: deque[str] = deque()
         self._dirty: deque[str] = deque()
-        self._staging = 0  # files that are being moved to `ready`
+        # Free files that the worker is moving to `ready`.
+        self._staging = 0
         self._used = 0
-        self._total = 0  # files in existence, wherever they are
+        # All existing files, whether in the pool or in use.
+        self._total = 0
         self._numbers = itertools.count(1)
         self._message = ""
         self._retry_at = 0.0
         self._wake = threading.Event()
         self.left = LeftFiles(root.parent / "trash", self.give_back, self._wake.set)
-        """What copysets do not need any more: to be given back by the worker."""
+        """The files that copysets no longer need and that the worker will recycle."""
         self._stopping = False
         self._worker: threading.Thread | None = None
 
@@ -111,10 +129,10 @@ class ChunkPool:
             )
         return files
 
-    # ---- start, stop, state
+    # ---- Lifecycle and status
 
     def scan(self, used: int) -> None:
-        """Takes stock. used: chunk files that copysets and trash hold. Raises OSError."""
+        """Find the pool's files at startup. `used` is the number in copysets and the trash. May raise OSError."""
         self._used = used
         highest = 0
         for name, queue in (("new", self._new), ("clean", self._clean), ("ready", self._dirty), ("dirty", self._dirty)):
@@ -126,7 +144,7 @@ class ChunkPool:
                 else:
                     queue.append(entry)
         self._numbers = itertools.count(highest + 1)
-        # What stopped the last process in the middle of formatting has another size.
+        # A file with the wrong size was being allocated when the previous process stopped.
         for entry in list(self._new):
             path = self._directories["new"] / entry
             if path.stat().st_size != FILE_SIZE:
@@ -135,12 +153,12 @@ class ChunkPool:
         self._total = used + len(self._new) + len(self._clean) + len(self._ready) + len(self._dirty)
 
     def start(self) -> None:
-        """Starts the worker; `scan` comes first."""
+        """Start the worker thread. Call `scan` first."""
         self._worker = threading.Thread(target=self._work, name="pool", daemon=True)
         self._worker.start()
 
     def stop(self) -> None:
-        """Ends the worker after the file it is at."""
+        """Stop the worker thread after its current step."""
         self._stopping = True
         self._wake.set()
         if self._worker is not None:
@@ -153,7 +171,7 @@ class ChunkPool:
 
     @property
     def used(self) -> int:
-        """Chunk files in copysets and trash, and given-back ones that are still to be cleaned."""
+        """The number of files in copysets or in the trash, plus recycled files that are not cleaned yet."""
         return self._used + len(self._dirty)
 
     def status(self) -> PoolStatus:
@@ -162,41 +180,45 @@ class ChunkPool:
 
     @property
     def first_batch_ready(self) -> bool:
-        """Enough files for service, or everything there will be."""
+        """Whether enough files exist to start serving, or no more can be allocated."""
         return self._total >= min(self._config.first_batch, self._target) or bool(self._message)
 
     @property
     def room(self) -> int:
-        """How many chunks clients' writes may create now; negative when the reserve is in use, which is for followers
-        and replay."""
+        """How many chunks clients may create now. It is negative while followers or the log replay use the reserve."""
         return self.free - self._reserve
 
     @property
     def formatting(self) -> bool:
-        """As `PoolStatus.formatting`."""
+        """Whether preallocation is still in progress."""
         return self._total < self._target and not self._message
 
     def accepts_new_chunk(self, count: int = 1) -> bool:
         return self.room >= count
 
-    # ---- take and give back
+    # ---- Taking and recycling files
 
     def take(self, destination: Path) -> None:
-        """Moves a blank file to `destination` (its directory is synced by the next checkpoint). Raises NoSpace."""
+        """Move a blank file to `destination`, or raise NoSpace. The next checkpoint syncs the directory."""
         if self.left:
             self.left.free_name(destination)
         if not self._ready:
             self._stage_now()
         os.rename(self._directories["ready"] / self._ready[0], destination)
-        self._ready.popleft()  # only now: a full file system may refuse the name
+        # Dequeue the file only after the rename, which can fail on a full file system.
+        self._ready.popleft()
         self._used += 1
         if len(self._ready) < self._config.ready:
             self._wake.set()
 
     def take_beyond(self, destination: Path, share: int = 2) -> None:
-        """The same for what is committed already: when the pool is empty, a file beyond `pool.size` is made on the
-        spot, out of the room that formatting leaves for checkpoints. Raises NoSpace when only 1 / share of that is
-        left."""
+        """Like `take`, but allocate a file beyond `pool.size` if the pool is empty. Use this for committed data.
+
+        The space comes from the margin that preallocation leaves for checkpoints.
+
+        Raises:
+            NoSpace: Less than 1 / `share` of the margin would remain.
+        """
         try:
             self.take(destination)
             return
@@ -204,7 +226,8 @@ class ChunkPool:
             path = self._directories["new"] / self._new_name()
             try:
                 self._keep_margin(share, self._log_growth())
-                self._allocate(path, sync=False)  # the checkpoint syncs it
+                # The next checkpoint syncs the file.
+                self._allocate(path, sync=False)
                 try:
                     os.rename(path, destination)
                 except OSError:
@@ -218,7 +241,12 @@ class ChunkPool:
         self._total += 1
 
     def _stage_now(self) -> None:
-        """The worker has not kept up. Raises NoSpace, also while it has the last files in hand: nobody waits here."""
+        """Stage files on the event loop because the worker has fallen behind.
+
+        Raises:
+            NoSpace: No file is available. This includes files that the worker is staging, because this call must not
+                wait.
+        """
         source, queue = ("clean", self._clean) if self._clean else ("new", self._new)
         names: list[str] = []
         with suppress(IndexError):
@@ -227,14 +255,15 @@ class ChunkPool:
         if names:
             self._move_to_ready(source, queue, names)
         if not self._ready:
-            self._wake.set()  # no more writing ahead
+            # Waking the worker interrupts its zero-filling, so that it stages its file sooner.
+            self._wake.set()
             raise self._empty()
 
     def _new_name(self) -> str:
         return f"{next(self._numbers):08d}"
 
     def _move_to_ready(self, source: str, queue: deque[str], names: list[str]) -> None:
-        """Raises OSError; what could not be moved is in its queue again."""
+        """Durably move files to `ready`. On OSError, those that were not moved are put back in `queue`."""
         moved: list[str] = []
         try:
             while names:
@@ -254,8 +283,11 @@ class ChunkPool:
         )
 
     def give_back(self, path: Path) -> None:
-        """A chunk file no longer needed; usable again when its header and table are zeroed, unless there are more than
-        `pool.size` allows. Raises OSError."""
+        """Return a chunk file to the pool for cleaning, or delete it if the pool exceeds `pool.size`.
+
+        Raises:
+            OSError: The file cannot be moved or deleted.
+        """
         if self._total > self._target:
             os.unlink(path)
             self._used -= 1
@@ -271,26 +303,26 @@ class ChunkPool:
         self._wake.set()
 
     def _to_dirty(self, path: Path, name: str) -> bool:
-        """False: the file is gone instead. Raises OSError."""
+        """Move a file to `dirty`. If the file system is full, delete it and return False. May raise OSError."""
         try:
             os.rename(path, self._directories["dirty"] / name)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
-            # Not even a name fits any more: the space itself is worth more than the file made ahead.
+            # There is no space even for a directory entry, so free space is worth more than a preallocated file.
             os.unlink(path)
             return False
         return True
 
     def give_up_one(self) -> None:
-        """A free file's space, if there is one, goes to the file system; it is made again later. Raises OSError."""
+        """Delete one free file, if there is any, to make space. It is reallocated later. May raise OSError."""
         for name, queue in (("new", self._new), ("dirty", self._dirty), ("clean", self._clean), ("ready", self._ready)):
             with suppress(IndexError):
                 os.unlink(self._directories[name] / queue.pop())
                 self._total -= 1
                 return
 
-    # ---- the worker
+    # ---- Worker thread
 
     def _work(self) -> None:
         try:
@@ -309,10 +341,11 @@ class ChunkPool:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
-            return False  # what it had in hand is tried again in a moment
+            # The step is retried shortly.
+            return False
 
     def step(self) -> bool:
-        """One piece of the worker's work, the most urgent first; False when there is nothing to do. Raises OSError."""
+        """Do the most urgent piece of background work, and return False if there is none. May raise OSError."""
         return (
             (self.returning and self._stage_some(self._config.ready // 2))
             or self._clean_some()
@@ -324,7 +357,10 @@ class ChunkPool:
 
     @property
     def returning(self) -> bool:
-        """Deleted volumes keep the worker busy for minutes; writers go on."""
+        """Whether released files are waiting to be recycled.
+
+        This can last minutes after a volume is deleted, so `step` stages files first to keep writes going.
+        """
         return bool(self._dirty or self.left)
 
     def _clean_some(self, most: int = 32) -> bool:
@@ -337,7 +373,8 @@ class ChunkPool:
         cleaned: list[str] = []
         dirty, clean = self._directories["dirty"], self._directories["clean"]
         try:
-            # The move out of the copyset first, or a crash could show the copyset a blanked chunk.
+            # Make the move out of the copyset durable first. Otherwise a crash could leave a blanked chunk in the
+            # copyset.
             fsync_directory(dirty)
             with ExitStack() as opened:
                 blanked = []
@@ -349,7 +386,7 @@ class ChunkPool:
                         blanked.append(descriptor)
                     else:
                         batch.remove(name)
-                # Only now: one commit of the journal serves them all.
+                # Sync after all writes, so that one commit of the file system's journal covers them all.
                 for descriptor in blanked:
                     os.fdatasync(descriptor)
             while batch:
@@ -362,7 +399,11 @@ class ChunkPool:
         return True
 
     def _is_of_use(self, path: Path) -> bool:
-        """False: it was no whole file, or one too many (see `take_beyond`), and is gone. Raises OSError."""
+        """Return whether a dirty file can be reused. Delete it if it is truncated or exceeds the pool's size.
+
+        Raises:
+            OSError: The file cannot be examined or deleted.
+        """
         if path.stat().st_size == FILE_SIZE and self._total <= self._target:
             return True
         path.unlink()
@@ -370,6 +411,7 @@ class ChunkPool:
         return False
 
     def _format_some(self, *, first: bool = False) -> bool:
+        """Preallocate one batch of files, up to `first_batch` if `first` is set. Return whether any were created."""
         total = self._total
         goal = min(self._config.first_batch, self._target) if first else self._target
         missing = min(_FORMAT_BATCH, goal - total)
@@ -396,12 +438,13 @@ class ChunkPool:
             self._retry_at = time.monotonic() + _RETRY
         if count := len(made):
             fsync_directory(self._directories["new"])
-            self._total += count  # nothing in between: the event loop counts, too
+            # Keep this a single statement without calls, because the event loop's thread updates the counter too.
+            self._total += count
             self._new.extend(made)
         return bool(made)
 
     def _log_growth(self) -> int:
-        """Bytes that the log may still take: its files are made as they are needed."""
+        """Return the bytes by which the WAL may still grow. Its segments are created on demand."""
         size = 0
         log = self._root.parent / "log"
         if log.exists():
@@ -411,8 +454,10 @@ class ChunkPool:
         return max(0, self._log_size - size)
 
     def _keep_margin(self, share: int = 1, more: int = 0) -> None:
-        """Checkpoints need room too: formatting leaves 2 % of the file system free. share: the part of it, 1 / share,
-        that must stay; more: bytes beside it. Raises OSError."""
+        """Raise OSError (ENOSPC) if another chunk file would use up the space that checkpoints need.
+
+        The margin is 2% of the file system, up to 1 GiB. At least 1 / `share` of it must stay free, plus `extra` bytes.
+        """
         fs = os.statvfs(self._root)
         margin = min(1024 * MiB, fs.f_blocks * fs.f_frsize // 50) // share
         if fs.f_bavail * fs.f_frsize < FILE_SIZE + margin + more:
@@ -431,8 +476,10 @@ class ChunkPool:
             os.close(descriptor)
 
     def _stage_some(self, wanted: int) -> bool:
-        """Moves one file to `ready` while there are fewer than `wanted`; one of `new` is written first, unless the pool
-        is nearly empty."""
+        """Move one file to `ready` if it has fewer than `minimum`, and return whether one was moved.
+
+        A file from `new` is zero-filled first, unless the pool is nearly empty.
+        """
         if len(self._ready) >= wanted:
             return False
         self._staging = 1
@@ -453,7 +500,10 @@ class ChunkPool:
         return True
 
     def _write_ahead(self, path: Path) -> None:
-        """Turns allocated extents into written ones, past the page cache where the file system can, at the set pace."""
+        """Write zeros to a file at the configured rate, so that the file system marks its extents as written.
+
+        Direct I/O is used where it is supported. The function stops early if the worker is woken.
+        """
         zeros = mmap.mmap(-1, MiB)
         try:
             descriptor = os.open(path, os.O_WRONLY | os.O_DIRECT | os.O_CLOEXEC)
@@ -466,13 +516,14 @@ class ChunkPool:
                 time.sleep(max(0.0, started + done / self._config.bandwidth - time.monotonic()))
             os.fsync(descriptor)
         except OSError as error:
-            if error.errno not in NO_SPACE:  # then later writes have more to do, that is all
+            # Running out of space here is harmless; later writes to the file are merely slower.
+            if error.errno not in NO_SPACE:
                 raise
         finally:
             os.close(descriptor)
 
 
 def _blank(descriptor: int, path: Path) -> None:
-    """Zeros for header and table. Raises OSError."""
+    """Zero a chunk file's header and checksum table. May raise OSError."""
     if os.pwrite(descriptor, bytes(DATA_START), 0) != DATA_START:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))

@@ -1,4 +1,4 @@
-"""What the heartbeat says of a disk with chunks, and what clients are told while it is full."""
+"""Report the state of a chunkserver's disk in heartbeats, and build the errors for clients when it is full."""
 
 from __future__ import annotations
 
@@ -15,20 +15,25 @@ log = logs.get("disk")
 
 
 class DiskMonitor(DiskState):
-    """Implements copyset.DiskSpace. An empty pool only stops new chunks, a full file system all writes."""
+    """Tracks whether the disk is preallocating, full or failed. It implements `DiskSpace`.
+
+    An exhausted chunk pool only prevents new chunks, whereas a full file system prevents all writes.
+    """
 
     def __init__(self, directory: Path, pool: ChunkPool, on_failed: Callable[[CurveError], None]) -> None:
         super().__init__(directory, on_failed)
         self._pool = pool
         self._was_full = False
         self.crowded = 0
-        """Copysets in which acknowledged writes wait for space."""
+        """The number of copysets with acknowledged writes that are waiting for space."""
 
     def no_space(self) -> NoSpace:
+        """Build the error for a write that needs a new chunk when the pool has none to spare."""
         status = self._pool.status()
         if status.formatting:
             return NoSpace(
-                f"the chunk pool is still being made ({status.format_percent} %)", todo="Retry in a few seconds"
+                f"the chunk pool is still being preallocated ({status.format_percent}% done)",
+                todo="Retry in a few seconds",
             )
         return NoSpace(
             f"the chunk pool is used up ({status.free} of {status.total} chunks free, {status.reserve} in reserve)",
@@ -40,7 +45,9 @@ class DiskMonitor(DiskState):
         full = status.full and not status.formatting
         if full != self._was_full:
             self._was_full = full
-            log.warning("the chunk pool is used up" if full else "the chunk pool has chunks again", free=status.free)
+            log.warning(
+                "the chunk pool is used up" if full else "the chunk pool has free chunks again", free=status.free
+            )
         found = super().state()
         if found[0] != mds_pb2.DISK_STATE_NORMAL:
             return found
@@ -49,5 +56,5 @@ class DiskMonitor(DiskState):
         if self.crowded:
             return mds_pb2.DISK_STATE_FULL, f"acknowledged writes of {self.crowded} copysets wait for space"
         if status.formatting:
-            return mds_pb2.DISK_STATE_FORMATTING, f"the chunk pool is being made: {status.format_percent} %"
+            return mds_pb2.DISK_STATE_FORMATTING, f"preallocating the chunk pool: {status.format_percent}% done"
         return mds_pb2.DISK_STATE_NORMAL, status.message

@@ -1,9 +1,10 @@
-"""Chunk files that copysets need no more, but still have: notes for the pool's worker, which moves them.
+"""Queue chunk files that are no longer needed, for the pool's worker thread to recycle.
 
-Deleting a volume or a replica gives up thousands of files in one moment. Each move costs the file system time, so the
-event loop only notes them: single files of a replica that lives on, and whole directories, which go to the trash first.
-A crash forgets the notes. The next start finds the files where they are: no checkpoint lists them, or they are in the
-trash.
+Deleting a volume or a replica releases thousands of files at once. Renaming them all would block the event loop, so it
+only queues them: either individual files of a live replica, or whole directories, which are first moved to the trash.
+
+The queue is not persistent. After a crash the files are found again at startup, because no checkpoint lists them or
+because they are in the trash.
 """
 
 from __future__ import annotations
@@ -19,46 +20,51 @@ CHUNK_PREFIX: Final = "chunk_"
 
 
 class LeftFiles:
-    """give_back: takes one chunk file out of its directory, see `ChunkPool.give_back`. wake: there is work."""
+    """The files and directories that are waiting to be returned to the pool.
+
+    `recycle` moves one chunk file into the pool (see `ChunkPool.recycle`), and `wake` signals the worker thread.
+    """
 
     def __init__(self, trash: Path, give_back: Callable[[Path], None], wake: Callable[[], None]) -> None:
         self._trash = trash
         self._give_back = give_back
         self._wake = wake
-        self._lock = threading.Lock()  # held for one move at a time
+        # The worker holds the lock for only one rename at a time, so the event loop never waits long.
+        self._lock = threading.Lock()
         self._files: dict[Path, dict[str, None]] = {}
         self._directories: dict[Path, None] = {}
         self._listed: list[str] | None = None
-        """What is left in the first of the directories; None before it was looked at."""
+        """The remaining entries of the first queued directory, or None if it has not been listed yet."""
 
     def __bool__(self) -> bool:
         return bool(self._files or self._directories)
 
     def leave(self, directory: Path, names: Iterable[str]) -> None:
-        """These files may go; until then they lie in a directory that is in use."""
+        """Queue files of a directory that is still in use."""
         with self._lock:
             self._files.setdefault(directory, {}).update(dict.fromkeys(names))
         self._wake()
 
     def replaced(self, directory: Path) -> None:
-        """The directory, with all that is in it, is about to get another place or content."""
+        """Drop a directory's queued files, because the directory is about to be moved or replaced."""
         with self._lock:
             self._files.pop(directory, None)
 
     def free_name(self, path: Path) -> None:
-        """Another file is about to get this name. Raises OSError."""
+        """Recycle the file at `path` now if it is queued, so that its name can be reused. May raise OSError."""
         with self._lock:
             names = self._files.get(path.parent)
             if names is not None and path.name in names:
                 self._move(path.parent, names, path.name)
 
     def discard(self, directory: Path) -> None:
-        """A whole directory may go; its name is free at once. Absent is fine. Raises OSError."""
+        """Move a directory to the trash, if it exists, and queue all of its contents. May raise OSError."""
         self.replaced(directory)
         if directory.parent != self._trash:
             if not directory.exists():
                 return
-            group, number = directory.name.partition(".")[0], 0  # a time of removal, long ago
+            # The suffix of a trash entry is its time of removal. A small number makes it count as expired.
+            group, number = directory.name.partition(".")[0], 0
             while (place := self._trash / f"{group}.{number}").exists():
                 number += 1
             os.rename(directory, place)
@@ -67,7 +73,7 @@ class LeftFiles:
         self._wake()
 
     def move_some(self, most: int = 32) -> bool:
-        """The worker's part: up to `most` files; False when there is nothing to do. Raises OSError."""
+        """Recycle a batch of about `limit` files, and return False if the queue was empty. May raise OSError."""
         if not self:
             return False
         for _ in range(most):
@@ -84,7 +90,8 @@ class LeftFiles:
 
     def _move(self, directory: Path, names: dict[str, None], name: str) -> None:
         self._give_back(directory / name)
-        del names[name]  # only now: a full file system is asked again
+        # Dequeue the file only after the move, so that a move that failed on a full file system is retried.
+        del names[name]
         if not names:
             del self._files[directory]
 
@@ -96,7 +103,8 @@ class LeftFiles:
             if path.name.startswith(CHUNK_PREFIX):
                 self._give_back(path)
             elif path.is_dir():
-                shutil.rmtree(path)  # of a newer version
+                # Only a newer version can have created a subdirectory.
+                shutil.rmtree(path)
             else:
                 path.unlink()
             self._listed.pop()

@@ -1,7 +1,7 @@
-"""Changed pages of a chunk file on their way to the disk, a little at a time.
+"""Write a chunk file's dirty pages to the disk gradually, ahead of a sync.
 
-A sync hands thousands of scattered pages to the disk at once, and every write of the log then waits behind them. Here
-they go in small parts, with as long a rest after each as it took: the sync that follows finds little left to do.
+A plain sync submits thousands of scattered pages at once, and WAL writes then queue behind them. This module writes the
+file in small ranges and sleeps after each for as long as it took, so that the sync finds little left to do.
 """
 
 from __future__ import annotations
@@ -17,20 +17,23 @@ from curve_storage.units import KiB
 PART = 256 * KiB
 _WAIT_AND_WRITE = 1 | 2 | 4  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE, _WAIT_AFTER
 _NOTHING = 0.0002
-"""Seconds: a part that took less had nothing to write."""
+"""A range that takes fewer seconds than this had no dirty pages."""
 _SLOW = 0.02
-"""Seconds: a disk that takes so long for a part is better asked for everything at once."""
+"""If a range takes more seconds than this, the disk is slow, and a single sync is more efficient."""
 
 _NOT_TRIED = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM, errno.ESPIPE)
-"""The kernel, a sandbox or the file system does not know the call: the sync does everything."""
+"""Errors that mean the kernel, a sandbox or the file system lacks sync_file_range. The sync then does all the work."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.sync_file_range.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
 
 
 def write_back(descriptor: int) -> None:
-    """Blocking. Durable only with the sync that must follow. Raises OSError for a write that failed: the kernel tells
-    each failure once, so the sync would no longer hear of it."""
+    """Write back a file's dirty pages, blocking. The data is durable only after the sync that must follow.
+
+    Raises:
+        OSError: A write failed. The kernel reports each failure only once, so the sync would not see it.
+    """
     for offset in range(0, FILE_SIZE, PART):
         started = time.monotonic()
         if _libc.sync_file_range(descriptor, offset, PART, _WAIT_AND_WRITE):

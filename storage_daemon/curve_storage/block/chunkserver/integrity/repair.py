@@ -1,7 +1,7 @@
-"""Blocks that this replica cannot vouch for are fetched from another one, verified, and put in their place.
+"""Repair bad blocks by fetching verified copies from other replicas.
 
-A copy counts only when its replica has applied at least what this one had when the block was found bad (or what is
-known to have changed it last): an older replica could hold an older block with a perfectly good checksum.
+A copy is accepted only from a replica that has applied at least as much of the log as this one, or at least the last
+entry that is known to have changed the block. A replica that lags could return an outdated block with a valid checksum.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType
 
 LONGEST = MiB // BLOCK_SIZE
+"""The maximum number of blocks in one fetch."""
 _TIMEOUT = 5.0
 _ROUNDS = 4
 _PAUSE = 0.25
@@ -30,14 +31,21 @@ _PAUSE = 0.25
 log = logs.get("repair")
 _encode = msgspec.msgpack.Encoder().encode
 _repaired = metrics.counter("curve_chunkserver_blocks_repaired", "Bad blocks replaced from another replica")
-_lost = metrics.counter("curve_chunkserver_blocks_unrepairable", "Bad blocks of which no replica had a good copy")
+_lost = metrics.counter("curve_chunkserver_blocks_unrepairable", "Bad blocks for which no replica had a good copy")
 
 
 class FetchRequest(msgspec.Struct):
-    """Meta of CHUNK_FETCH. applied: the log index the answering replica must have reached. deferred: what waits for
-    space there will do, too; never for who lets its own go in return. durable: for that one, only what a loss of power
-    does not take away. Reply: meta = one u32 per block, its checksum or 0 for an unwritten one; payload = the data,
-    empty when all are unwritten."""
+    """The header of a CHUNK_FETCH request.
+
+    The reply's header has one u32 per block: its checksum, or 0 if it is unwritten. The payload is the data, and is
+    empty if all blocks are unwritten.
+
+    Attributes:
+        applied: The log index that the responding replica must have applied.
+        deferred: Whether the reply may include deferred writes. A replica that wants to drop its own copy must not set
+            it.
+        durable: Whether the data must be able to survive a power failure, as a replica that drops its copy requires.
+    """
 
     group: int
     chunk: int
@@ -49,14 +57,16 @@ class FetchRequest(msgspec.Struct):
 
 
 class Replicas(Protocol):
-    """Where copies come from."""
+    """The transport for fetching blocks from other replicas."""
 
     async def fetch(self, node: int, request: FetchRequest) -> tuple[Buffer, Buffer]:
-        """(entries, data) as in CHUNK_FETCH's reply. Raises CurveError."""
+        """Send a CHUNK_FETCH request to a member, and return the checksums and the data. May raise CurveError."""
         ...
 
 
 class RemoteReplicas:
+    """Fetches blocks from other chunkservers over the data-plane protocol."""
+
     def __init__(self, channels: ChannelPool, addresses: Addresses) -> None:
         self._channels = channels
         self._addresses = addresses
@@ -64,12 +74,16 @@ class RemoteReplicas:
     async def fetch(self, node: int, request: FetchRequest) -> tuple[Buffer, Buffer]:
         address = self._addresses.address(node)
         if address is None:
-            raise Unavailable("its address is not known", where=f"chunkserver {node}")
+            raise Unavailable(
+                "cannot fetch blocks: the chunkserver's address is not known", where=f"chunkserver {node}"
+            )
         reply = await self._channels.channel(address).call(MessageType.CHUNK_FETCH, _encode(request), timeout=_TIMEOUT)
         return reply.meta, reply.payload
 
 
 class Repairer:
+    """Fetches blocks from a copyset's other members, to repair the local replica or to check what they hold."""
+
     def __init__(
         self, node: int, replicas: Replicas, sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
     ) -> None:
@@ -78,11 +92,18 @@ class Repairer:
         self._sleep = sleep
         self._locks: dict[tuple[int, int], asyncio.Lock] = {}
         self._failed: dict[int, int] = {}
-        """Node → its place among those that could not be asked, the latest last: a silent one costs seconds."""
+        """Ranks the members by their latest failure.
+
+        Those that failed recently are tried last, as a timeout costs seconds.
+        """
 
     async def repair(self, copyset: Copyset, chunk: int, blocks: Sequence[int], *, patient: bool = True) -> None:
-        """Replaces these blocks of the local replica. patient: as for `fetch`. Raises Corruption (no good copy
-        anywhere), Unavailable."""
+        """Replace the given blocks of the local replica with good copies. See `fetch` for `wait_for_peers`.
+
+        Raises:
+            Corruption: No replica has a good copy.
+            Unavailable: A replica that may have one cannot be reached.
+        """
         key = (copyset.group, chunk)
         lock = self._locks.setdefault(key, asyncio.Lock())
         try:
@@ -96,33 +117,46 @@ class Repairer:
     async def _run(self, copyset: Copyset, chunk: int, first: int, count: int, patient: bool) -> None:
         open_chunk = copyset.chunks.get(chunk)
         if open_chunk is None and chunk not in copyset.chunks.hollow:
-            return  # deleted meanwhile
+            # The chunk was deleted in the meantime.
+            return
         if open_chunk is not None and not any(copyset.is_bad(open_chunk, b) for b in range(first, first + count)):
-            return  # somebody else repaired or rewrote them
+            # The blocks were repaired or overwritten in the meantime.
+            return
         (left,), renewals = copyset.chunks.since_of([chunk]), copyset.chunks.renewals
         try:
             entries, data = await self.fetch(copyset, chunk, first, count, patient=patient)
         except Corruption:
             if count == 1:
                 raise
-            # Some block of the run is bad there too: each by itself, each from whoever has it.
+            # No peer has the whole run intact, so fetch each block from any peer that has it.
             for block in range(first, first + count):
                 await self._run(copyset, chunk, block, 1, patient)
             return
         if copyset.chunks.since_of([chunk]) != [left]:
-            return  # newer changes were left to the others meanwhile: the copy may lack them
+            # Newer deferred writes were dropped during the fetch, and the copy may not include them.
+            return
         if copyset.chunks.renewals != renewals:
-            return  # and those that another replica has sent, too
+            # A Raft snapshot replaced files during the fetch, and the copy may be older than they are.
+            return
         repaired = copyset.install(chunk, first, entries, data)
         if repaired:
             _repaired.inc(repaired)
-            log.warning("blocks repaired", group=copyset.group, chunk=chunk, first=first, blocks=repaired)
+            log.warning(
+                "repaired bad blocks from another replica",
+                group=copyset.group,
+                chunk=chunk,
+                first=first,
+                blocks=repaired,
+            )
 
     async def others_have(self, copyset: Copyset, chunk: int, blocks: Collection[int], applied: int) -> bool:
-        """Whether every other voter shows good copies of these blocks, as of log index `applied` or later, and no
-        learner has left them to others: to this very replica, perhaps, and it may be a voter soon. What a learner has
-        not received yet comes with the log or a snapshot. A single other member is not enough: it would stay the
-        only one that has them."""
+        """Return whether it is safe to drop these blocks locally because the other members hold them.
+
+        Every other voter must return durable, verified copies as of the log index `applied` or later. Learners are
+        checked too, because one may have dropped the blocks in reliance on this replica and may soon become a voter. A
+        learner may lag, however, since the log or a Raft snapshot will bring it the rest. At least two other members
+        are required, so that the data never has a single copy.
+        """
         windows: dict[int, list[int]] = {}
         for block in blocks:
             windows.setdefault(block // LONGEST, []).append(block)
@@ -145,7 +179,7 @@ class Repairer:
         return bool(voters) and len(others) > 1 and all(await asyncio.gather(*map(shows, others)))
 
     async def has_file(self, node: int, copyset: Copyset, chunk: int) -> bool:
-        """Whether that member shows, as of now or later, that writes to the chunk find a file there."""
+        """Return whether a member that has caught up with this replica has a file for the chunk."""
         request = FetchRequest(copyset.group, chunk, 0, BLOCK_SIZE, copyset.applied)
         for attempt in range(_ROUNDS):
             if attempt:
@@ -155,17 +189,25 @@ class Repairer:
             except Corruption:
                 return False
             except CurveError:
-                continue  # it may be a little behind
-            return len(data) > 0  # else there is no such chunk
+                # The member may be lagging slightly, so retry.
+                continue
+            # An empty payload means that the chunk does not exist there.
+            return len(data) > 0
         return False
 
     async def fetch(
         self, copyset: Copyset, chunk: int, first: int, count: int, *, patient: bool = True
     ) -> tuple[Sequence[int], Buffer]:
-        """A verified copy from any other member: one entry per block, and the data. Raises Corruption, Unavailable.
+        """Fetch and verify `count` blocks from any other member. Return one checksum per block, and the data.
 
-        patient: what is bad where it was found may yet come from a member that does not answer, or is behind. Else only
-        from one that is a moment behind."""
+        Args:
+            wait_for_peers: What to do if one member's copy is bad and another member is unreachable or lagging. If
+                true, keep retrying and finally raise Unavailable. If false, retry once and then raise Corruption.
+
+        Raises:
+            Corruption: No member has a good copy.
+            Unavailable: A member that may have a good copy is unreachable or lagging.
+        """
         needed = copyset.needed(chunk, range(first, first + count))
         request = FetchRequest(copyset.group, chunk, first * BLOCK_SIZE, count * BLOCK_SIZE, needed, deferred=True)
         others = sorted(copyset.membership.members - {self._node}, key=lambda node: (self._failed.get(node, 0), node))
@@ -190,20 +232,21 @@ class Repairer:
         detail = "; ".join(f"chunkserver {node}: {reason}" for node, reason in reasons.items())
         if unsure and (patient or not rotten):
             raise Unavailable(
-                f"{count} block(s) are bad here and no other replica could be asked ({detail})",
+                f"{count} block(s) are bad on this replica and no other replica could be asked for a copy ({detail})",
                 where=where,
                 todo="Bring the copyset's other chunkservers back",
             )
         _lost.inc(count)
         raise Corruption(
-            f"{count} block(s) are bad here and no other replica has a good copy ({detail or 'there is none'})",
+            f"{count} block(s) are bad on this replica and no other replica has a good copy "
+            f"({detail or 'there is none'})",
             where=where,
-            todo="Restore the volume's data from a backup; writing the blocks anew makes them readable again",
+            todo="Restore the volume's data from a backup; overwriting the blocks makes them readable again",
         )
 
 
 def runs(blocks: Sequence[int]) -> list[tuple[int, int]]:
-    """(first, count) of consecutive numbers, each at most 1 MiB long."""
+    """Group block numbers into (first block, count) runs of at most 1 MiB."""
     found: list[tuple[int, int]] = []
     for block in sorted(set(blocks)):
         if found and found[-1][0] + found[-1][1] == block and found[-1][1] < LONGEST:
@@ -214,16 +257,16 @@ def runs(blocks: Sequence[int]) -> list[tuple[int, int]]:
 
 
 def verified(entries: Buffer, data: Buffer, count: int, where: str) -> tuple[Sequence[int], Buffer]:
-    """Checks a reply of CHUNK_FETCH. Raises Corruption."""
+    """Verify a CHUNK_FETCH reply and return its checksums and data. Raise Corruption if they do not match."""
     numbers = array("I")
     numbers.frombytes(bytes(entries))
     if not len(data) and not any(numbers):
         data = bytes(count * BLOCK_SIZE)
     if len(numbers) != count or len(data) != count * BLOCK_SIZE:
-        raise Corruption("the copy has the wrong length", where=where, todo="Upgrade the older chunkserver")
+        raise Corruption("the fetched blocks have the wrong length", where=where, todo="Upgrade the older chunkserver")
     view = memoryview(data)
     for position, entry in enumerate(numbers):
         block = view[position * BLOCK_SIZE : (position + 1) * BLOCK_SIZE]
         if entry and (crc32c(block) or 1) != entry:
-            raise Corruption("the copy was damaged on its way", where=where, todo="Check the network")
+            raise Corruption("the fetched blocks were corrupted in transit", where=where, todo="Check the network")
     return numbers, data

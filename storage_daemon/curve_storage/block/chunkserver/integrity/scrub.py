@@ -1,10 +1,11 @@
-"""Reads every chunk once per interval, within a bandwidth, and repairs what does not match its checksum.
+"""Verify every chunk once per interval, within a bandwidth limit, and repair any corruption.
 
-Read from the disk, not from the page cache: block by block against the table, header and table against what this
-process knows, the copyset's `meta` against its seal. Each chunk has its own moment in the interval, by the wall clock,
-so that restarts neither postpone the scrub nor set it off.
+The scrub bypasses the page cache. It checks each block against its checksum, each chunk's header and checksum table
+against the copy in memory, and each copyset's `meta` file against its own checksum. Every chunk has a fixed slot in the
+interval, based on the wall clock, so restarts neither postpone the scrub nor trigger it.
 
-Also gives hollow chunks a file as soon as the pool has one, and fetches at once what is known to be bad.
+The same task creates files for missing chunks as soon as the pool has any, and promptly repairs blocks that are known
+to be bad.
 """
 
 from __future__ import annotations
@@ -25,21 +26,28 @@ from curve_storage.telemetry import logs, metrics
 from curve_storage.units import BLOCK_SIZE
 
 META = -1
+"""The pseudo chunk ID under which a copyset's `meta` file is scheduled."""
 _MOMENTS = 1009
+"""The number of slots into which the interval is divided."""
 _IDLE = 1.0
 _RESTART = 3600.0
-_WATCH = "Watch this disk, replace it if it recurs"
-_RETRY = 60.0  # seconds until a chunk that could not be repaired is tried again
+"""How many seconds before startup the scrub looks back for slots that were missed during a restart."""
+_WATCH = "Monitor this disk, and replace it if this happens again"
+# Seconds before the repair of a chunk is attempted again.
+_RETRY = 60.0
 
 log = logs.get("scrub")
 _scrubbed = metrics.counter("curve_chunkserver_scrubbed_bytes", "Bytes read and verified by the scrub")
 _chunks = metrics.counter("curve_chunkserver_scrubbed_chunks", "Chunks read and verified by the scrub")
 _found = metrics.counter(
-    "curve_chunkserver_scrub_damage", "Damage found by the scrub: bad blocks, and headers, tables and meta files"
+    "curve_chunkserver_scrub_damage",
+    "Corruption found by the scrub: bad blocks, chunk headers, checksum tables and metadata files",
 )
 
 
 class Scrubber:
+    """The background task that verifies and repairs the data on one disk."""
+
     def __init__(
         self,
         copysets: BlockCopysets,
@@ -50,7 +58,11 @@ class Scrubber:
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         small_files: Callable[[], list[str]] = list,
     ) -> None:
-        """small_files: checks the disk's other files, writes anew what has rotted, and names it. Raises OSError."""
+        """Create the scrubber.
+
+        `small_files` verifies the disk's other files, rewrites corrupt ones and returns their names. It may raise
+        OSError.
+        """
         self._copysets = copysets
         self._repairer = repairer
         self._disk = disk
@@ -59,15 +71,15 @@ class Scrubber:
         self._sleep = sleep
         self._small_files = small_files
         self._retry_at: dict[tuple[int, int], float] = {}
-        # What came due while this process was being restarted is done too.
+        # Also cover the slots that passed while this process was restarting.
         self._started = self._slot(min(_RESTART, config.interval / 20))
         self._passed: dict[int, int] = {}
-        """Of each group the slot up to which everything was verified."""
+        """For each Raft group, the slot up to which it has been verified. Group 0 stands for the disk's own files."""
         self._unsaved: set[int] = set()
-        """Groups whose `meta` is to be looked at again: there was no space to write it anew."""
+        """The Raft groups whose corrupt `meta` file could not be rewritten for lack of space."""
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Scrub until cancelled."""
         while True:
             try:
                 slot = self._slot()
@@ -81,7 +93,8 @@ class Scrubber:
                     try:
                         await self.copyset(copyset)
                     except Unavailable:
-                        continue  # removed meanwhile
+                        # The replica was removed in the meantime.
+                        continue
             except DiskFailed as error:
                 self._disk.failed(error)
             self._forget_removed()
@@ -102,18 +115,24 @@ class Scrubber:
         try:
             rotten = self._small_files()
         except OSError as error:
-            log.warning("small files not verified", error=str(error))
+            log.warning("cannot verify the disk's identity files; retrying in the next scrub", error=str(error))
             return
         for path in rotten:
             _found.inc()
-            log.error("a small file has rotted on the disk; it was written anew", path=path, todo=_WATCH)
+            log.error("found a corrupt identity file on the disk and rewrote it", path=path, todo=_WATCH)
 
     async def copyset(self, copyset: Copyset) -> None:
-        """Hollow chunks, those with known bad blocks, and those due. Raises DiskFailed, Unavailable (removed)."""
+        """Repair a copyset's missing and bad chunks, then verify the chunks that are due.
+
+        Raises:
+            DiskFailed: The disk returned an error.
+            Unavailable: The replica was removed.
+        """
         now = self._clock.monotonic()
         for number in [*copyset.chunks.suspect(), *sorted(copyset.chunks.hollow)]:
             if number in copyset.chunks.hollow and not copyset.chunks.materialize(number):
-                break  # nor is there space for the next one, and to look for it takes time
+                # There is no space for the remaining chunks either, and checking is expensive.
+                break
             if now >= self._retry_at.get((copyset.group, number), 0.0):
                 self._retry_at[copyset.group, number] = now + _RETRY
                 await self.chunk(copyset, number)
@@ -125,14 +144,18 @@ class Scrubber:
         for chunk in self._due(copyset.group, copyset.chunks.with_files(), slot):
             await self.chunk(copyset, chunk)
         self._passed[copyset.group] = slot
-        await asyncio.sleep(0)  # a disk has very many chunks to ask
+        # Yield to the event loop, because a disk has many chunks to check.
+        await asyncio.sleep(0)
 
     def _slot(self, ago: float = 0.0) -> int:
-        """The time in moments: something is due only when it changes. ago: seconds."""
+        """Return the number of the time slot `ago` seconds before now."""
         return int((self._clock.wall() - ago) * _MOMENTS // self._config.interval)
 
     def _due(self, group: int, chunks: Sequence[int], slot: int) -> list[int]:
-        """Those whose moment has passed since the group was looked at last. A clock that was ahead counts as now."""
+        """Return the chunks whose slot has passed since the group was last scrubbed.
+
+        If the clock has been set back, the last scrub is treated as having happened now.
+        """
         since = min(self._passed.get(group, self._started), slot)
         found = []
         for chunk in chunks:
@@ -142,7 +165,7 @@ class Scrubber:
         return found
 
     async def chunk(self, copyset: Copyset, number: int) -> None:
-        """Verifies and repairs one chunk; what cannot be repaired is logged. Raises as `copyset`."""
+        """Verify and repair one chunk, and log what cannot be repaired. Errors are as for `scrub_copyset`."""
         cold = not copyset.chunks.is_open(number)
         chunk = copyset.chunks.get(number)
         if chunk is None:
@@ -165,20 +188,25 @@ class Scrubber:
             await self._sleep(max(0.0, started + length / self._config.bandwidth - self._clock.monotonic()))
         _chunks.inc()
         if cold and chunk is not None and not chunk.dirty and not chunk.stale:
-            chunk.forget_cached()  # what nobody else reads need not stay in memory
+            # Only the scrub has used this chunk, so it should not stay in the page cache.
+            chunk.forget_cached()
 
     async def _head(self, copyset: Copyset, chunk: ChunkFile) -> None:
-        """A chunk that nobody changes is never written anew, so a rotten header would wait for the next start."""
+        """Check a chunk's header and checksum table on disk, and schedule a rewrite if they are corrupt.
+
+        Otherwise, corruption in a chunk that is never modified would go unnoticed until it is next opened.
+        """
         if chunk.dirty or chunk.stale:
-            return  # its next checkpoint writes both anew
+            # The next checkpoint rewrites both anyway.
+            return
         loop = asyncio.get_running_loop()
         differs = await loop.run_in_executor(copyset.around.io, chunk.head_on_disk_differs)
-        # A checkpoint may have run beside the thread's read.
+        # Check again, because a checkpoint may have raced with the read in the thread.
         if differs and not chunk.dirty and not chunk.stale and chunk.head_on_disk_differs():
             copyset.chunks.changed(chunk)
             _found.inc()
             log.error(
-                "header or checksum table of a chunk has rotted on the disk; the next checkpoint writes it anew",
+                "found a corrupt chunk header or checksum table; the next checkpoint rewrites it",
                 group=copyset.group, chunk=chunk.id, path=str(chunk.path), todo=_WATCH,
             )  # fmt: skip
 
@@ -188,7 +216,7 @@ class Scrubber:
             if await copyset.renew_meta():
                 _found.inc()
                 log.error(
-                    "the checkpoint file of a replica has rotted on the disk; it was written anew",
+                    "found a corrupt checkpoint file of a replica and rewrote it",
                     group=copyset.group, path=str(copyset.path), todo=_WATCH,
                 )  # fmt: skip
         except StoreReadOnly:
@@ -201,4 +229,10 @@ class Scrubber:
         except DiskFailed:
             raise
         except CurveError as error:
-            log.error("bad blocks not repaired", group=copyset.group, chunk=chunk, blocks=blocks[:8], error=str(error))
+            log.error(
+                "failed to repair bad blocks found by the scrub",
+                group=copyset.group,
+                chunk=chunk,
+                blocks=blocks[:8],
+                error=str(error),
+            )

@@ -1,4 +1,8 @@
-"""Reading verified bytes of a chunk: page cache first, a thread when that would block, another replica when bad."""
+"""Read chunk data and verify it against its checksums.
+
+Data comes from the page cache if possible, from the disk in a thread otherwise, and from another replica if a block is
+bad.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,15 @@ _ATTEMPTS: Final = 5
 
 
 def read_now(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Buffer | None:
-    """Verified bytes if they are at hand; None: use `read`. Raises ChunkNotExist, DiskFailed."""
+    """Return verified data if it is available without blocking, or None if the caller must use `read`.
+
+    Raises:
+        ChunkNotExist: The chunk was never written.
+        DiskFailed: The read failed.
+    """
     if copyset.crowded and chunk_id in copyset.deferred:
-        return None  # a file that came with a snapshot does not know which of its blocks are out of date
+        # A file from a Raft snapshot does not mark the blocks that deferred writes have made outdated.
+        return None
     try:
         chunk = copyset.chunks.get(chunk_id, False)
     except BlockingIOError:
@@ -38,8 +48,10 @@ def read_now(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Buffe
 
 
 def read_into(copyset: Copyset, chunk_id: int, offset: int, target: memoryview) -> bool:
-    """Fills `target` with verified bytes if they are at hand, zeros where the chunk was never written; False: use
-    `read`. Raises DiskFailed."""
+    """Fill `target` with verified data without blocking, or return False if the caller must use `read`.
+
+    A chunk that was never written reads as zeros. May raise DiskFailed.
+    """
     if copyset.crowded and chunk_id in copyset.deferred:
         return False
     chunks = copyset.chunks
@@ -56,7 +68,14 @@ def read_into(copyset: Copyset, chunk_id: int, offset: int, target: memoryview) 
 
 
 async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer) -> Buffer:
-    """Verified bytes, whatever it takes. Raises ChunkNotExist, Corruption, Unavailable, DiskFailed."""
+    """Return verified data, waiting for the disk and repairing bad blocks from other replicas as necessary.
+
+    Raises:
+        ChunkNotExist: The chunk was never written.
+        Corruption: No replica has a good copy of a block.
+        Unavailable: The replicas that may have a good copy cannot be reached.
+        DiskFailed: The read failed.
+    """
     await copyset.chunks.ready(chunk_id, copyset.around.io)
     for _ in range(_ATTEMPTS):
         if copyset.crowded and chunk_id in copyset.deferred:
@@ -84,7 +103,7 @@ async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repair
 async def _read_deferred(
     copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer
 ) -> tuple[Buffer, list[int]]:
-    """(bytes, bad blocks) of a chunk with changes that are not in its file yet, if it has one at all."""
+    """Return the data and the bad blocks of a chunk that has deferred writes, whether or not it has a file."""
     data: Buffer | None = None
     bad: list[int] = []
     changes = copyset.deferred.of(chunk_id)
@@ -97,7 +116,8 @@ async def _read_deferred(
             found, unknown = copyset.deferred.overlay(chunk_id, offset, bytes(length), blocks)
             if not unknown:
                 return found, []
-            # Those may lack the changes, and these may be left to them meanwhile.
+            # Overlay the changes from the start of the read: the peers may not have applied them, and this replica may
+            # drop them during the fetch.
             data = await _from_others(copyset, chunk_id, offset, length, repairer)
             return copyset.deferred.overlay(chunk_id, offset, data, (), changes)
         else:
@@ -106,15 +126,26 @@ async def _read_deferred(
 
 
 async def settled(copyset: Copyset, asked: FetchRequest) -> Copyset:
-    """The same, when what is asked for is durable, if it has to be. Raises StoreReadOnly, DiskFailed."""
+    """Take a checkpoint if the peer needs durable data and the chunk has unsynced repairs. Return `copyset`.
+
+    Raises:
+        StoreReadOnly, DiskFailed: The checkpoint failed.
+    """
     if asked.durable and asked.chunk in copyset.chunks.fetched:
         await copyset.checkpoint()
     return copyset
 
 
 async def show_deferred(copyset: Copyset, asked: FetchRequest, where: str) -> tuple[bytes, Buffer]:
-    """For another replica: checksums, 0 for unwritten blocks, and bytes of a chunk with changes that wait for space.
-    Raises Unavailable, Corruption, DiskFailed."""
+    """Return the checksums and the data with which to answer a peer's fetch of a chunk that has deferred writes.
+
+    Unwritten blocks have the checksum 0.
+
+    Raises:
+        Unavailable: The peer does not accept deferred data, or the chunk was closed during the read.
+        Corruption: Some of the blocks are bad on this replica.
+        DiskFailed: The read failed.
+    """
     first, count = asked.offset // BLOCK_SIZE, asked.length // BLOCK_SIZE
     if not asked.deferred:
         raise Unavailable("this replica has no space for the chunk's content yet", where=where, todo="Retry later")
@@ -125,10 +156,10 @@ async def show_deferred(copyset: Copyset, asked: FetchRequest, where: str) -> tu
         data, bad = await read_checked(copyset, chunk, asked.offset, asked.length)
     if data is None:
         raise Unavailable("the chunk was closed while it was read", where=where, todo="Retry")
-    # No await from here on: checksums and bytes belong together.
+    # Do not await from here on, so that the checksums match the data.
     data, unknown = copyset.deferred.overlay(asked.chunk, asked.offset, data, bad)
     if unknown:
-        raise Corruption(f"blocks {unknown[:8]} are bad here too", where=where)
+        raise Corruption(f"blocks {unknown[:8]} are bad on this replica too", where=where)
     entries = array("I", chunk.entries(first, count) if chunk is not None else bytes(4 * count))
     written = {block: change.data is not None for change in copyset.deferred.of(asked.chunk) for block in change.blocks}
     for block in written.keys() & range(first, first + count):
@@ -138,7 +169,7 @@ async def show_deferred(copyset: Copyset, asked: FetchRequest, where: str) -> tu
 
 
 async def present(copyset: Copyset, chunk_id: int, repairer: Repairer, offset: int, length: int) -> ChunkFile | Buffer:
-    """The chunk's file, or for a hollow chunk that cannot have one now, the bytes from another replica."""
+    """Return the chunk's file. For a missing chunk that cannot get one, return the data from another replica."""
     chunk = copyset.chunks.get(chunk_id)
     if chunk is not None:
         return chunk
@@ -161,7 +192,8 @@ async def _from_others(copyset: Copyset, chunk_id: int, offset: int, length: int
             continue
         except Corruption:
             pass
-        for each in range(block, block + window):  # from whoever has it
+        # No single replica has the whole range intact, so fetch each block from any replica that has it.
+        for each in range(block, block + window):
             parts += (await repairer.fetch(copyset, chunk_id, each, 1))[1]
     if not copyset.chunks.exists(chunk_id):
         raise Unavailable("the chunk was deleted while it was read", where=f"chunk {chunk_id}", todo="Retry")
@@ -169,7 +201,7 @@ async def _from_others(copyset: Copyset, chunk_id: int, offset: int, length: int
 
 
 async def read_checked(copyset: Copyset, chunk: ChunkFile, offset: int, length: int) -> tuple[Buffer | None, list[int]]:
-    """(bytes, bad blocks); no bytes: the chunk was closed or deleted meanwhile."""
+    """Read a range and return its data and its bad blocks. The data is None if the chunk was closed meanwhile."""
     data = chunk.read_now(offset, length)
     if data is None:
         loop = asyncio.get_running_loop()
@@ -177,7 +209,7 @@ async def read_checked(copyset: Copyset, chunk: ChunkFile, offset: int, length: 
         if chunk.stale:
             return None, []
     bad = chunk.check(offset, data)
-    # A write may have run beside the thread's read: what is really bad is so when read again alone.
+    # A write may have raced with the read in the thread. A block is only bad if it also fails when reread here.
     if bad and not any(copyset.is_bad(chunk, block) for block in bad):
         data = chunk.read_blocking(offset, length)
         bad = chunk.check(offset, data)

@@ -1,8 +1,9 @@
-"""Which new chunks clients may create: a leader's view of its own pool and of what the other members say of theirs.
+"""Decide whether a leader may accept writes that create chunks, given its own free files and those of its peers.
 
-A chunk takes its file when the write that creates it is applied, so everything admitted before that counts as taken.
-Other leaders admit writes to the same disks in the same moment, and a new leader knows nothing of what the old one let
-in: the pool's reserve, the file system's margin (`ChunkPool.take_beyond`) and `deferred` are for those.
+A chunk takes a file from the pool only when the write that creates it is applied, so admitted writes are counted until
+then. The count is not exact: other leaders admit writes to the same disks at the same time, and a new leader does not
+know what its predecessor admitted. The pool's reserve, the file system's margin (`ChunkPool.take_or_allocate`) and
+deferred writes absorb the excess.
 """
 
 from __future__ import annotations
@@ -13,17 +14,25 @@ from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 
 
 class NewChunks:
+    """Counts the chunks whose creation has been admitted but not yet applied."""
+
     def __init__(self, pool: ChunkPool) -> None:
         self._pool = pool
         self._coming: dict[tuple[int, int], int] = {}
-        """(group, chunk) → requests under way that would create it; together they take one file."""
+        """For each (group, chunk), the number of requests in flight that would create it. They share one file."""
 
     def __len__(self) -> int:
         return len(self._coming)
 
     def admit(self, group: int, chunks: Collection[int], room: int) -> bool:
-        """All or none of them; `release` follows exactly once for what was admitted, whatever becomes of the request.
-        chunks: different ones, which do not exist. room: how many new chunks every other member takes."""
+        """Admit all of `chunks` or none of them, and return whether they were admitted.
+
+        After an admission, the caller must call `release` exactly once, whatever happens to the request.
+
+        Args:
+            chunks: Distinct chunks that do not exist yet.
+            peer_capacity: How many new chunks every other member can still take.
+        """
         coming = self._coming
         more = sum((group, chunk) not in coming for chunk in chunks)
         if more and not (len(coming) + more <= room and self._pool.accepts_new_chunk(len(coming) + more)):
@@ -33,7 +42,10 @@ class NewChunks:
         return True
 
     def release(self, group: int, chunks: Collection[int]) -> None:
-        """Applied (they have their files before the next `admit`), refused, or given up."""
+        """Release admitted chunks after their request was applied, rejected or abandoned.
+
+        Applied chunks take their files before the next call to `admit`, so they are never uncounted.
+        """
         coming = self._coming
         for chunk in chunks:
             left = coming[group, chunk] - 1

@@ -1,12 +1,13 @@
-"""Replicas with deferred data: space is looked for every second, and failing that, other replicas that have the data.
+"""Drain the deferred writes of copysets whose disk was full.
 
-One disk that is fuller than the others then goes on without the content of some chunks, as with `hollow` ones. When all
-are full nobody can show anything, and the copyset waits.
+Every second, the drainer retries the deferred writes. If there is still no space, it checks whether all other replicas
+hold the data, and drops the local copy if they do. A disk that is fuller than its peers thus keeps running without the
+contents of some chunks. If all disks are full, no replica can prove that it holds the data, and the copyset waits.
 
-A full disk that was away catches up with gigabytes that the others have long had. So that these do not gather in
-memory, copysets apply nothing more after `STEP` bytes until the next look; and then, whatever came of it, as many
-again: the next command may be the one that frees space. A look at many chunks takes long while another replica does not
-answer: then copysets go on in the middle of it.
+A full disk that was offline may have to catch up on gigabytes. To bound the memory that this takes, copysets pause
+applying entries after `DEFER_BUDGET` more bytes have been deferred. They resume after the next pass, whatever its
+result, because the next command may be the one that frees space. A pass can be slow if a peer does not respond, so they
+also resume periodically during a pass.
 """
 
 from __future__ import annotations
@@ -26,15 +27,17 @@ from curve_storage.units import MiB
 
 _INTERVAL = 1.0
 _LONGEST = 5.0
-"""Seconds that a copyset applies nothing."""
+"""The maximum seconds for which a copyset is paused."""
 _AT_ONCE = 8
 STEP: Final = 64 * MiB
-"""Bytes of all copysets together."""
+"""How many more bytes all copysets together may defer before they are paused."""
 
 log = logs.get("relief")
 
 
 class Relief:
+    """The background task that writes deferred changes to disk, or drops those that all peers hold."""
+
     def __init__(
         self,
         copysets: BlockCopysets,
@@ -44,7 +47,7 @@ class Relief:
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         pause: Callable[[int, bool], None] = lambda _group, _paused: None,
     ) -> None:
-        """pause: keeps a group from applying anything, or lets it go on."""
+        """Create the drainer. `pause(group, paused)` stops or resumes the applying of a Raft group's entries."""
         self._copysets = copysets
         self._repairer = repairer
         self._disk = disk
@@ -56,20 +59,20 @@ class Relief:
         self._waiting: set[int] = set()
 
     def deferring(self, copyset: Copyset) -> None:
-        """Called with each change for which there is no space."""
+        """Pause a copyset that has just deferred a write, if the budget is used up."""
         if copyset.group not in self._paused and _held(copyset.around.crowded) > self._most:
             self._paused.add(copyset.group)
             self._pause(copyset.group, True)
 
     def go_on(self) -> None:
-        """After each look."""
+        """Resume all paused copysets with a new budget."""
         self._most = STEP + _held(copyset for copyset in self._copysets.by_group.values() if copyset.crowded)
         paused, self._paused = self._paused, set()
         for group in sorted(paused):
             self._pause(group, False)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Drain deferred writes periodically until cancelled."""
         while True:
             look = asyncio.ensure_future(self.look())
             try:
@@ -82,7 +85,7 @@ class Relief:
             await self._sleep(to_next(_INTERVAL, self._clock.monotonic()))
 
     async def look(self) -> None:
-        """At all copysets once."""
+        """Make one pass over all copysets that have deferred writes."""
         crowded = [copyset for copyset in self._copysets.by_group.values() if copyset.crowded]
         for copyset in crowded:
             try:
@@ -90,11 +93,12 @@ class Relief:
             except DiskFailed as error:
                 self._disk.failed(error)
             except CurveError:
-                continue  # removed meanwhile
+                # The replica was removed in the meantime.
+                continue
         self._tell({copyset.group for copyset in crowded if copyset.crowded})
 
     async def copyset(self, copyset: Copyset) -> None:
-        """Raises DiskFailed, Unavailable (removed)."""
+        """Drain one copyset. Raise DiskFailed on a disk error, and Unavailable if the replica was removed."""
         if copyset.retry():
             return
         chunks, renewals = copyset.deferred.chunks(), copyset.chunks.renewals
@@ -102,7 +106,11 @@ class Relief:
             await asyncio.gather(*[self._leave(copyset, chunk, renewals) for chunk in chunks[start : start + _AT_ONCE]])
 
     async def _leave(self, copyset: Copyset, chunk: int, renewals: int) -> None:
-        """renewals: as of `retry`. A file that a copy has brought since does not know which blocks are out of date."""
+        """Drop a chunk's deferred changes if all peers hold them.
+
+        `replacements` is the directory's counter at the time of the last retry. If a Raft snapshot has replaced files
+        since then, their outdated blocks are not marked as bad, so the changes must be kept.
+        """
         changes, applied = copyset.deferred.of(chunk), copyset.applied
         blocks = {block for change in changes for block in change.blocks}
         shown = bool(changes) and await self._repairer.others_have(copyset, chunk, blocks, applied)
@@ -110,13 +118,14 @@ class Relief:
             copyset.forgo(chunk, changes, applied)
 
     def _tell(self, waiting: set[int]) -> None:
+        """Log the copysets that have started or stopped waiting for space, and update the disk's state."""
         for group in waiting - self._waiting:
             log.warning(
-                "acknowledged writes wait for space on this disk; they are kept", group=group,
+                "acknowledged writes are waiting for space on this disk; no data was lost", group=group,
                 todo="Delete volumes, add chunkservers, or enlarge pool.size",
             )  # fmt: skip
         for group in self._waiting - waiting:
-            log.info("the writes that waited for space have their place", group=group)
+            log.info("acknowledged writes are no longer waiting for space", group=group)
         self._waiting = waiting
         self._disk.crowded = len(waiting)
 

@@ -1,7 +1,8 @@
-"""Which chunks have their files on other chunkservers: asked while one of them can take no more writes without.
+"""Cache which chunks already have a file on a peer that is too full to create new ones.
 
-Answers count for a few seconds, so that writes go on while they are renewed. Whoever is not known to have the file
-counts as without it: the client repeats its request in a moment.
+Such a peer can still accept writes to existing files. Replies are cached for a few seconds and refreshed in the
+background, so writes continue during a refresh. Without a cached reply, the peer is assumed to lack the file, and the
+client retries its write shortly afterwards.
 """
 
 from __future__ import annotations
@@ -14,22 +15,28 @@ if TYPE_CHECKING:
     from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 
 _RENEW: Final = 2.0
+"""Seconds after which a cached reply is refreshed."""
 _VALID: Final = 6.0
+"""Seconds after which a cached reply expires."""
 _MOST: Final = 10_000
 
 Ask = Callable[[int, "Copyset", int], Awaitable[bool]]
 
 
 class PlacedChunks:
-    """ask: whether that node has a file for that chunk of the copyset, see `Repairer.has_file`."""
+    """A cache of the replies to `query`, which returns whether a member has a file for a chunk.
+
+    See `Repairer.has_file`.
+    """
 
     def __init__(self, ask: Ask) -> None:
         self._ask = ask
         self._shown: dict[tuple[int, int, int], float] = {}
-        """(node, group, chunk) → when it was asked with success."""
+        """For each (member, group, chunk), the time of the last query that found the file."""
         self._asking: dict[tuple[int, int, int], asyncio.Task[None]] = {}
 
     def has_file(self, node: int, copyset: Copyset, chunk: int) -> bool:
+        """Return whether the member is known to have a file for the chunk, and refresh the entry if it is old."""
         key = (node, copyset.group, chunk)
         loop = asyncio.get_running_loop()
         age = loop.time() - self._shown.get(key, float("-inf"))

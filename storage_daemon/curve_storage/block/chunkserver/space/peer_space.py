@@ -1,11 +1,17 @@
-"""What chunkservers tell each other of their space, in the notice that every frame between them has room for.
+"""Exchange free-space information between chunkservers, in a 16-bit notice that their frames carry.
 
-A leader admits writes for all members of a copyset: when one of them finds that it has no space, the data are
-acknowledged. So each says in time how many new chunks it has files for, and when too much waits for space already: then
-it takes writes to chunks that have a file there, or none at all if its file system refuses even those.
+A leader admits writes on behalf of all members, and a write is already acknowledged when a follower finds that it has
+no space for it. Each chunkserver therefore advertises how many new chunks it can take. When it has too many deferred
+writes, it also advertises that it accepts only writes to chunks that have a file, or no writes at all if its file
+system rejects even those.
 
-Bits 0…13: 1 + the number of new chunks, 0 for plenty (and from versions that say nothing); bit 14: more files are being
-made; bit 15: too much waits, with 1 in the others for what has a file, else no writes.
+The bits of a notice are:
+
+- 0 to 13: one more than the number of new chunks that can be created. 0 means plenty, and is also what older versions
+  send.
+- 14: preallocation is still in progress.
+- 15: too many writes are deferred. The other bits are then 1 if writes to existing files are accepted, and 0 if none
+  are.
 """
 
 from __future__ import annotations
@@ -26,23 +32,29 @@ _PLACED_ONLY: Final = _CROWDED | 1
 _FORMATTING: Final = 1 << 14
 _FILES: Final = _FORMATTING - 1
 PLENTY: Final = 1 << 12
+"""A number of free chunks from which a chunkserver no longer reports the exact count."""
 _MOST_DEFERRED: Final = 4 * MiB
-"""Bytes of all copysets together."""
+"""The bytes of deferred writes, over all copysets, above which a chunkserver asks leaders to stop writing."""
 
 
 class AbsentMembers:
-    """Disks do not become larger by a restart: what is created meanwhile must find room there afterwards.
+    """Estimates the free space of members that are offline.
 
-    notices: what chunkservers said last that are silent now, by node. copysets: all of this process."""
+    Chunks that are created while a member is offline must still fit on its disk when it returns.
+
+    Args:
+        notices: The last notice of each offline chunkserver, by member ID.
+        copysets: All copysets of this process.
+    """
 
     def __init__(self, notices: Mapping[int, int], copysets: Mapping[int, Copyset]) -> None:
         self.notices = notices
         self._copysets = copysets
         self._then: dict[int, tuple[int, int]] = {}
-        """Node → its notice, and how many chunks it had in the copysets of this process."""
+        """For each offline member: its last notice, and how many chunks it shared with this process at that time."""
 
     def room(self, node: int) -> int:
-        """How many new chunks it still has files for, as far as this process knows; PLENTY or less."""
+        """Estimate how many new chunks an offline member can still take, up to PLENTY."""
         notice = self.notices[node]
         if notice == _CROWDED:
             return 0
@@ -52,18 +64,23 @@ class AbsentMembers:
         now = sum(len(one.chunks) for one in self._copysets.values() if node in one.membership.members)
         if self._then.get(node, (0, 0))[0] != notice:
             self._then[node] = (notice, now)
-        # what is deleted meanwhile gives it no room before it has heard of that
+        # Deletions free no space on the member until it has applied them, so they never raise the estimate.
         return min(PLENTY, max(0, files - 1 - max(0, now - self._then[node][1])))
 
     def forget_present(self) -> None:
-        """Who was heard again counts anew when it goes once more."""
+        """Drop the baselines of members that are back online, so that their next outage starts a new count."""
         for node in self._then.keys() - self.notices.keys():
             del self._then[node]
 
 
 class SpaceNotices:
-    """notices: what the others say, by node. crowded: the copysets of this process with deferred data. While both are
-    empty, nobody needs to be asked."""
+    """Builds this chunkserver's notice, and checks writes against the notices of its peers.
+
+    Args:
+        notices: The current notice of each peer, by member ID.
+        with_deferred_writes: The local copysets that have deferred writes. While this and `notices` are both empty,
+            `check` can be skipped.
+    """
 
     def __init__(
         self,
@@ -80,6 +97,7 @@ class SpaceNotices:
         self._absent = absent
 
     def own(self) -> int:
+        """Return the notice that this chunkserver sends to its peers."""
         if self._crowded and self._overdue():
             return _CROWDED if self._refused() else _PLACED_ONLY
         room = self._pool.room
@@ -91,13 +109,13 @@ class SpaceNotices:
         return sum(copyset.deferred.size for copyset in self._crowded) > _MOST_DEFERRED
 
     def _refused(self) -> bool:
-        """Whether data wait although their chunks have files."""
+        """Return whether writes are deferred even for chunks that have a file, which means the file system is full."""
         return any(
             not copyset.chunks.lacks_file(chunk) for copyset in self._crowded for chunk in copyset.deferred.chunks()
         )
 
     def check(self, copyset: Copyset, chunks: Iterable[int]) -> None:
-        """Raises StoreReadOnly when a member takes no writes to one of these chunks."""
+        """Raise StoreReadOnly if any member of the copyset cannot accept a write to one of `chunks`."""
         if self._crowded and self._overdue():
             chunks = set(chunks)
             if self._refused() or any(map(copyset.chunks.lacks_file, chunks)):
@@ -110,14 +128,15 @@ class SpaceNotices:
                     raise _waiting(f"chunkserver {node}")
 
     def no_room(self, copyset: Copyset) -> NoSpace:
+        """Build the error for a write that needs more new chunks than a peer can take."""
         return NoSpace(
-            f"another chunkserver of the copyset takes {self.room(copyset)} new chunks",
+            f"another chunkserver of the copyset has space for only {self.room(copyset)} new chunks",
             where=copyset.path.name,
             todo="Delete volumes, add chunkservers, or enlarge pool.size there",
         )
 
     def room(self, copyset: Copyset) -> int:
-        """How many new chunks the fullest of the other members takes; PLENTY or less."""
+        """Return how many new chunks the fullest of the other members can take, up to PLENTY."""
         room = PLENTY
         self._absent.forget_present()
         if self._notices or self._absent.notices:
@@ -132,7 +151,7 @@ class SpaceNotices:
 
 def _waiting(where: str) -> StoreReadOnly:
     return StoreReadOnly(
-        "acknowledged writes wait for space, no more are taken",
+        "new writes are rejected while acknowledged writes wait for space",
         where=where,
         todo="Delete volumes, add chunkservers, or enlarge pool.size",
     )
