@@ -1,1 +1,4 @@
-"""The aio package."""
+"""Helpers for asyncio that depend only on the standard library.
+
+- `eager`: coroutines that start immediately and get a task only if they have to wait.
+"""

@@ -111,7 +111,7 @@ async def test_mds_that_does_not_know_the_level_does_not_lead(cluster) -> None: 
 def test_features_wait_for_their_level() -> None:
     level = FeatureLevel()
     assert not level.allows(Feature.STOP_AT_UNKNOWN)
-    with pytest.raises(FailedPrecondition, match="feature level 2, the cluster is at 1"):
+    with pytest.raises(FailedPrecondition, match=r"feature level 2 is required .*, but the cluster is at level 1"):
         level.require(Feature.STOP_AT_UNKNOWN)
     level.hear(2)
     level.hear(0)  # an MDS of release 0.1

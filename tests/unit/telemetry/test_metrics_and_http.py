@@ -94,7 +94,7 @@ def test_metrics_are_shared_by_name() -> None:
     text = generate_latest(metrics.registry()).decode()
     assert 'curve_test_seconds_bucket{le="0.005",op="read"} 1.0' in text
     assert 'curve_test_seconds_bucket{le="0.0025",op="read"} 0.0' in text
-    with pytest.raises(InvalidArgument, match="another kind"):
+    with pytest.raises(InvalidArgument, match="different type"):
         metrics.counter("curve_test_seconds", "Time")
     for name in ("requests_total", "curve_", "curve_Bad", "curve_a-b"):
         with pytest.raises(InvalidArgument, match="not a metric name"):

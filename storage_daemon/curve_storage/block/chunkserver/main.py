@@ -1,4 +1,4 @@
-"""`curve-chunkserver --config FILE`. Exit codes: see `replica.program`."""
+"""The entry point of `curve-chunkserver --config FILE`. `replica_server.entrypoint` documents the exit codes."""
 
 from __future__ import annotations
 

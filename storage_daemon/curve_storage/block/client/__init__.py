@@ -1,1 +1,12 @@
-"""The client package."""
+"""The block client, which turns reads and writes of a volume into chunk requests. Start with `volume.BlockVolume`.
+
+The client caches no data. A write is durable on a majority of replicas when it completes, and is applied exactly once
+even if it was retried.
+
+- `volume`: the public interface.
+- `session`: the writer's identity and capability token, which the MDS issues.
+- `segment_map`, `split`: the mapping from byte ranges to chunks.
+- `range_lock`: ordering for writes of partial blocks.
+- `throttle`: IOPS and bandwidth limits.
+- `data_path`, `batching`: chunk requests, sent individually or in batches.
+"""

@@ -101,9 +101,9 @@ async def test_a_copy_that_was_given_up_while_it_waited_for_space_leaves_the_nex
     later.leave_out(following.held)
     async for piece in later.pieces():
         await following.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
-    with pytest.raises(Aborted, match="given up"):
+    with pytest.raises(Aborted, match="snapshot was aborted"):
         await waiting
-    with pytest.raises(Aborted, match="given up"):
+    with pytest.raises(Aborted, match="snapshot was aborted"):
         await sink.commit(taken.index)
     sink.abort()
     await following.commit(later.index)

@@ -71,7 +71,7 @@ async def test_vectors_are_checked_like_single_requests(node: Node) -> None:
         await call(channel, MessageType.CHUNK_WRITEV, vector(node, [(1, 100, BLOCK_SIZE)]), block(1))
     with pytest.raises(InvalidArgument):
         await call(channel, MessageType.CHUNK_READV, vector(node, 257 * one, reading=True))
-    with pytest.raises(InvalidArgument, match="vector"):
+    with pytest.raises(InvalidArgument, match="the batch reads"):
         await call(channel, MessageType.CHUNK_READV, vector(node, [(1, 0, 4 << 20), (1, 0, 4096)], reading=True))
     with pytest.raises(PermissionDenied):
         await call(node.client(rights="r"), MessageType.CHUNK_WRITEV, vector(node, one), block(1))

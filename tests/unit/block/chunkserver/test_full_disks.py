@@ -230,7 +230,7 @@ async def test_members_without_space_are_spared(tmp_path: Path, parts: SimpleNam
         apply(machine, parts.write(chunk, 0, big, chunk))
     assert rooms == [2, 1] + [0] * 9 and machine.deferred.size == 5 * MiB
     for refusing, copyset in ((told(), leader), (here, machine)):
-        with pytest.raises(StoreReadOnly, match="no more are taken"):
+        with pytest.raises(StoreReadOnly, match="new writes are rejected"):
             refusing.check(copyset, [11])  # type: ignore[arg-type]
     for chunk in range(1, 7):
         apply(machine, parts.delete(chunk, 11 + chunk))

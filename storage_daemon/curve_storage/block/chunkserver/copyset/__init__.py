@@ -1,1 +1,12 @@
-"""The copyset package."""
+"""The replicated state machine of a copyset, with its checkpoints and Raft snapshots.
+
+All replicas must make the same decision for every command, so decisions depend only on replicated state. Local
+conditions, such as a full disk or a corrupt block, affect only where this replica keeps the data.
+
+- `state_machine`, `commands`: applying the Raft log.
+- `writer_table`, `allocations`, `pending_owners`: fencing, duplicate detection and the ownership of chunks.
+- `chunk_directory`, `deferred_writes`: the replica's chunk files, and writes for which there is no space yet.
+- `checkpoint`, `change_index`: the files that a checkpoint writes next to the chunks.
+- `raft_snapshot`, `raft_snapshot_delta`, `raft_snapshot_merge`: full and incremental transfers to another replica.
+- `registry`: all replicas on one disk.
+"""

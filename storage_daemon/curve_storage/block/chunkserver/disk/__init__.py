@@ -1,1 +1,7 @@
-"""The disk package."""
+"""Chunk files on a local disk. Nothing in this package depends on Raft.
+
+- `chunk_file`, `crc_combine`, `block_bitmap`: the file format and its checksums.
+- `file_pool`, `released_files`: preallocation and recycling of chunk files.
+- `writeback`: gradual flushing, so that checkpoints do not delay the write-ahead log.
+- `monitor`: whether the disk is preallocating, full or failed.
+"""
