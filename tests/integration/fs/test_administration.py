@@ -48,7 +48,10 @@ def test_from_creation_to_deletion(files: Files) -> None:
 def test_mistaken_commands_leave_nothing_behind(files: Files, mounted: Mounted) -> None:
     files.curve("fs", "mount", "mistyped", files.folder / "made" / "for it", status=3)
     assert not (files.folder / "made").exists()
-    assert "no such tree" in files.curve("fs", "quota", mounted.name, "--tree", "mistyped", status=3).stderr
+    assert (
+        "quota directory does not exist"
+        in files.curve("fs", "quota", mounted.name, "--tree", "mistyped", status=3).stderr
+    )
     assert os.listdir(mounted.one) == []
     assert "would hide" in files.curve("fs", "mount", mounted.name, mounted.objects.parent, status=2).stderr
     (link := files.folder / "link").symlink_to(mounted.one.name)

@@ -64,7 +64,7 @@ def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, moun
             path.touch()
             os.setxattr(path, "user.large", values[-1])
             settle(mounted.one)
-            return "this replica waits" in log.read_text()
+            return "pausing the replica" in log.read_text()
 
         files.make_lead("metaserver1", set_one)
         files.heal()
@@ -73,9 +73,9 @@ def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, moun
         for _ in range(20):
             set_one()
         (folder / "filler").unlink()
-        until(lambda: "the replica goes on" in log.read_text())
+        until(lambda: "resuming the replica" in log.read_text())
         assert alive(process)
-        assert "asked to lead" in log.read_text()
+        assert "transferring leadership because the disk is full" in log.read_text()
         files.make_lead("metaserver1", set_one)
         assert [os.getxattr(mounted.other / str(number), "user.large") for number in range(len(values))] == values
 
@@ -99,15 +99,15 @@ def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(file
             fill(folder)
             files.playground.start_missing(layout)
             deadline = time.monotonic() + 15
-            until(lambda: said("this replica waits") or time.monotonic() > deadline)
-            return said("this replica waits")
+            until(lambda: said("pausing the replica") or time.monotonic() > deadline)
+            return said("pausing the replica")
 
         until(starts_without_room)
         until(lambda: "Free space on it" in str(files.on_cluster(lambda c: c.mds.admin.GetStatus(mds_pb2.Empty()))))
         os.setxattr(mounted.one, "user.meanwhile", b"2")
         settle(mounted.one)
         subprocess.run(["mount", "-o", "remount,size=2g", folder], check=True)  # more than its reserve
-        until(lambda: said("the replica goes on"))
+        until(lambda: said("resuming the replica"))
         files.heal()
         files.make_lead("metaserver1", lambda: (os.setxattr(mounted.one, "user.after", b"3"), settle(mounted.one)))
         found = [os.getxattr(mounted.other, f"user.{name}") for name in ("before", "meanwhile", "after")]

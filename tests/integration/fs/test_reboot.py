@@ -120,7 +120,9 @@ def test_a_lost_mount_is_saved_while_nothing_waits_for_that(files: Files, mounte
     assert whole_files(mounted.other / "a" / "b") == 60
     assert (mounted.other / "mine").read_bytes() == DATA
     assert (mounted.other / "contested").read_bytes() == b"theirs"
-    assert any("are refused" in line and f'"node": {node},' in line for line in host_log(files).splitlines())
+    assert any(
+        "rejected the staged writes" in line and f'"ino": {node},' in line for line in host_log(files).splitlines()
+    )
     assert any(root_of(files).glob(f"kept/*/staged/{node}.1"))
     until(lambda: len(files.data("fs", "mounts", mounted.name)) == 1)
     files.curve("fs", "fsck", mounted.name, "--data")
@@ -160,7 +162,7 @@ def test_a_mount_that_is_back_too_late_is_kept_aside(
             limit = {"CURVE_LATE_WRITES__LIMIT": "10"}
             patch.setattr(cluster, "spawn", lambda argv, log, env, space: spawn(argv, log, env | limit, space))
             files.heal()
-        until(lambda: "back too late" in host_log(files))
+        until(lambda: "recovered after the time limit" in host_log(files))
         until(lambda: not unsaved(files))
     finally:
         files.kill("volumehost")

@@ -83,12 +83,12 @@ def test_fsck_names_damaged_files_and_takes_no_outage_for_damage(files: Files, m
     objects[MiB].with_name("9_9_0_0").write_bytes(b"stray")
     before = sorted(mounted.objects.glob("*/*"))
     assert found() == {"/in/missing": "missing", "/in/short": "short"}
-    assert found("--data") == {"/in/missing": "missing", "/in/short": "short", "/in/damaged": "damaged"}
+    assert found("--data") == {"/in/missing": "missing", "/in/short": "short", "/in/damaged": "corrupt"}
     assert sorted(mounted.objects.glob("*/*")) == before
     objects[100_000].symlink_to("/proc/self/mem")  # EIO, as of a bad sector
     report = json.loads(files.curve("fs", "fsck", mounted.name, "-o", "json", "--data", status=8).stdout)
     (what,) = (each["what"] for each in report["findings"] if each["path"] == "/in/missing")
-    assert "is damaged or unreadable" in what, what
+    assert "is corrupt or unreadable" in what, what
     with pytest.raises(OSError, match="Input/output"):
         (mounted.other / "in" / "missing").read_bytes()
     objects[100_000].unlink()

@@ -1,4 +1,4 @@
-"""The metadata of a file system as a `CURVEFS` dump, of one moment while it is in use; and a new one made from that."""
+"""Export a live file system's metadata as a point-in-time `CURVEFS` dump, and import a dump as a new file system."""
 
 from __future__ import annotations
 
@@ -39,27 +39,36 @@ from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import KiB, MiB
 
 _PAGE: Final = 256 * KiB
+"""The approximate size in bytes of one page of an import."""
 _COPIES: Final = 8
-"""Objects at a time."""
+"""The number of objects that an import copies concurrently."""
 
 
 async def exported(partitions: Partitions, filesystem: int) -> AsyncIterator[list[dump_format.Pair]]:
-    """Its keys as metaservers have them, in order. Raises Unavailable when the view is lost, CurveError."""
+    """Yield pages of a file system's keys and values in sorted order, as the metaservers store them.
+
+    Raises Unavailable if the metaserver's view is lost during the export, or another CurveError.
+    """
     for first in partitions.firsts:
-        await partitions.ask(first, GetUsage())  # raises where there is no partition
+        # This query raises an error if the partition does not exist, whereas an export would just be empty.
+        await partitions.ask(first, GetUsage())
         prefix, view, after = keys.prefix(filesystem, first >> NODE_BITS), secrets.randbits(63), b""
         while (reply := await partitions.ask(first, Export(view, after), expected=(errno.ESTALE, errno.EBUSY))).pairs:
             yield [(prefix + key, value) for key, value in reply.pairs]
             after = reply.pairs[-1][0]
         if reply.errno:
-            why = "too many read it at once" if reply.errno == errno.EBUSY else "its leader has changed, or it was slow"
-            raise Unavailable(f"the metadata could not be read to their end: {why}", todo="Repeat it")
+            why = (
+                "too many exports are running"
+                if reply.errno == errno.EBUSY
+                else "the metaserver leader changed, or the export timed out"
+            )
+            raise Unavailable(f"failed to export the file system's metadata: {why}", todo="Retry the command")
         await partitions.ask(first, Export(view, None))
 
 
 @contextmanager
 def scratch() -> Iterator[Engine]:
-    """An empty one in the directory for temporary files: metadata may be larger than the memory."""
+    """Provide an empty database in the temporary directory, because the metadata may not fit into memory."""
     with tempfile.TemporaryDirectory(prefix="curvefs-") as folder:
         engine = Engine(Path(folder), shared_cache(64 * MiB), create=True)
         try:
@@ -69,12 +78,16 @@ def scratch() -> Iterator[Engine]:
 
 
 async def save(cluster: Cluster, name: str, path: Path) -> int:
-    """The number of pairs. The file is durable, and whole or as it was. Raises CurveError, OSError."""
+    """Write a dump of a file system to `path`, atomically and durably, and return the number of pairs.
+
+    Raises CurveError or OSError.
+    """
     try:
         return await _save(cluster, name, path)
     except OSError as error:
         if error.filename is not None and Path(error.filename).resolve().parent == path.parent.resolve():
-            raise OSError(error.errno, error.strerror, str(path)) from error  # not the name of a temporary file
+            # Report the path that the user gave, not that of a temporary file.
+            raise OSError(error.errno, error.strerror, str(path)) from error
         raise
 
 
@@ -105,8 +118,10 @@ async def _save(cluster: Cluster, name: str, path: Path) -> int:
 
 
 def read(path: Path, engine: Engine) -> Partition:
-    """Into an empty engine; the one partition that it holds. Raises Corruption, NewerVersion, InvalidArgument,
-    OSError."""
+    """Load a dump into an empty database and return its only partition.
+
+    Raises Corruption, NewerVersion, InvalidArgument or OSError.
+    """
     reader, prefixes, where = dump_format.Reader(str(path)), set[bytes](), str(path)
     with open(path, "rb") as file:
         while data := file.read(MiB):
@@ -115,14 +130,22 @@ def read(path: Path, engine: Engine) -> Partition:
             prefixes |= {key[:8] for key, _ in pairs if key[8:] == keys.STATE}
     reader.finish()
     if (form := engine.get(keys.FORMAT)) and form[0] > FORMAT:
-        raise NewerVersion(f"format {form[0]} of metadata is not known here", where=where, todo="Run a newer version")
+        raise NewerVersion(
+            f"the dump uses metadata format {form[0]}, which this version does not support",
+            where=where,
+            todo="Run a newer version",
+        )
     try:
         found = [Partition(engine, int.from_bytes(each[:4]), int.from_bytes(each[4:])) for each in prefixes]
     except msgspec.DecodeError as error:
         raise Corruption(f"the state of a partition is unreadable: {error}", where=where) from error
     found = [each for each in found if not each.state.dropped]
     if len(found) != 1 or found[0].number:
-        raise InvalidArgument(f"it holds {len(found)} partitions", where=where, todo="Use one of `curve fs dump`")
+        raise InvalidArgument(
+            f"cannot import a dump that contains {len(found)} partitions; exactly one, partition 0, is required",
+            where=where,
+            todo="Use a file that `curve fs dump` has written",
+        )
     return found[0]
 
 
@@ -136,15 +159,24 @@ async def restore(
     options: Mapping[str, str],
     poolset: str = "",
 ) -> list[str]:
-    """Makes a new file system, with copies of the objects in `source`. Returns the files that lack some, because these
-    were deleted since: reading there gives EIO. Raises AlreadyExists, Corruption, CurveError, OSError; what was begun
-    cannot be mounted, and has to be deleted."""
+    """Create a file system from a dump, and copy its objects from `source`.
+
+    Raises AlreadyExists, Corruption, another CurveError or OSError. A partly imported file system cannot be mounted and
+    has to be deleted.
+
+    Returns:
+        The paths of files whose objects have been deleted since the dump. Reading those ranges fails with EIO.
+    """
     if name in [each.name for each in (await cluster.mds.filesystems.List(pb.ListRequest())).filesystems]:
-        raise AlreadyExists("it exists", where=name, todo="Choose another name. After a failed import, delete it")
+        raise AlreadyExists(
+            "cannot import the dump: a file system with this name already exists",
+            where=name,
+            todo="Choose another name. If an earlier import failed, delete that file system first",
+        )
     with scratch() as engine:
         partition, lacking = read(path, engine), set[int]()
         if (problem := next(consistency.problems(partition), None)) is not None:
-            raise Corruption("it does not fit together; node {}: {}".format(*problem), where=str(path))
+            raise Corruption("the dump is inconsistent at inode {}: {}".format(*problem), where=str(path))
         if next(_objects(partition), None) is not None:
             await _check_source(source)
 
@@ -155,7 +187,11 @@ async def restore(
             attempt = secrets.randbits(63)
             for page in _pages(partition):
                 if (await partitions.change(ROOT, Load(attempt, page), expected=(errno.EEXIST,))).errno:
-                    raise AlreadyExists("somebody else is making it", where=name, todo="Choose another name")
+                    raise AlreadyExists(
+                        "another client is creating a file system with this name",
+                        where=name,
+                        todo="Choose another name",
+                    )
 
         await lifecycle.create(cluster, name, store=store, options=options, poolset=poolset, fill=fill)
         return sorted(os.fsdecode(each) for each in consistency.paths(partition, lacking).values())
@@ -163,12 +199,17 @@ async def restore(
 
 async def _check_source(source: ObjectStore | None) -> None:
     if source is None:
-        raise InvalidArgument("its files have data in objects", todo="Say where: --objects-of or --objects")
+        raise InvalidArgument(
+            "cannot import the dump: its files have data in objects, but no source for them was given",
+            todo="Specify the source with --objects-of or --objects",
+        )
     try:
         await source.get(MARK, 0, 1)
     except NotFound:
         raise FailedPrecondition(
-            "these are not the objects of a file system", where=source.where, todo="See `objects` of `curve fs show`"
+            "the source location does not contain the objects of a Curve file system",
+            where=source.where,
+            todo="Use the location that `curve fs show` prints as `objects`",
         ) from None
 
 
@@ -181,6 +222,7 @@ def _objects(partition: Partition) -> Iterator[tuple[int, str]]:
 async def _copy(
     objects: Iterator[tuple[int, str]], source: ObjectStore, target: ObjectStore, lacking: set[int]
 ) -> None:
+    """Copy objects from a shared iterator, and add the inodes of missing objects to `incomplete`."""
     for node, name in objects:
         try:
             data = await source.get(name, 0, BLOCK)
@@ -191,6 +233,7 @@ async def _copy(
 
 
 def _pages(partition: Partition) -> Iterator[list[dump_format.Pair]]:
+    """Yield the pages to import. The partition's state comes last, because it completes the import."""
     page: list[dump_format.Pair] = []
     size = 0
     for kind in sorted(dump_import.KINDS, key=lambda kind: kind == keys.STATE):

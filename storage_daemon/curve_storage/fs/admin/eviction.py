@@ -1,4 +1,4 @@
-"""Ending a mount from outside, for a node that is lost or compromised."""
+"""End a mount from outside, when its node is lost or compromised."""
 
 from __future__ import annotations
 
@@ -39,9 +39,10 @@ async def release(cluster: Cluster, name: str, mount: int) -> None:
     await cluster.mds.filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=mount))
     if failure:
         raise Unavailable(
-            f"the mount was released, but the object server could not be told: {failure}",
+            f"the mount was released, but the object server could not be notified: {failure}",
             where=f"mount {mount:016x}",
-            todo="Its token reaches the objects until it expires (token_ttl). If the node is compromised, cut it off",
+            todo="The mount can access the objects until its token expires (token_ttl). If its node is "
+            "compromised, disconnect the node from the network",
         )
 
 
@@ -54,14 +55,16 @@ async def _fence_objects(cluster: Cluster, name: str, mount: int, seconds: float
     except CurveError as error:
         return error.what
     except TimeoutError:
-        return f"no answer within {seconds:.0f} s"
+        return f"no reply within {seconds:.0f} s"
     return ""
 
 
 async def evict(cluster: Cluster, name: str, mount: int, token: bytes, patience: float) -> None:
-    """Says in the mount's name, as its last data process, that it has ended: its locks and leases are free at once,
-    and no change of it is taken any more, nor its journal. token: the mount's, from FenceNode. patience: seconds. May
-    be repeated. Raises CurveError."""
+    """End a mount's session on its behalf, by acting as its last possible data process. Safe to repeat.
+
+    The mount's locks and leases are released immediately, and its later commands and journals are rejected. `token` is
+    the mount's token from the FenceNode call, and `timeout` is in seconds. Raises CurveError.
+    """
 
     async def ask() -> pb.Access:
         access: pb.Access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name), timeout=patience)
@@ -74,11 +77,16 @@ async def evict(cluster: Cluster, name: str, mount: int, token: bytes, patience:
             cluster, grant, StallMonitor(cluster.clock, grant.where), session=mount, patience=patience
         )
         try:
-            with suppress(Fenced):  # it has ended before; that ends these `partitions`, too
+            # Fenced means that the session has already ended. It also stops the client, so each partition gets its own.
+            with suppress(Fenced):
                 await partitions.change(each.number << NODE_BITS | ROOT, Leave())
         finally:
             await partitions.close()
     if server_of(grant.filesystem.store) is not None and (
         failure := await _fence_objects(cluster, name, mount, _LOST_NODE_STORE_TIMEOUT)
     ):
-        log.warning("the object server accepts an evicted mount until its token expires", mount=mount, reason=failure)
+        log.warning(
+            "failed to notify the object server of an eviction; it accepts the mount until its token expires",
+            mount=mount,
+            reason=failure,
+        )

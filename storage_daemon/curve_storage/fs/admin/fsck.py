@@ -1,6 +1,7 @@
-"""A check of a file system, also while it is in use: its metadata of one moment, and its records against the store.
+"""Check a file system, even while it is in use: a point-in-time view of its metadata, and its objects.
 
-Nothing is changed. What cannot be read ends the check with that error: it is never reported as missing.
+The check changes nothing. If the metadata or the object store is unavailable, it fails with that error instead of
+reporting data as missing.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ MOST_SHOWN: Final = 1000
 _READERS: Final = 8
 MAX_REPAIR_SAMPLES: Final = 16
 _LISTED: Final = bytes(8) + b"object/"
-"""Begins the keys, in the scratch engine, of objects that no record was found for yet."""
+"""The key prefix, in the temporary database, of listed objects that no slice has referred to yet."""
 
 
 @dataclass(frozen=True)
 class Finding:
-    """path: empty where it has none."""
+    """One problem that the check has found. `path` is empty if the inode is not reachable from the root."""
 
     node: int
     path: str
@@ -43,8 +44,14 @@ class Finding:
 
 @dataclass
 class Report:
-    """findings: the first MOST_SHOWN of `problems`. unnamed: objects that no record names, which is no damage: they
-    are being written, or were when their process died."""
+    """The result of a check.
+
+    Attributes:
+        unnamed: The number of objects that no slice refers to. They are harmless: they are being written, or were when
+            their process died.
+        problems: The total number of problems.
+        findings: The first MAX_FINDINGS problems.
+    """
 
     files: int = 0
     objects: int = 0
@@ -55,7 +62,7 @@ class Report:
 
 
 async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> Report:
-    """read_data: all objects are read against their checksums, not only looked for. Raises CurveError."""
+    """Check a file system. With `read_data`, also read every object and verify its checksums. Raises CurveError."""
     async with administered(cluster, name) as (grant, partitions):
         store = grant.store(cluster)
         marker_missing = await has_objects_without_marker(store)
@@ -97,6 +104,8 @@ async def repair_marker(cluster: Cluster, name: str) -> bool:
 
 
 class _Run:
+    """Compares exported metadata with the contents of the object store."""
+
     def __init__(self, engine: Engine, partitions: Partitions, store: ObjectStore, read_data: bool) -> None:
         self._engine = engine
         self._partitions = partitions
@@ -107,7 +116,9 @@ class _Run:
 
     async def report(self, filesystem: int) -> Report:
         report, after = self._report, ""
-        while page := await self._store.listing(after):  # after the metadata: objects are stored before their records
+        # List the objects after exporting the metadata. Objects are uploaded before their slices are committed, so
+        # every exported slice's objects are listed.
+        while page := await self._store.listing(after):
             after = page[-1][0]
             sizes = {_key(name): size for name, size in page if name != MARK and not name.endswith(RELEASED)}
             self._engine.write({key: size.to_bytes(8) for key, size in sizes.items()})
@@ -150,7 +161,7 @@ class _Run:
             self._found.append(problem)
 
     def _claim(self, name: str) -> int | None:
-        """Its size, if it was listed."""
+        """Mark an object as referenced, and return its size, or None if it was not listed."""
         found = self._engine.get(_key(name))
         if found is None:
             return None
@@ -170,21 +181,22 @@ class _Run:
                 fault = await self._fault(name, length, record.objects.checksums[block * BLOCK // PIECE * 4 :])
                 if fault and await self._is_still_there(node, order, record):
                     start = record.offset + block * BLOCK
-                    self._note((node, f"the object {name} {fault}: {length} bytes at {start}"))
+                    self._note((node, f"the object {name} {fault}: {length} bytes at file offset {start}"))
 
     async def _fault(self, name: str, length: int, expected: bytes) -> str:
+        """Read an object and return what is wrong with it, or an empty string if it is intact."""
         try:
             data = await self._store.get(name, 0, length)
         except NotFound:
             return "is missing"
         except Corruption as error:
-            return f"is damaged or unreadable ({error.what})"
+            return f"is corrupt or unreadable ({error.what})"
         if len(data) != length:
             return "is too short"
-        return "" if expected.startswith(checksums_of(data)) else "is damaged"
+        return "" if expected.startswith(checksums_of(data)) else "is corrupt"
 
     async def _is_still_there(self, node: int, order: int, record: Record) -> bool:
-        """Else its objects were rightly deleted while this ran."""
+        """Return whether a slice still exists. If not, its objects were legitimately deleted during the check."""
         query = GetRecords(node, record.offset // CHUNK, max(0, order - 1))
         return (order, record) in (await self._partitions.ask(node, query, expected=(errno.ESTALE,))).records
 

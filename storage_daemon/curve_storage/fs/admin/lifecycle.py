@@ -1,4 +1,4 @@
-"""Making and deleting file systems, and their quota. What was cut short goes on when it is repeated."""
+"""Create, delete and maintain file systems. An interrupted operation continues when it is repeated."""
 
 from __future__ import annotations
 
@@ -21,37 +21,44 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto.metadata_pb2 import AdoptRequest
 
 KEEP: Final = 600
-"""Seconds, see `Format`."""
+"""The default retention period for unlinked files and removed objects, in seconds. See `FormatPartition`."""
 LEAST_KEEP: Final = 10
-"""Three signs of life of a mount."""
+"""The minimum retention period in seconds. It spans three session renewals, which report open files."""
 _PATIENCE: Final = 30.0
 _PROBE: Final = "probe"
 
 
 def marker_content(filesystem: pb.Filesystem) -> bytes:
+    """Return the content of the marker object, which identifies the file system that owns a prefix."""
     return f"The objects of the Curve file system {filesystem.name} ({filesystem.id})\n".encode()
 
 
 async def marks_on_object_servers(cluster: Cluster) -> dict[int, bytes]:
-    """Returns the content of the mark of each file system whose store is an object server, by the file system's ID."""
+    """Return the marker content of each file system that uses an object server, by file system ID."""
     known = (await cluster.mds.filesystems.List(pb.ListRequest())).filesystems
     return {each.id: marker_content(each) for each in known if server_of(each.store)}
 
 
 async def check_store(store: ObjectStore, filesystem: pb.Filesystem) -> None:
-    """Raises FailedPrecondition when it is not the one that the file system was made with, Unavailable."""
+    """Verify by its marker object that this is the file system's object store.
+
+    Raises:
+        FailedPrecondition: The marker is missing or belongs to another file system.
+        Unavailable: The object store does not respond.
+    """
     try:
         found = await store.get(MARK, 0, len(marker_content(filesystem)))
     except NotFound:
         raise FailedPrecondition(
-            f"the objects of {filesystem.name} are not there: the marker object `{MARK}` is missing",
+            f"the object store does not contain file system {filesystem.name}: the marker object `{MARK}` is missing",
             where=store.where,
             todo="Every machine with a mount must see the same store. If only the marker was deleted, for example by "
             f"a lifecycle rule, run `curve fs repair-marker {filesystem.name}`",
         ) from None
     if found != marker_content(filesystem):
         raise FailedPrecondition(
-            f"the objects of {filesystem.name} are not there: the marker object `{MARK}` has other content",
+            f"the object store does not contain file system {filesystem.name}: the marker object `{MARK}` has other "
+            "content",
             where=store.where,
             todo="Every machine with a mount must see the same store",
         )
@@ -89,7 +96,7 @@ async def _granted(cluster: Cluster, access: pb.Access) -> AsyncIterator[tuple[F
 
 @asynccontextmanager
 async def administered(cluster: Cluster, name: str) -> AsyncIterator[tuple[FileGrant, Partitions]]:
-    """Access to a file system without a mount. Raises NotFound, CurveError."""
+    """Provide administrative access to a file system without mounting it. Raises NotFound or CurveError."""
     async with _granted(cluster, await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))) as granted:
         yield granted
 
@@ -104,8 +111,11 @@ async def create(
     keep: int = KEEP,
     fill: Callable[[ObjectStore, Partitions], Awaitable[None]] | None = None,
 ) -> pb.Filesystem:
-    """One that exists with this store is left as it is. fill: gives it its content; None: it is empty. Raises
-    CurveError; for a store that does not work nothing is left."""
+    """Create a file system. If it already exists with this object store, it is left unchanged.
+
+    `fill` populates the new file system; without it, the file system is empty. Raises CurveError. If the object store
+    does not work, the creation is rolled back.
+    """
     service = cluster.mds.filesystems
     access = await service.Create(pb.CreateRequest(name=name, store=store, store_options=options, poolset=poolset))
     filesystem = access.filesystem
@@ -125,34 +135,45 @@ async def create(
             if fill is not None:
                 await fill(objects, partitions)
             elif (await partitions.change(ROOT, empty, expected=(errno.EEXIST,))).errno:
-                raise FailedPrecondition("its import has not come to an end", where=name, todo="Delete it first")
+                raise FailedPrecondition(
+                    "cannot create the file system: an earlier import of it did not complete",
+                    where=name,
+                    todo=f"Run `curve fs delete {name}`, then retry",
+                )
     made: pb.Filesystem = await service.FinishCreation(pb.IdRequest(id=filesystem.id))
     return made
 
 
 async def adopt(cluster: Cluster, request: AdoptRequest) -> None:
-    """One that a restore of the metadata has found. Raises CurveError, and changes nothing, unless name, store and
-    prefix lead to its objects."""
+    """Register a file system that was found on the metaservers after the MDS metadata was restored.
+
+    Raises CurveError, and changes nothing, unless the name, object store and prefix lead to its objects.
+    """
     request.trial = True
     async with _granted(cluster, await cluster.mds.metadata.AdoptFilesystem(request)) as (grant, _):
         try:
             await check_store(grant.store(cluster), grant.filesystem)
         except (FailedPrecondition, Unavailable) as error:
-            todo = f"Give its name, store and --prefix: the folder in the store whose object `{MARK}` names it"
+            todo = (
+                "Specify the file system's name, its store and --prefix, which is the directory in the object "
+                f"store that contains its marker object `{MARK}`"
+            )
             raise FailedPrecondition(error.what, where=error.where, todo=todo) from error
     request.trial = False
     await cluster.mds.metadata.AdoptFilesystem(request)
 
 
 async def check(cluster: Cluster, name: str) -> None:
-    """That its store answers from here, and is the right one. Raises what `check_store` raises, NotFound."""
+    """Verify that a file system's object store is reachable from here. Raises NotFound, or as `check_store`."""
     async with administered(cluster, name) as (grant, _):
         await check_store(grant.store(cluster), grant.filesystem)
 
 
 async def set_store_options(cluster: Cluster, name: str, options: Mapping[str, str]) -> None:
-    """Another endpoint or other credentials, in place of all it has; mounts follow within half a minute. Raises
-    CurveError, and changes nothing, when they do not lead to its objects."""
+    """Replace all object store options, such as the endpoint and credentials. Mounts follow within 30 seconds.
+
+    Raises CurveError, and changes nothing, if the new options do not give access to the file system's objects.
+    """
     access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))
     access.store_options.clear()
     access.store_options.update(options)
@@ -170,21 +191,25 @@ async def set_store_options(cluster: Cluster, name: str, options: Mapping[str, s
 
 
 async def delete(cluster: Cluster, name: str, *, leave_objects: bool = False, leave_metadata: bool = False) -> None:
-    """With all that it holds, for good. leave_metadata: the metaservers are not asked, and keep what they have of it
-    for ever. Raises InUse while it is mounted, CurveError."""
+    """Permanently delete a file system with all its data.
+
+    With `leave_metadata` the metaservers are not contacted, and keep the metadata forever. With `leave_objects` the
+    object store is not touched. Raises InUse while the file system is mounted, or another CurveError.
+    """
     service = cluster.mds.filesystems
     async with administered(cluster, name) as (grant, _):
         if grant.filesystem.status == pb.FILESYSTEM_STATUS_READY and not leave_objects:
-            await check_store(grant.store(cluster), grant.filesystem)  # else its objects would stay unnoticed
+            # With the wrong object store, the deletion would appear to succeed while the real objects remain.
+            await check_store(grant.store(cluster), grant.filesystem)
     async with _granted(cluster, await service.Delete(pb.NameRequest(name=name))) as (grant, partitions):
         try:
             for first in () if leave_metadata else partitions.firsts:
                 await partitions.change(first, Drop())
         except (DeadlineExceeded, Unavailable) as error:
             raise Unavailable(
-                f"its metaservers do not remove it: {error.what}",
+                f"the metaservers did not delete the file system's metadata: {error.what}",
                 where=name,
-                todo="It can be deleted when a majority of them is back. If they are lost for good: "
+                todo="Retry when a majority of the metaservers is available. If they are permanently lost, run: "
                 f"curve fs delete {name} --yes --leave-metadata{' --leave-objects' * leave_objects}",
             ) from error
         if not leave_objects:
@@ -193,7 +218,7 @@ async def delete(cluster: Cluster, name: str, *, leave_objects: bool = False, le
 
 
 async def usage(cluster: Cluster, name: str, quota: SetQuota | None = None) -> Usage:
-    """quota: is set first. Raises CurveError."""
+    """Return a file system's usage and limits, after applying `quota` if it is given. Raises CurveError."""
     async with administered(cluster, name) as (_, partitions):
         reply = await (partitions.ask(ROOT, GetUsage()) if quota is None else partitions.change(ROOT, quota))
     assert reply.usage is not None
@@ -213,11 +238,13 @@ async def backlog(cluster: Cluster, name: str) -> Backlog:
 
 
 async def collect(cluster: Cluster, name: str, *, seconds: float = 20.0) -> bool:
-    """Removes what is due of deleted trees and files, with their objects, as mounts do by themselves. Begins no step
-    after `seconds`; returns whether nothing more is due.
+    """Run garbage collection as mounts do in the background, and return whether nothing more is due.
 
-    Deleted trees are due at once. Removed files wait on the partition's clock, which without a mount only these calls
-    move, each by up to five seconds. Raises CurveError; FailedPrecondition where the store is not the right one."""
+    No new step starts after `seconds`. Deleted quota directories are due immediately. Unlinked files expire on the
+    partition's clock; without a mount only these calls advance it, by up to five seconds each.
+
+    Raises CurveError, in particular FailedPrecondition if the object store is not the file system's.
+    """
     deadline = cluster.clock.monotonic() + seconds
     async with administered(cluster, name) as (grant, partitions):
         store, checked = grant.store(cluster), False

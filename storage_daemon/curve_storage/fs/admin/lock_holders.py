@@ -1,4 +1,4 @@
-"""Lists the locks of a file without a mount."""
+"""List the locks of a file without mounting its file system."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Trees: directories directly below a file system's root with a quota of their own, exact for all mounts together.
+"""Manage quota directories: top-level directories whose own quota is enforced exactly across all mounts.
 
-No mount is needed, and all may be repeated. Limits are bytes of data and numbers of files and directories, the tree's
-own too; 0 is none. All raise NotFound without the file system, InvalidArgument for a name or limit that cannot be,
-and CurveError while the cluster does not answer.
+These functions need no mount and are safe to repeat. Limits are in bytes of data and in numbers of files and
+directories, including the quota directory itself; 0 means unlimited. All functions raise NotFound if the file system
+does not exist, InvalidArgument for an invalid name or limit, and CurveError if the cluster is unavailable.
 """
 
 from __future__ import annotations
@@ -20,15 +20,19 @@ from curve_storage.fs.protocol.model import LARGEST, LONGEST_NAME, ROOT, Tree, U
 from curve_storage.fs.protocol.requests import DeleteTree, GetTree, ListTrees, MakeTree, SetQuota
 
 _COLLECT: Final = 1.0
-"""Seconds that a deletion spends on what the tree held."""
+"""Seconds that `delete` spends on garbage collecting the directory's contents."""
 _ABSENT: Final = (errno.ENOENT,)
 
 
 async def create(
     cluster: Cluster, filesystem: str, name: str, *, most_bytes: int, most_files: int = 0, mode: int = 0o777
 ) -> Usage:
-    """It belongs to root. One that exists is left as it is. Raises AlreadyExists where something else has the name,
-    NoSpace when the file system may hold no more files."""
+    """Create a quota directory that is owned by root. An existing one is left unchanged.
+
+    Raises:
+        AlreadyExists: Something other than a quota directory has this name.
+        NoSpace: The file system has reached its limit on the number of files.
+    """
     _check_limits(most_bytes, most_files)
     command = MakeTree(_encoded(name), mode & 0o7777, _now(cluster), most_bytes, most_files)
     async with administered(cluster, filesystem) as (_, partitions):
@@ -36,15 +40,21 @@ async def create(
     where = f"{filesystem}/{name}"
     if reply.errno == errno.EEXIST:
         raise AlreadyExists(
-            "this exists, and is no tree", where=where, todo="Rename it, make the tree, and move its content there"
+            "cannot create the quota directory: an ordinary file or directory has this name",
+            where=where,
+            todo="Rename it, create the quota directory, and move the contents into it",
         )
     if reply.usage is None:
-        raise NoSpace("the file system may hold no more files", where=where, todo=f"See `curve fs quota {filesystem}`")
+        raise NoSpace(
+            "cannot create the quota directory: the file system has reached its limit on the number of files",
+            where=where,
+            todo=f"See `curve fs quota {filesystem}`",
+        )
     return reply.usage
 
 
 async def usage(cluster: Cluster, filesystem: str, name: str) -> Usage:
-    """Raises NotFound."""
+    """Return the usage and limits of a quota directory. Raises NotFound if it does not exist."""
     async with administered(cluster, filesystem) as (_, partitions):
         found = (await partitions.ask(ROOT, GetTree(_encoded(name)), expected=_ABSENT)).trees
     if not found:
@@ -55,7 +65,7 @@ async def usage(cluster: Cluster, filesystem: str, name: str) -> Usage:
 async def set_quota(
     cluster: Cluster, filesystem: str, name: str, *, most_bytes: int | None, most_files: int | None = None
 ) -> Usage:
-    """None: stays as it is. It may be less than the tree holds. Raises NotFound."""
+    """Change a quota directory's limits, even to less than it uses. None leaves a limit unchanged. Raises NotFound."""
     _check_limits(most_bytes or 0, most_files or 0)
     async with administered(cluster, filesystem) as (_, partitions):
         reply = await partitions.change(ROOT, SetQuota(most_bytes, most_files, _encoded(name)), expected=_ABSENT)
@@ -65,18 +75,22 @@ async def set_quota(
 
 
 async def delete(cluster: Cluster, filesystem: str, name: str) -> None:
-    """For good, even while it is in use; a tree that is absent is fine. Its name and its share of the file system's
-    quota are free at once. What a second does not suffice for is removed by mounts, or by `administration.collect`."""
+    """Permanently delete a quota directory, even while it is in use. Does nothing if it does not exist.
+
+    Its name and its share of the file system's quota are freed immediately. Contents that cannot be removed within a
+    second are removed later by mounts or by `lifecycle.collect_garbage`.
+    """
     async with administered(cluster, filesystem) as (_, partitions):
         for tree in (await partitions.ask(ROOT, GetTree(_encoded(name)), expected=_ABSENT)).trees:
             await partitions.change(ROOT, DeleteTree(tree.node, _now(cluster)))
-    with suppress(CurveError, TimeoutError):  # the store may be out of reach from here: the garbage stays known
+    # The object store may be unreachable from here. The garbage stays recorded, so it is collected later.
+    with suppress(CurveError, TimeoutError):
         async with asyncio.timeout(3 * _COLLECT):
             await collect(cluster, filesystem, seconds=_COLLECT)
 
 
 async def usages(cluster: Cluster, filesystem: str) -> dict[str, Usage]:
-    """Of all trees, in the order of their names."""
+    """Return the usage of every quota directory, sorted by name."""
     found: list[Tree] = []
     async with administered(cluster, filesystem) as (_, partitions):
         while page := (await partitions.ask(ROOT, ListTrees(found[-1].node if found else 0))).trees:
@@ -85,7 +99,7 @@ async def usages(cluster: Cluster, filesystem: str) -> dict[str, Usage]:
 
 
 async def names(cluster: Cluster, filesystem: str) -> list[str]:
-    """Sorted."""
+    """Return the sorted names of all quota directories."""
     return list(await usages(cluster, filesystem))
 
 
@@ -93,7 +107,8 @@ def _encoded(name: str) -> bytes:
     encoded = os.fsencode(name)
     if encoded in (b"", b".", b"..") or b"/" in encoded or b"\0" in encoded or len(encoded) > LONGEST_NAME:
         raise InvalidArgument(
-            f"{name!r} is no name of a tree", todo=f"Name a directory directly below the root, in {LONGEST_NAME} bytes"
+            f"{name!r} is not a valid name for a quota directory",
+            todo=f"Name a directory directly below the root, with at most {LONGEST_NAME} bytes",
         )
     return encoded
 
@@ -101,7 +116,9 @@ def _encoded(name: str) -> bytes:
 def _check_limits(*limits: int) -> None:
     for limit in limits:
         if not 0 <= limit <= LARGEST:
-            raise InvalidArgument(f"{limit} is no limit", todo=f"Say 0 for none, or a number up to {LARGEST}")
+            raise InvalidArgument(
+                f"{limit} is not a valid quota limit", todo=f"Use 0 for unlimited, or a number up to {LARGEST}"
+            )
 
 
 def _now(cluster: Cluster) -> int:
@@ -109,4 +126,6 @@ def _now(cluster: Cluster) -> int:
 
 
 def _missing(filesystem: str, name: str) -> NotFound:
-    return NotFound("there is no such tree", where=f"{filesystem}/{name}", todo=f"See `curve fs usage {filesystem}`")
+    return NotFound(
+        "the quota directory does not exist", where=f"{filesystem}/{name}", todo=f"See `curve fs usage {filesystem}`"
+    )

@@ -1,12 +1,16 @@
-"""The client of a file system.
+"""The file system client, which serves one mount inside one data process.
 
-administration           making, deleting, quota; `trees`: directories with a quota of their own
-dumps, fsck              export and import, the check
-filesystem               one mount: what the kernel asks, in its terms; `chores`: what it does beside
-open_file, locking       one file while it is open
-staging, handles         what a successor finds in the mount's folder
-content, objects         records → bytes; `extents`: what shows where ranges overlap
-cache, cached_file       contents on the node's disk; `mirror`: of those that the kernel reads by itself
-partitions, grant        requests to metaservers, exactly once; the token for them
-behind                   write-behind: `lease` with its `journal` and its copy of nodes, `held`; `lease_policy`
+Metadata operations go to the metaservers, or are applied locally while the mount holds a lease. Writes are first
+appended to staging files on the node's disk, then uploaded to the object store and committed as slices. File content
+has close-to-open consistency, and locks also make changes visible across mounts.
+
+The data process can crash or be upgraded while the mount stays in use. Everything that has been acknowledged to the
+kernel is therefore recorded in the mount's state directory (open handles, staging files, journals), from which the next
+process continues.
+
+- `filesystem`: the operations of a mount. `open_file`, `handles` and `locks` hold the state of open files.
+- `background`: session renewal, periodic flushes and garbage collection.
+- `meta`: requests to the metaservers. `write_behind`: leases and journals.
+- `data`: staging, uploading and reading file content. `cache`: the read cache on the node's disk.
+- `crash_recovery`, `kept_writes`: unsynced writes of a mount that was lost.
 """

@@ -1,9 +1,9 @@
 """Decide whether a write may be staged on the node, or must be committed before it is acknowledged.
 
 A staged write is acknowledged before the metaserver has seen it, so the mount first reserves quota for it (see
-`metadata.reservations`). Without a reservation the write is synchronous, and the program gets ENOSPC from write(2).
-Writes are also synchronous while a tree has MAX_STAGED_BYTES on the node's disk, and for a while after the object store
-was found to be full.
+`fs.metadata.ops.reservations`). Without a reservation the write is synchronous, and the application gets ENOSPC from
+write(2). Writes are also synchronous while a quota directory has MAX_STAGED_BYTES on the node's disk, and for a while
+after the object store was found to be full.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from curve_storage.fs.protocol.requests import Reserve
 from curve_storage.units import KiB, MiB
 
 RENEW_INTERVAL: Final = 0.5
-"""Seconds between two calls of `Admission.renew`. A command that recalls a reservation waits about this long."""
+"""Seconds between calls of `StagingAdmission.renew`. A command that recalls a reservation waits about this long."""
 MAX_STAGED_BYTES: Final = 256 * MiB
-"""The limit for the staging files of one tree in one mount."""
+"""The limit for the staging files of one quota directory in one mount."""
 _VALID_SECONDS: Final = 2 * RENEW_INTERVAL
 _RECALL_COOLDOWN_SECONDS: Final = 1.0
 _FULL_COOLDOWN_SECONDS: Final = 10.0
@@ -32,10 +32,10 @@ _WRITE_OVERHEAD: Final = 32
 
 
 class _Account:
-    """What one tree may still stage.
+    """How much may still be staged in one quota directory.
 
     Attributes:
-        node: An inode of the tree's partition, by which requests are routed.
+        ino: An inode of the quota directory's partition, by which requests are routed.
         quota_bytes: The part of the reservation that no staged write needs yet.
         disk_bytes: The bytes that may be staged before the staging files are measured again.
         active: Whether a write has used the reservation since the last renewal.
@@ -93,7 +93,7 @@ class Admission:
         return self._take_quota(account, file, offset, length)
 
     def out_of_space(self) -> None:
-        """Make writes synchronous for a while, so that programs get ENOSPC from write(2)."""
+        """Make writes synchronous for a while, so that applications get ENOSPC from write(2)."""
         self._synchronous_until = self._now() + _FULL_COOLDOWN_SECONDS
 
     async def renew(self) -> None:
@@ -126,13 +126,16 @@ class Admission:
         return True
 
     async def _reserve(self, account: _Account, tree: int, wanted: int) -> None:
-        account.quota_bytes = 0  # the metaserver may take back the unused part
+        # The metaserver may take back the unused part of the reservation.
+        account.quota_bytes = 0
         for file in list(self._files.values()):
-            if file.stages and file.content.inode is None:  # inherited from the previous data process
+            # Staging files that were inherited from the previous data process have no inode loaded yet.
+            if file.stages and file.content.inode is None:
                 with suppress(OSError):
                     await file.content.known()
         staged, asked_at = sum([file.growth() for file in self._staged_in(tree)]), self._now()
-        account.valid_until = asked_at  # if the request is cancelled, `renew` releases what it may have reserved
+        # If the request is cancelled, this makes `renew` release whatever it may have reserved.
+        account.valid_until = asked_at
         reply = await self._partitions.change(account.node, Reserve(tree, staged, wanted))
         account.quota_bytes = max(0, reply.number - staged)
         account.valid_until = asked_at + _VALID_SECONDS if reply.number and (staged or wanted) else float("-inf")

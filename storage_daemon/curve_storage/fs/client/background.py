@@ -1,4 +1,4 @@
-"""What a mount does beside its requests: signs of life, old writes to the store, and its share of deleting."""
+"""The periodic tasks of a mount: renewing its session and reservations, flushing, and collecting garbage."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from curve_storage.fs.protocol.requests import LATE_LIMIT, PAGE, SESSION_TTL, Ge
 from curve_storage.telemetry import logs
 
 STAGED_FOR: Final = 5.0
-"""Seconds after which a write goes to the store unasked."""
+"""Seconds after which staged writes are flushed even without close or fsync."""
 RENEW_EVERY: Final = SESSION_TTL / 10
 SWEEP_EVERY: Final = 2.0
 
@@ -25,14 +25,16 @@ _log = logs.get("files")
 
 
 class Chores:
+    """Runs the periodic tasks of one mount until its file system is stopped."""
+
     def __init__(self, filesystem: Filesystem, late_limit: float = LATE_LIMIT) -> None:
-        """`late_limit` is the silence, in seconds, after which the mount's unsynced writes are set aside."""
+        """Create the tasks. After `late_limit` seconds without contact, the mount's unsynced writes are set aside."""
         self._limit = int(late_limit * 1000)
         self._filesystem = filesystem
         self._partitions = filesystem.partitions
 
     async def begin(self) -> None:
-        """From here on nothing takes effect that an earlier process has sent. Raises CurveError."""
+        """Register this data process with every partition, which fences all earlier ones. Raises CurveError."""
         for first in self._partitions.firsts:
             await self._partitions.change(first, Renew(limit=self._limit))
 
@@ -51,7 +53,7 @@ class Chores:
                 said = ""
             except (CurveError, OSError) as error:
                 if said != (said := str(error)):
-                    _log.warning("work beside the requests failed, it is repeated", reason=said)
+                    _log.warning("a background task of the mount failed; it will be retried", reason=said)
             await asyncio.sleep(interval)
 
     async def _flush_old(self) -> None:
@@ -73,19 +75,22 @@ class Chores:
                 await self._partitions.change(first, Renew(resume=True))
 
     async def _set_aside(self, partition: int) -> None:
+        """Drop and keep for export the staged writes in a partition that has declared this mount overdue."""
         for node in [node for node in self._filesystem.files if node >> NODE_BITS == partition]:
             with self._filesystem.using(node) as file:
                 async with file.flushing:
                     if file.stages:
-                        await file.drop(OSError(errno.ETIME, "the mount was silent beyond the time limit"))
+                        await file.drop(OSError(errno.ETIME, "the mount was out of contact beyond the time limit"))
 
     async def _hold(self, nodes: list[int]) -> None:
+        """Find out which of these open files are unlinked, and keep those from being garbage collected."""
         for first in range(0, len(nodes), PAGE):
             reply = await self._partitions.ask(nodes[0], GetChores(nodes[first : first + PAGE]))
             if reply.nodes:
                 await self._partitions.change(nodes[0], Renew(reply.nodes))
                 self._filesystem.open_unlinked.update(reply.nodes)
-                for node in reply.nodes:  # it may have been closed in the meantime
+                # The file may have been closed while the requests were in flight.
+                for node in reply.nodes:
                     await self._filesystem.uncharge_if_closed(node)
 
     async def _sweep(self) -> None:

@@ -1,9 +1,11 @@
-"""The journals and staged writes of a mount whose programs are gone, perhaps with the power of their machine.
+"""Recover the journals and staged writes of a mount that was lost, for example in a power failure.
 
-Nothing of them was synced: a stage may be cut short, have holes, be missing, or be back although it was stored or
-given up. So of each only the beginning counts that its checksums prove, and that is committed only on top of exactly
-the content that it was written on (`basis`, `LateWrite`). That one rule keeps a write from landing twice, behind a gap
-in the file's stages or in a journal, or on what another mount has written. What is refused is logged and kept aside.
+None of these files were synced. A staging file may be truncated, have holes, be missing, or reappear although it was
+already committed or dropped. Only the prefix that its checksums verify is used, and it is committed only if the file
+still has exactly the version that the writes were based on (see `BaseVersion` and `LateWrite`).
+
+This one rule prevents a write from being applied twice, after a gap in the file's staging files or in a journal, or on
+top of another mount's writes. Rejected writes are logged and kept for export.
 """
 
 from __future__ import annotations
@@ -33,37 +35,45 @@ from curve_storage.units import MiB
 
 _NAME: Final = re.compile(r"(\d+)\.(\d+)", re.ASCII)
 _REASONS: Final = {
-    errno.ESTALE: "the file is not as they were written on: it was changed or removed since, or has them already",
-    errno.EIO: "the mount has lost its lock of the file",
-    errno.ETIME: "the mount was silent beyond the time limit",
-    errno.EBUSY: "another mount has a lock of the file",
+    errno.ESTALE: "the file was changed or removed since the writes were staged, or already contains them",
+    errno.EIO: "the mount has lost its lock on the file",
+    errno.ETIME: "the mount was out of contact beyond the time limit",
+    errno.EBUSY: "another mount holds a lock on the file",
 }
 _OF_THE_DISK: Final = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)
-"""A bad sector, and what ext4 and XFS say of their own damaged structures."""
+"""The errors for a bad sector, and those with which ext4 and XFS report their own corruption."""
 
 _log = logs.get("files")
 
 
-class _Refused(Exception):  # no error: it is said in the log
+class _Refused(Exception):
+    """A staging file cannot be applied. The reason is logged, and recovery continues with the next file."""
+
     pass
 
 
 async def save(folder: Path, partitions: WriteBehind, objects: RecordObjects) -> None:
-    """All in the mount's folder is taken or refused. Raises CurveError, OSError of the folder; it may be repeated."""
+    """Commit or reject all journals and staged writes in a mount's state directory. Safe to repeat.
+
+    Raises CurveError, or OSError if the directory cannot be accessed.
+    """
     journals, staged = folder / "journals", folder / "staged"
     await partitions.recover(folder, Cargo(objects, partitions.clock), take_leases=False, but=_cut_unreadable(journals))
     await staged_writes(staged, partitions, objects, but=_cut_unreadable(staged))
 
 
 def _cut_unreadable(folder: Path) -> set[str]:
-    """What the disk cannot read is damage like any other: each file ends before it. The names of those that cannot be
-    opened or cut; they count as missing."""
+    """Truncate each file in a directory at its first unreadable byte, like any other corruption.
+
+    Returns the names of the files that can be neither read nor truncated. They are treated as missing.
+    """
     missing = set()
     for path in folder.iterdir() if folder.exists() else ():
         good = 0
         try:
             with path.open("rb", buffering=0) as file:
-                while data := file.read(MiB):  # a read ends before a bad sector, and the next one fails
+                # A read stops short before a bad sector, and the next read fails.
+                while data := file.read(MiB):
                     good += len(data)
         except OSError as error:
             if error.errno not in _OF_THE_DISK:
@@ -76,24 +86,27 @@ def _cut_unreadable(folder: Path) -> set[str]:
                 missing.add(path.name)
                 good = 0
             _log.error(
-                "the disk cannot read what a lost mount has left; from there on it is lost",
+                "disk error while reading a lost mount's unsynced writes; data from this offset on is lost",
                 path=str(path), offset=good, reason=error.strerror,
             )  # fmt: skip
     return missing
 
 
 async def staged_writes(folder: Path, partitions: Partitions, objects: RecordObjects, but: Container[str] = ()) -> None:
-    """After the journals. Each stage is committed or refused, and removed. Raises CurveError, OSError of the folder."""
+    """Commit or reject each staging file, then remove it. Call this after the journals have been sent."""
     numbers: defaultdict[int, list[int]] = defaultdict(list)
     for name in os.listdir(folder) if folder.exists() else ():
         if name not in but and (found := _NAME.fullmatch(name)):
             numbers[int(found[1])].append(int(found[2]))
     for node in sorted(numbers):
-        # Its answers are kept for as long as their task lives: a successor that begins the file again goes on.
+        # Use one task per file. The metaserver caches the replies until the task ends, so a process that retries this
+        # file after a crash continues where this one stopped.
         await asyncio.create_task(_File(node, partitions, objects).save(folder, sorted(numbers[node])))
 
 
 class _File:
+    """Recovers the staging files of one inode, in order."""
+
     def __init__(self, node: int, partitions: Partitions, objects: RecordObjects) -> None:
         self._node = node
         self._partitions = partitions
@@ -107,22 +120,26 @@ class _File:
             try:
                 basis, aside = stage.basis, self._partitions.aside
                 if aside is not None and aside.has(stage.path):
-                    raise _Refused("they were refused before")
+                    raise _Refused("the writes were already rejected earlier")
                 if basis is None or basis[:3] != (self._partitions.session, self._node, stage.number):
-                    raise _Refused("it is not known what they were written on")
+                    raise _Refused("the file version on which the writes are based is unknown")
                 if stage.stored_in_part:
-                    raise _Refused("they were being stored in parts")
+                    raise _Refused("the mount was lost while the writes were partly committed")
                 after[basis.tag(stage.written)] = await self._store(stage, after.get(basis.follows, basis))
-                _log.info("staged writes of a lost mount are stored", node=self._node, bytes=stage.written)
+                _log.info("recovered the staged writes of a lost mount", ino=self._node, bytes=stage.written)
             except (_Refused, NoSpace) as error:
                 _log.error(
-                    "staged writes of a lost mount are refused", node=self._node, bytes=stage.written, reason=str(error)
+                    "rejected the staged writes of a lost mount; see `curve fs kept`",
+                    ino=self._node,
+                    bytes=stage.written,
+                    reason=str(error),
                 )
                 self._partitions.keep_aside(stage.path)
         for stage in reversed(stages):
             stage.remove()
 
     def _proven(self, folder: Path, number: int) -> Stage:
+        """Open a staging file and truncate it at its first corrupt write."""
         stage, good = Stage(folder, self._node, number), 0
         try:
             for size in stage.check():
@@ -131,7 +148,9 @@ class _File:
             if error.errno != errno.EIO:
                 raise
             _log.warning(
-                "staged writes are damaged; from there on they are lost", node=self._node, bytes_left=stage.size - good
+                "a lost mount's staging file is corrupt; the writes after the corruption are lost",
+                ino=self._node,
+                bytes_left=stage.size - good,
             )
             stage.close()
             file = os.open(folder / f"{self._node}.{number}", os.O_WRONLY | os.O_CLOEXEC)
@@ -143,9 +162,9 @@ class _File:
         return stage
 
     async def _store(self, stage: Stage, basis: Basis) -> Basis:
-        """The content afterwards."""
+        """Commit a staging file on top of `basis`, and return the file's resulting version."""
         if not basis.known:
-            raise _Refused("writes before them are missing, or it is not known what they were written on")
+            raise _Refused("earlier writes are missing, or the file version on which the writes are based is unknown")
         for ranges in batches_of(stage):
             records = await all_or_undone((self._record(stage, *each) for each in ranges), self._undo)
             write = Write(self._node, records, stage.time)
@@ -156,7 +175,8 @@ class _File:
                 with suppress(CurveError):
                     await self._undo(records)
                 raise _Refused(_REASONS.get(error.errno or 0, error.strerror)) from error
-            if inode is None or not basis.gives(inode, 1):  # the answer to the mount's own last commit
+            # An unexpected version means that this is the cached reply to a commit that the mount itself had sent.
+            if inode is None or not basis.gives(inode, 1):
                 raise _Refused(_REASONS[errno.ESTALE])
             basis = basis.on(inode)
         return basis

@@ -1,9 +1,9 @@
-"""One mount of a file system, as one data process serves it.
+"""The file operations of one mount, as served by one data process.
 
-Names and attributes are asked of `partitions` each time; only the kernel keeps them, for a second. Contents are close-
-to-open: close returns when `partitions` has the records and they or the store the data, and open looks whether the
-kernel's pages are still of the present version. Methods raise OSError for what a program is to see, CurveError for the
-rest.
+Names and attributes are requested from the metadata client every time; only the kernel caches them, for up to a second.
+File content has close-to-open consistency. close returns once the metadata client has accepted the slices, with their
+data either uploaded or journaled. open checks whether the kernel's cached pages belong to the current version. Methods
+raise OSError for errors that an application should see, and CurveError for all others.
 
 When acknowledged writes are dropped, every handle that is open gets the error from its next write, and from fsync and
 close. The inode keeps the error too, here and at the metaserver, until an fsync has reported it. An error that close
@@ -39,8 +39,9 @@ from curve_storage.telemetry import logs
 
 T = TypeVar("T")
 _REMEMBERED: Final = 16384
-"""Files of which something is known after they were closed."""
+"""The maximum number of closed files whose last inode and cached version are remembered."""
 _IN_STEP: Final = os.O_DSYNC | os.O_DIRECT
+"""The open flags that make a write synchronous."""
 _UNCACHED: Final = 1 << 62
 """Set in a handle that bypasses the page cache. It keeps doing so if fcntl(2) changes the flags of the open file."""
 _CAPABILITY: Final = b"security.capability"
@@ -51,7 +52,7 @@ _log = logs.get("files")
 
 
 class Kernel(Protocol):
-    """See `fuse.session.Session`."""
+    """The notifications that invalidate the kernel's caches. Implemented by the FUSE session."""
 
     def invalidate_attributes(self, inode: int) -> None: ...
 
@@ -61,6 +62,7 @@ class Kernel(Protocol):
 
 
 def may_write(handle: int) -> bool:
+    """Return whether a handle was opened for writing, which its lowest bit records."""
     return bool(handle & 1)
 
 
@@ -70,7 +72,7 @@ def bypasses_cache(flags: int) -> bool:
 
 
 class Use:
-    """While it lasts, the file stays in `Filesystem.files`."""
+    """A context manager that keeps an `OpenFile` in `Filesystem.files` while a request uses it."""
 
     def __init__(self, filesystem: Filesystem, file: OpenFile) -> None:
         self._filesystem = filesystem
@@ -89,7 +91,11 @@ class Use:
 
 
 class Filesystem:
-    """folder: this mount's own, with what its processes before have left. kernel: set before the first request."""
+    """The state and operations of one mount.
+
+    `directory` is the mount's state directory, which may contain the state of earlier data processes. Set `kernel`
+    before the first request.
+    """
 
     kernel: Kernel
 
@@ -108,30 +114,35 @@ class Filesystem:
         self._staged = folder / "staged"
         self._staged.mkdir(mode=0o700, exist_ok=True)
         self._written: OrderedDict[int, Inode] = OrderedDict()
-        """An answer that was on its way while a file was closed would take its size back."""
+        """The inode after this mount's last change. It overrides older replies that were in flight during a close."""
         self._cached: OrderedDict[int, int] = OrderedDict()
-        """By node the version that the kernel's pages are of."""
+        """For each released file, the content version of the pages that the kernel has cached."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._dropping = ThreadPoolExecutor(thread_name_prefix="pages")
-        """Not the loop's threads: these wait for reads, which need those for a store that is a directory."""
+        """Threads for invalidating pages.
+
+        Invalidation waits for pending reads, and reads from a directory-backed object store need the event loop's
+        default executor. Sharing that executor could deadlock.
+        """
         for node, stages in staging.left_in(self._staged).items():
             self._file(node).stages = stages
         self._inherited = [stage for file in self.files.values() for stage in file.stages]
 
     @property
     def settled(self) -> bool:
-        """No stage is left that a process before this one may have had committed."""
+        """Whether all inherited staging files, which an earlier process may already have committed, are resolved."""
         while self._inherited and self._inherited[-1].answered:
             self._inherited.pop()
         return not self._inherited
 
     def now(self) -> int:
+        """Return the wall-clock time in nanoseconds since the Unix epoch."""
         return int(self.clock.wall() * 1e9)
 
-    # ---- names and attributes
+    # ---- Names and attributes
 
     def view(self, inode: Inode | None) -> Inode:
-        """As programs here are to see it."""
+        """Return an inode as applications on this mount should see it, including staged writes."""
         assert inode is not None
         if inode.open_unlinked:
             self.open_unlinked.add(inode.node)
@@ -141,43 +152,51 @@ class Filesystem:
         return inode if file is None else file.view(inode)
 
     async def ask(self, node: int, query: r.Query) -> Inode:
+        """Send a query that returns an inode, and return the local view of that inode."""
         return self.view((await self.partitions.ask(node, query)).inode)
 
     async def change(self, node: int, command: r.Command, unique: int) -> Inode:
+        """Send a command that returns an inode, and return the local view of that inode."""
         return self.view((await self.partitions.change(node, command, unique)).inode)
 
     async def alter(self, unique: int, command: r.SetAttributes | r.Allocate) -> Inode:
+        """Flush a file, then change its attributes or allocate a range of it."""
         with self.using(command.node) as file:
             inode = await file.alter(unique, command)
         if isinstance(command, r.SetAttributes) and command.size is not None:
             file.kernel_size = inode.size
             self._clear_reported(inode.node)
-            if not command.size:  # the dropped writes would be gone now anyway
+            # Truncation would have removed the dropped writes anyway.
+            if not command.size:
                 self.handles.set_inode_error(inode.node, 0)
         return inode
 
     def refuse_replaced(self, inode: Inode) -> None:
-        """ESTALE for a file that the kernel has reached by a name that it has lost: it looks that up anew."""
+        """Raise ESTALE for an unlinked file that is not open here, so that the kernel looks up its name again."""
         if not inode.links and inode.is_file and inode.node not in self.handles.of:
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
 
     async def xattr(self, node: int, name: bytes | None) -> bytes | None:
-        """None: it has no such attribute. name None: all names."""
+        """Return an extended attribute's value, or None if it is missing. If `name` is None, return all names."""
         file = self.files.get(node)
         if name == _CAPABILITY and file and file.content.inode and not file.content.inode.xattr_names:
-            return None  # the kernel asks before every write
+            # Answer from memory, because the kernel requests this attribute before every write.
+            return None
         reply = await self.partitions.ask(node, r.GetXattr(node, name), expected=_NO_XATTR)
         return None if reply.errno else reply.data
 
-    # ---- open files
+    # ---- Open files
 
     async def open(
         self, unique: int, node: int, flags: int, believed: int | None = None,
         *, check: Callable[[Inode], Awaitable[None]] | None = None,
     ) -> tuple[int, bool]:  # fmt: skip
-        """The handle, and whether the kernel may keep its pages. believed: the size that the kernel knows.
+        """Open a file, and return its handle and whether the kernel may keep its cached pages.
 
-        `check` is called with the current inode, and can refuse the open by raising OSError.
+        Args:
+            kernel_size: The file size that the kernel has cached. If the file is larger, the open fails with ESTALE, so
+                that the kernel refreshes the size and retries.
+            check: Called with the current inode. It can refuse the open by raising OSError.
         """
         inode = await self.ask(node, r.GetInode(node))
         if check is not None:
@@ -193,11 +212,12 @@ class Filesystem:
         return self.opened(unique, inode, flags), keep
 
     def opened(self, unique: int, inode: Inode, flags: int) -> int:
-        """The handle: the same when the request is repeated."""
+        """Record an open file and return its handle. A resent request gets the same handle."""
         handle = unique << 1 | (flags & os.O_ACCMODE != os.O_RDONLY) | (_UNCACHED if bypasses_cache(flags) else 0)
         self.handles.opened(inode.node, handle)
         file = self._file(inode.node)
-        if not file.stages:  # else it is a view
+        # With staged writes, `inode` is the local view, which must not be mistaken for the committed state.
+        if not file.stages:
             file.content.learn(inode)
         file.kernel_has[handle] = inode.version
         if len(self.handles.of[inode.node]) == 1:
@@ -206,12 +226,13 @@ class Filesystem:
 
     async def read(self, node: int, offset: int, size: int, flags: int) -> bytes | bytearray:
         with self.using(node) as file:
-            if flags & (os.O_DIRECT | os.O_APPEND):  # past the page cache: the kernel never asks for attributes
+            # These reads bypass the page cache, so the kernel does not refresh the attributes before them.
+            if flags & (os.O_DIRECT | os.O_APPEND):
                 await file.content.refresh()
             return await file.read(offset, size)
 
     async def write(self, unique: int, node: int, offset: int, data: memoryview, flags: int, handle: int = 0) -> None:
-        """Stage a write, or commit it if its flags or `Admission` require that.
+        """Stage a write, or commit it if its flags or `StagingAdmission` require that.
 
         `handle` is 0 for the writeback of a mapping, which does not fail because of earlier writes.
         """
@@ -230,7 +251,8 @@ class Filesystem:
                         self.flush_beside(file, full)
                     return
             if flags & os.O_DSYNC and handle in self.handles.errors:
-                await self.sync(node, handle)  # such a program calls no fsync that could report the error
+                # An application that uses O_DSYNC calls no fsync that could report the error.
+                await self.sync(node, handle)
             self._fail_write_once(handle)
             if flags & os.O_APPEND:
                 await file.append(unique, bytes(data), self.now())
@@ -245,7 +267,7 @@ class Filesystem:
                 self._fail_write_once(handle)
 
     async def write_back(self, unique: int, node: int, offset: int, data: memoryview, flags: int) -> None:
-        """Write dirty pages of a mapping. No program receives the result, so a failure is recorded for fsync."""
+        """Write dirty pages of a mapping. No application receives the result, so a failure is recorded for fsync."""
         self._clear_reported(node)
         try:
             await self.write(unique, node, offset, data, flags)
@@ -259,6 +281,7 @@ class Filesystem:
         raise failure
 
     async def _stage(self, file: OpenFile, offset: int, data: memoryview) -> None:
+        """Append a write to a staging file. If the node's disk is full, free space and try once more."""
         if self.partitions.calls.dead is not None:
             raise self.partitions.calls.dead
         if not file.stages:
@@ -275,7 +298,7 @@ class Filesystem:
         file.write(offset, data, self.now())
 
     async def drop_privileges(self, node: int) -> None:
-        """Before a write by somebody who may not keep them: setuid, and setgid of a program."""
+        """Clear setuid and setgid before a write by an unprivileged user. See `Inode.mode_without_setid`."""
         with self.using(node) as file:
             inode = await file.content.known()
             if inode.mode_without_setid != inode.mode:
@@ -283,8 +306,11 @@ class Filesystem:
                 self.kernel.invalidate_attributes(node)
 
     async def drop_capabilities(self, node: int) -> None:
-        """Before anybody changes the content. The kernel does that only before writes through its page cache, and does
-        not look again for those that another mount has given."""
+        """Remove the file's capabilities before its content changes.
+
+        The kernel does this only for writes through its page cache, and does not notice capabilities that another mount
+        has set.
+        """
         with self.using(node) as file:
             inode = await file.content.known()
             if inode.xattr_names and file.incapable_at != inode.change:
@@ -299,19 +325,21 @@ class Filesystem:
                 await file.flush()
 
     async def close(self, node: int, handle: int) -> None:
-        """close(2) of one descriptor of a handle that may write."""
+        """Handle close(2) of a writable descriptor: flush, and raise any write error that is still unreported."""
         await self.flush(node)
         await self._check_journal(node, synced=False)
         if (number := self.handles.errors.get(handle)) and handle not in self.handles.reported:
             raise OSError(number, os.strerror(number))
 
     async def sync(self, node: int, handle: int = 0) -> None:
-        """fsync(2); without a handle, of a directory. Raises ENOSPC or EIO if writes to the file were dropped."""
+        """Handle fsync(2) of a file, or without a handle of a directory. Raises ENOSPC or EIO for dropped writes."""
         with self.using(node) as file:
             commits = bool(file.stages)
             await self._flush_or_say(file)
-            if not commits:  # otherwise the reply to the commit has brought the current `write_error`
-                with suppress(OSError):  # the file was deleted
+            # If there was something to commit, its reply has already brought the current `write_error`.
+            if not commits:
+                # The file may have been deleted.
+                with suppress(OSError):
                     await file.content.refresh()
             if self.partitions.calls.dead is not None:
                 raise self.partitions.calls.dead
@@ -326,15 +354,18 @@ class Filesystem:
                 await file.set_write_error(0)
 
         def answered(cancelled: bool) -> None:
-            unreported = self.handles.errors.get(handle) and handle not in self.handles.reported  # it failed again
+            # More writes may have been dropped while the reply was on its way to the kernel.
+            unreported = self.handles.errors.get(handle) and handle not in self.handles.reported
             if self.partitions.calls.dead is None and not (cancelled or unreported):
                 self.handles.set_inode_error(node, 0)
 
-        eager.when_over(answered)  # until then the kernel may repeat the request to a successor
+        # Clear the error only after the reply is sent. Until then the kernel may resend the request to the next
+        # process.
+        eager.when_over(answered)
         raise OSError(number, os.strerror(number))
 
     async def _check_journal(self, node: int, *, synced: bool) -> None:
-        """Record EIO if journaled changes of the file were refused. synced: first wait until they are durable."""
+        """Record EIO if journaled changes of the file were rejected. If `synced`, first wait until they are durable."""
         try:
             if synced:
                 await self.partitions.sync(node)
@@ -353,7 +384,7 @@ class Filesystem:
             raise OSError(number, os.strerror(number))
 
     async def seek(self, node: int, offset: int, *, data: bool) -> int:
-        """SEEK_DATA or SEEK_HOLE of lseek(2)."""
+        """Return the offset for lseek(2) with SEEK_DATA or, if `data` is false, SEEK_HOLE."""
         with self.using(node) as file:
             await self._flush_or_say(file)
             size = (await file.content.refresh()).size
@@ -367,7 +398,7 @@ class Filesystem:
             return found
 
     async def release(self, node: int, handle: int) -> None:
-        """Forget a handle after a flush, because what a mapping wrote may still be staged."""
+        """Close a handle. Flush first, because writes through a memory mapping may still be staged."""
         with self.using(node) as file:
             last = self.handles.of.get(node, {}).keys() <= {handle}
             try:
@@ -389,13 +420,17 @@ class Filesystem:
                 await self.uncharge_if_closed(node)
 
     async def uncharge_if_closed(self, node: int) -> None:
-        """Free the quota of an unlinked file that is no longer open here. If this fails, the sweep frees it later."""
+        """Free the quota of an unlinked file that is no longer open here. On failure, garbage collection does it."""
         if node in self.open_unlinked and node not in self.handles.of:
             self.open_unlinked.remove(node)
             try:
                 await self.partitions.change(node, r.CloseUnlinked(node))
             except (OSError, CurveError) as error:
-                _log.warning("cannot free the quota of a closed, unlinked file", node=node, reason=str(error))
+                _log.warning(
+                    "failed to free the quota of a closed, unlinked file; garbage collection will free it later",
+                    ino=node,
+                    reason=str(error),
+                )
 
     async def invalidate_before_growth(self, inode: Inode) -> None:
         """Drop the cached pages of an open file that has grown elsewhere. Call it before the kernel gets `inode`.
@@ -438,7 +473,7 @@ class Filesystem:
         await asyncio.get_running_loop().run_in_executor(self._dropping, self.kernel.expire_names, names)
 
     async def take_news(self, inode: Inode | None) -> None:
-        """After a lock was taken: what others wrote under it is read here."""
+        """Drop outdated cached pages after a lock was acquired, so that reads see the previous holder's writes."""
         inode = self.view(inode)
         with self.using(inode.node) as file:
             if inode.version not in file.kernel_has.values() or len(set(file.kernel_has.values())) > 1:
@@ -446,7 +481,7 @@ class Filesystem:
                 await loop.run_in_executor(self._dropping, self.kernel.invalidate_pages, inode.node)
                 file.kernel_has = dict.fromkeys(self.handles.of.get(inode.node, ()), inode.version)
 
-    # ---- beside the requests
+    # ---- Background work
 
     def flush_beside(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
         async def flush() -> None:
@@ -462,7 +497,8 @@ class Filesystem:
                 await self._flush_or_say(file)
 
     async def _flush_or_say(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
-        with suppress(OSError, CurveError):  # `_dropped` has recorded it, or the mount has ended
+        # `_on_writes_dropped` has already recorded the error for fsync, or the mount has ended.
+        with suppress(OSError, CurveError):
             await file.flush(up_to)
 
     def _dropped(self, file: OpenFile, cause: Exception) -> None:
@@ -471,7 +507,8 @@ class Filesystem:
             ino=file.node, lost_bytes=sum([stage.written for stage in file.stages]), reason=str(cause),
         )  # fmt: skip
         self.handles.record_error(file.node, errno_of(cause))
-        if isinstance(cause, NoSpace):  # not for a quota: that concerns only one tenant
+        # An exhausted quota raises OSError instead. It affects only one tenant, so it must not slow down the others.
+        if isinstance(cause, NoSpace):
             self.admission.out_of_space()
         self.kernel.invalidate_attributes(file.node)
         self.forget_pages(file.node)
@@ -480,13 +517,13 @@ class Filesystem:
         await asyncio.get_running_loop().run_in_executor(self._dropping, self.kernel.invalidate_pages, node)
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Until it ends or `stop` is called."""
+        """Run a coroutine in the background until it finishes or `stop` is called."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def stop(self) -> None:
-        """Neither the cluster nor the folder is changed from here on."""
+        """Stop all changes to the cluster and to the mount's state directory."""
         self.partitions.stop()
         self.objects.stop()
         for task in self._tasks:
@@ -497,6 +534,7 @@ class Filesystem:
             self.cache.stop()
 
     def using(self, node: int) -> Use:
+        """Return a context manager that provides the `OpenFile` of an inode, creating it if necessary."""
         return Use(self, self._file(node))
 
     def _file(self, node: int) -> OpenFile:

@@ -1,7 +1,8 @@
-"""Which files are open in a mount, and through which of them locks were taken: the kernel never tells a successor.
+"""Persist a mount's open handles, lock owners and write errors for the next data process.
 
-A file of changes, each written before its request is answered: kind u8, handle, node, owner (u64, little-endian). Doing
-one twice does no harm. In the changes about write errors, the owner field holds the errno.
+The kernel does not tell a new process which files are open, so each change is appended to a log file before its request
+is answered. A record is a kind (u8), a handle, an inode number and a lock owner (each u64, little-endian). In records
+about write errors, the owner field holds the errno. Replaying a record twice is harmless.
 """
 
 from __future__ import annotations
@@ -16,14 +17,15 @@ from typing import Final
 _CHANGE: Final = Struct("<BQQQ")
 _OPENED, _RELEASED, _LOCKED, _UNLOCKED, _EVER_LOCKED, _FAILED, _REPORTED, _INODE_ERROR = range(8)
 _SLACK: Final = 20_000
-"""Changes beyond what is needed, after which the file is written anew."""
+"""The number of obsolete records after which the log is compacted."""
 
 
 class Handles:
-    """of: by node its handles, each with the owners that may have locks by it. ever_locked: nodes of which a lock was
-    asked for since they are open. Only `opened` and `locked` raise OSError.
+    """The open handles of a mount. Only `on_open` and `on_lock` raise OSError if the log cannot be written.
 
     Attributes:
+        by_inode: For each inode number, its handles, each with the owners that may hold locks through it.
+        ever_locked: The open inodes on which a lock has been requested since they were opened.
         errors: The errno for each handle that was open when writes to its file were dropped.
         reported: The handles in `errors` whose fsync has returned the error.
         failed_write: The handles in `errors` for which a write has returned the error in this process.
@@ -73,7 +75,7 @@ class Handles:
             self._note(_REPORTED, handle, node, 0)
 
     def clear_reported(self, node: int, handle: int) -> None:
-        """Forget a handle's error if its program knows of it."""
+        """Forget a handle's error if fsync has reported it to the application."""
         if handle in self.reported:
             self._note(_FAILED, handle, node, 0)
 
@@ -83,6 +85,7 @@ class Handles:
             self._note(_INODE_ERROR, 0, node, number)
 
     def _note(self, kind: int, handle: int, node: int, owner: int) -> None:
+        """Append a record to the log and apply it to the in-memory state."""
         try:
             change = _CHANGE.pack(kind, handle, node, owner)
             if os.pwrite(self._file, change, self._count * _CHANGE.size) != len(change):
@@ -91,7 +94,8 @@ class Handles:
         except OSError:
             if kind in (_OPENED, _LOCKED):
                 raise
-            self._limit = 0  # written anew as soon as that works
+            # The log now lacks this record, so rewrite it as soon as the disk allows.
+            self._limit = 0
         self._take(kind, handle, node, owner)
         if self._count > self._limit:
             with suppress(OSError):
@@ -131,6 +135,7 @@ class Handles:
         self.failed_write.discard(handle)
 
     def _write_anew(self) -> None:
+        """Atomically replace the log with the records that describe the current state."""
         changes = []
         for node, handles in self.of.items():
             for handle, owners in handles.items():

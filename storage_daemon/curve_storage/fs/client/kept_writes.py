@@ -1,7 +1,7 @@
-"""Keeps a mount's refused journals and staged writes on the node, where an administrator can export them.
+"""Keep a mount's rejected journals and staged writes on the node, where an administrator can export them.
 
-The files are hard links, so keeping them takes no copy, and the mount removes its own names as usual. Nothing ever
-applies them. See `volumehost.kept_writes` for listing, exporting and deleting.
+The files are kept as hard links, so nothing is copied and the mount removes its own names as usual. They are never
+applied. See `volumehost.fs.kept_writes` for listing, exporting and deleting them.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ class Aside:
         self._origin = json.dumps({"filesystem": filesystem, "path": mount_point})
 
     def has(self, path: Path) -> bool:
-        """Returns whether this journal or stage has been kept. Raises OSError."""
+        """Return whether this journal or staging file has been kept. Raises OSError."""
         with suppress(FileNotFoundError):
             return any(path.samefile(each) for each in self._candidates(path))
         return False
 
     def keep(self, path: Path) -> None:
-        """Keeps a journal or a stage. A failure is only logged, because a full disk must not block the mount."""
+        """Keep a journal or staging file. A failure is only logged, because a full disk must not block the mount."""
         try:
             if not path.exists() or not path.stat().st_size or self.has(path):
                 return
@@ -42,7 +42,7 @@ class Aside:
             self._folder.parent.mkdir(mode=0o700, exist_ok=True)
             target.parent.mkdir(parents=True, exist_ok=True)
             if path.parent.name == "staged":
-                # The numbers of a file's stages start again at 1, so the name may be taken.
+                # A file's staging files are numbered from 1 again after each flush, so the name may be taken.
                 numbers = [int(each.suffix[1:]) for each in self._candidates(path)]
                 target = target.with_suffix(f".{max(numbers, default=0) + 1}")
             os.link(path, target)
@@ -51,12 +51,12 @@ class Aside:
             with suppress(OSError):
                 (self._folder / ORIGIN).write_text(self._origin)
         except OSError as error:
-            _log.error("cannot keep refused writes aside; they are lost", path=str(path), reason=str(error))
+            _log.error("failed to keep rejected writes for export; they are lost", path=str(path), reason=str(error))
 
     def keep_all(self, mount_folder: Path) -> None:
-        """Keeps all journals and stages in a mount's folder."""
+        """Keep all journals and staging files in a mount's state directory."""
         for part in ("journals", "staged"):
-            # Sorting by length first puts the stages of each file in numerical order.
+            # Sorting by length first puts the staging files of each inode in numerical order.
             for path in sorted(
                 mount_folder.glob(f"{part}/[0-9]*.[0-9]*"), key=lambda each: (len(each.name), each.name)
             ):

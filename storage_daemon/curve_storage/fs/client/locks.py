@@ -1,5 +1,8 @@
-"""Locks of one mount. They also carry data from one mount to the next: what was written is stored before a lock goes,
-and what the kernel has cached is dropped when one is taken."""
+"""The flock(2) and fcntl(2) locks of one mount.
+
+Locks also make data visible across mounts: staged writes are flushed before a lock is released, and the kernel's cached
+pages are dropped when one is acquired.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,11 @@ _RELEASE_DELAYS: Final = [0.005, 0.02, 0.075]
 
 
 async def to_its_end(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
-    """Its result, and whether the caller was cancelled meanwhile. That never reaches the work: under a timer's signals
-    a flush would begin anew for ever."""
+    """Run a coroutine to completion, and return its result and whether the caller was cancelled meanwhile.
+
+    The cancellation is not passed on. Otherwise an application that gets frequent timer signals would interrupt and
+    restart a flush forever.
+    """
     task, cancelled = asyncio.ensure_future(work), False
     while not task.done():
         try:
@@ -32,7 +38,7 @@ async def to_its_end(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
 
 
 class Locking:
-    """Methods raise as those of `Filesystem`."""
+    """Acquires and releases a mount's locks at the metaserver. Methods raise OSError or CurveError."""
 
     def __init__(self, filesystem: Filesystem) -> None:
         self._filesystem = filesystem
@@ -41,18 +47,22 @@ class Locking:
         self.session = filesystem.partitions.session
 
     async def in_the_way(self, node: int, wanted: Lock) -> Lock | None:
+        """Return a lock that conflicts with the requested one, or None."""
         with self._filesystem.using(node) as file:
-            async with file.releasing:  # close(2) returns before the kernel's RELEASE request has been handled
+            # Wait for a release in progress, because close(2) returns before its FUSE RELEASE request is handled.
+            async with file.releasing:
                 pass
         return (await self._partitions.ask(node, GetLock(node, wanted))).lock
 
     async def take(self, node: int, handle: int, lock: Lock) -> None:
-        """EAGAIN when another has it."""
+        """Acquire a lock in one attempt. Raises EAGAIN if another owner holds it."""
         await self._note(node, handle, lock)
         if not lock.exclusive:
-            await self._store(node)  # it may take the place of an exclusive one
+            # A shared lock may replace an exclusive one, so flush as if releasing that.
+            await self._store(node)
         reply = await self._partitions.change(node, SetLock(node, lock))
-        await self._note(node, handle, lock)  # a close by another thread may have taken the first note away
+        # Record the owner again, because a close in another thread may have removed the first record.
+        await self._note(node, handle, lock)
         await self._filesystem.take_news(reply.inode)
 
     async def take_soon(self, node: int, handle: int, lock: Lock) -> None:
@@ -72,7 +82,7 @@ class Locking:
                 self._handles.locked(node, handle, lock.owner)
 
     async def wait_for(self, node: int, handle: int, lock: Lock) -> None:
-        """When cancelled it has the lock and returns, or has not and raises that."""
+        """Wait until a lock is acquired. If cancelled, either return with the lock or raise without it."""
         backoff = Backoff(0.002, 0.1)
         while True:
             taken, cancelled = await to_its_end(self._try(node, handle, lock))
@@ -88,17 +98,19 @@ class Locking:
         with suppress(BlockingIOError):
             await self.take(node, handle, lock)
             return True
-        if lock.whole:  # as flock(2) has it; else two that share it and both want it alone would wait for ever
+        # flock(2) drops the old lock when a conversion blocks. Otherwise two holders that both upgrade would deadlock.
+        if lock.whole:
             await self.give_up(node, lock)
         return False
 
     async def give_up(self, node: int, lock: Lock) -> None:
+        """Flush the file and unlock a range."""
         if self._handles.has_locked(node, lock.owner):
             await self._store(node)
             await self._partitions.change(node, SetLock(node, lock, release=True))
 
     async def closed(self, node: int, owner: int) -> None:
-        """A process has closed one of its descriptors: all its locks of fcntl(2) go."""
+        """Release a process's fcntl(2) locks on a file, because it has closed one of its descriptors."""
         if self._handles.has_locked(node, owner):
             with self._filesystem.using(node) as file:
                 async with file.releasing:
@@ -107,7 +119,7 @@ class Locking:
                     self._handles.unlocked(node, owner)
 
     async def released(self, node: int, handle: int) -> None:
-        """The last descriptor of an open file has gone, and with it the locks that belong to that."""
+        """Release the locks that belong to an open file description, whose last descriptor has been closed."""
         if node not in self._handles.ever_locked or handle not in self._handles.of[node]:
             return
         await self._store(node)
@@ -117,5 +129,6 @@ class Locking:
             await self._partitions.change(node, CloseLocks(node, owners, last))
 
     async def _store(self, node: int) -> None:
-        with suppress(OSError, CurveError):  # said at close and fsync; a lock that could not go would help nobody
+        # close and fsync report a failed flush. It must not prevent the lock from being released.
+        with suppress(OSError, CurveError):
             await self._filesystem.flush(node)

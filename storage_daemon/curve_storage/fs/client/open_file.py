@@ -1,9 +1,9 @@
-"""One file while it is open here, or has writes that the store lacks.
+"""The state of a file that is open in this mount or has uncommitted writes.
 
-A write goes to the newest stage. A flush takes the stages that are there, puts their data into the store, has the
-records committed, and only then removes them; writes meanwhile begin a new stage. Whatever else changes the content
-flushes first, so that the order of changes is the same here and for everybody. A stage that is full is
-uploaded at once, beside those before it, and only committed after them.
+A write is appended to the newest staging file. A flush uploads the existing staging files, commits their slices and
+only then removes them; writes during the flush start a new staging file. Every other change of the content flushes
+first, so that all mounts see changes in the same order. A full staging file is uploaded immediately, concurrently with
+earlier ones, but is committed only after them.
 
 If a flush fails for a reason that waiting does not cure, all staged writes of the file are dropped, as Linux drops
 dirty pages after a writeback error. They are never retried, because by then another mount may have written the file.
@@ -45,21 +45,31 @@ from curve_storage.fs.protocol.requests import (
 from curve_storage.units import MiB
 
 FLUSH_AT: Final = 16 * MiB
-"""Bytes of a stage from which on it is flushed unasked; at twice as much writes wait."""
+"""The bytes of data at which a staging file is flushed automatically. At twice this size, writes wait."""
 _MOST_PARTS: Final = 8192
+"""The number of separate ranges at which a staging file counts as full."""
 _MOST_UPLOADS: Final = 4
-"""Full stages of one file on their way, from which on writes wait."""
+"""Writes wait while this many full staging files of one file are uploading."""
 _CHUNKS_AT_ONCE: Final = 8
-"""In one command: their checksums take room."""
+"""Limits the data in one command to about this many chunks, because their checksums take space."""
 
 
 class OpenFile:
-    """users: requests in hand. since: monotonic seconds of the oldest write that is staged.
-    kernel_has: by handle, the version of which the kernel's pages were when it was opened, or made since.
-    releasing: held while a handle goes, so that one of them knows itself the last, and no new lock overtakes that.
-    incapable_at: the `change` of its inode for which capabilities were last looked for.
-    on_changed: told of each inode that this mount's changes result in. on_dropped: called with the cause before the
-    staged writes are dropped."""
+    """The staged writes and the committed content of one file.
+
+    Args:
+        on_changed: Called with the new inode after each change by this mount.
+        on_dropped: Called with the cause before the staged writes are dropped.
+
+    Attributes:
+        users: The number of requests that are using this object.
+        staged_since: The monotonic time of the oldest staged write.
+        capabilities_checked_at: The inode's `change` counter when it was last checked for capabilities.
+        page_versions: For each handle, the content version that the kernel's cached pages are known to have.
+        flushing: Held during a flush, and during changes that must be ordered with flushes.
+        releasing: Held while a handle is released, so that exactly one release is the last, and no new lock overtakes
+            it.
+    """
 
     def __init__(
         self,
@@ -90,11 +100,11 @@ class OpenFile:
         self._cache = cache
         self._growing: Stage | None = None
         self._uploads: dict[Stage, asyncio.Task[list[Record]]] = {}
-        """Of the first batch of full stages. There are none after a refusal."""
+        """The running upload of the first batch of each full staging file. Empty after writes were dropped."""
         self._moved = asyncio.Event()
 
     def view(self, inode: Inode) -> Inode:
-        """With what is staged."""
+        """Return the newest known inode with its size and times adjusted for the staged writes."""
         inode = self.content.learn(inode)
         if not self.stages:
             return inode
@@ -113,12 +123,12 @@ class OpenFile:
 
     @property
     def fullness(self) -> float:
-        """From 1 on it is time for a flush."""
+        """How full the current staging file is. At 1 or more, it should be flushed."""
         stage = self._growing
         return 0.0 if stage is None else max(stage.written / FLUSH_AT, len(stage.extents) / _MOST_PARTS)
 
     def write(self, offset: int, data: memoryview, time: int) -> None:
-        """Raises OSError of the node's own disk."""
+        """Append a write to the current staging file. Raises OSError if the node's disk fails or is full."""
         if self._growing is None:
             self._growing = Stage(self._folder, self.node, self.stages[-1].number + 1 if self.stages else 1)
             self._growing.basis = self._basis(self._growing.number, time)
@@ -133,14 +143,14 @@ class OpenFile:
         return basis if last.basis is None else basis._replace(follows=last.basis.tag(last.written))
 
     def _pass_basis(self, stored: Stage, commands: int) -> None:
-        """To the stage behind this one, unless another mount has written meanwhile."""
+        """Base the next staging file on the version just committed, unless another mount has written meanwhile."""
         inode = self.content.inode
         for stage in self.stages[1:2]:
             if stage.basis and stored.basis and inode and stored.basis.gives(inode, commands):
                 stage.note_basis(stage.basis.on(inode))
 
     def seal(self) -> Stage | None:
-        """When the newest stage is full: its upload begins, and it is returned for `flush`."""
+        """If the current staging file is full, start its upload and return it, to be passed to `flush`."""
         stage = self._growing
         if stage is None or self.fullness < 1:
             return None
@@ -149,7 +159,7 @@ class OpenFile:
         return stage
 
     async def room(self) -> None:
-        """Until the store has caught up enough for more writes."""
+        """Wait until enough uploads have finished to accept more writes."""
         while len(self._uploads) >= _MOST_UPLOADS:
             self._moved.clear()
             await self._moved.wait()
@@ -159,7 +169,8 @@ class OpenFile:
             task.cancel()
 
     async def read(self, offset: int, size: int) -> bytes | bytearray:
-        # What is staged first: a flush that ends meanwhile takes it away, after the content has got it.
+        """Read a range of the committed content, overlaid with the staged writes."""
+        # Read the staged data first. A concurrent flush removes it, but only after the committed content includes it.
         staged = [part for stage in self.stages for part in stage.parts(offset, offset + size)]
         end = min(offset + size, max((stage.extents.end for stage in self.stages), default=0))
         if staged and len(staged[-1][1]) == size:
@@ -174,6 +185,7 @@ class OpenFile:
         return data
 
     async def _stored(self, offset: int, size: int) -> bytes | bytearray:
+        """Read committed content through the disk cache."""
         inode, cache = await self.content.known(), self._cache
         if cache is None or not cache.takes(inode) or offset >= inode.size:
             return await self.content.read(offset, size)
@@ -182,13 +194,17 @@ class OpenFile:
             return found
         start = down(offset)
         data = await self.content.read(start, up(offset + size) - start)
-        if self.content.learn(None).version == inode.version:  # else it may be of both
+        # If the version changed during the read, the data may be a mixture of both versions and must not be cached.
+        if self.content.learn(None).version == inode.version:
             cache.fill(inode, start, data)
         return data[offset - start : offset - start + size]
 
     async def flush(self, up_to: Stage | None = None) -> None:
-        """All that was written before is durable, and seen by who opens the file. Raises OSError, CurveError: it was
-        dropped then. up_to: no more than this one that was sealed, and nothing if that has been tried."""
+        """Commit all earlier writes, so that everyone who opens the file afterwards sees them.
+
+        With `up_to`, commit only up to that sealed staging file, and nothing if it has already been attempted. Raises
+        OSError or CurveError if the writes were dropped.
+        """
         if not (self.stages or self.flushing.locked()):
             return
         async with self.flushing:
@@ -204,7 +220,9 @@ class OpenFile:
     async def _store_all(self, stages: list[Stage]) -> None:
         try:
             for stage in stages:
-                await eager.apart(self._store(stage))  # its answers are kept until that is over
+                # Run each commit as its own coroutine, because the metaserver caches its replies until the coroutine
+                # ends.
+                await eager.apart(self._store(stage))
             return
         except Exception as error:
             failure = error
@@ -212,13 +230,15 @@ class OpenFile:
         raise _for_programs(failure)
 
     async def drop(self, failure: Exception) -> None:
-        """Drop the staged writes and record a write error. With ETIME they are kept aside. Hold `flushing`."""
-        with suppress(CurveError):  # before anything is dropped, so that a crash cannot lose both data and error
+        """Drop the staged writes and record a write error. After ETIME they are kept for export. Hold `flushing`."""
+        # Record the error before anything is dropped, so that a crash cannot lose both the data and the error.
+        with suppress(CurveError):
             await self.set_write_error(errno_of(failure))
         while self._uploads:
             with suppress(OSError, CurveError):
                 await self._undo(await self._uploaded(next(iter(self._uploads))))
-        if self._partitions.calls.dead is None:  # otherwise the stages belong to the next data process
+        # If the mount has stopped, the staging files belong to the next data process.
+        if self._partitions.calls.dead is None:
             self._on_dropped(self, failure)
             if _overdue(failure):
                 for stage in self.stages:
@@ -227,27 +247,31 @@ class OpenFile:
 
     async def set_write_error(self, number: int) -> None:
         """Record at the metaserver that writes were dropped with this errno, or with 0 that fsync has reported it."""
-        with suppress(OSError):  # the file was deleted, or its lock was lost
+        # The file may have been deleted, or its lock may have been revoked.
+        with suppress(OSError):
             reply = await self._partitions.change(self.node, SetWriteError(self.node, number))
             self._changed(reply.inode, by_the_kernel=False)
 
     async def _store(self, stage: Stage) -> None:
+        """Upload and commit one staging file, or journal its data, and then remove it."""
         if not stage.extents:
-            list(stage.check())  # it may be empty because its first write is damaged
+            # The file may appear empty because its first write is corrupt, in which case this raises EIO.
+            list(stage.check())
         batches = list(batches_of(stage))
         carried = len(batches) == 1 and self._carried(stage, batches[0])
         for batch, ranges in enumerate([] if carried else batches):
             begun = stage in self._uploads
             records = await (self._uploaded(stage) if begun else self._upload(stage, ranges, check=not batch))
             await self._commit(Write(self.node, records, stage.time, reserved=True), stage.name(ranges), stage.read)
-            if batch + 1 < len(batches):  # a successor does not store this part again
+            # Record the progress, so that the next data process does not commit this batch again.
+            if batch + 1 < len(batches):
                 stage.note_stored(ranges[-1][1])
         self._pass_basis(stage, len(batches))
         stage.remove()
         self.stages.remove(stage)
 
     def _carried(self, stage: Stage, ranges: list[tuple[int, int]]) -> bool:
-        """Whether a journal has taken it with its data, see `cargo`."""
+        """Try to put a small staging file into a lease's journal, and return whether that worked. See `small_files`."""
         if stage.size > CARRIED or stage in self._uploads or not self._partitions.carries(self.node, ranges[-1][1]):
             return False
         records = [Record(ranges[n][0], len(data), None, data) for n, data in enumerate(stage.gather(ranges))]
@@ -261,6 +285,7 @@ class OpenFile:
         return True
 
     async def _upload(self, stage: Stage, ranges: list[tuple[int, int]], *, check: bool) -> list[Record]:
+        """Upload these ranges and return their slices. With `check`, verify the staging file's checksums first."""
         checked = 0
         for size in stage.check() if check else ():
             if (checked := checked + size) >= MiB:
@@ -279,13 +304,17 @@ class OpenFile:
         await self._objects.delete((self.node, record) for record in records)
 
     async def _record(self, offset: int, length: int, read: Read) -> Record:
+        """Return a slice for a range: inline if it is at the start of the file, otherwise uploaded."""
         if offset + length <= INLINE:
             return Record(offset, length, data=read(offset, length))
         return await self._objects.write(self.node, offset, length, read)
 
     async def _commit(self, command: Write | Append, unique: int, read: Read | None = None) -> bool:
-        """False: an append does not fit. Its objects stay, since a late copy of the command still may. read: gives its
-        data, for the cache."""
+        """Commit slices and update the disk cache with the data from `read`.
+
+        Returns False if an append does not fit at the current end of the file. Its objects are not deleted then,
+        because a delayed duplicate of the command might still succeed.
+        """
         before = self.content.inode
         refusal: OSError | None = None
         try:
@@ -306,7 +335,10 @@ class OpenFile:
         return not reply.errno
 
     async def write_through(self, unique: int, offset: int, data: memoryview, time: int) -> None:
-        """Durable when it returns. Not staged: only under the kernel's name is a repeated request known again."""
+        """Upload and commit a write before returning.
+
+        The write is not staged, because a resent request is recognized as a duplicate only by its FUSE request ID.
+        """
         read = partial(_part, data, offset)
         await self.flush()
         parts = (self._record(low, high - low, read) for low, high in _by_chunks(offset, offset + len(data)))
@@ -316,7 +348,7 @@ class OpenFile:
             raise _for_programs(error) from None
 
     async def append(self, unique: int, data: bytes, time: int) -> None:
-        """At the end that the file has for all mounts; durable when it returns."""
+        """Append data at the end of the file as all mounts see it, and commit it before returning."""
         async with self.flushing:
             await self._flush()
             while True:
@@ -328,8 +360,11 @@ class OpenFile:
                     return
 
     async def alter(self, unique: int, command: SetAttributes | Allocate) -> Inode:
+        """Flush, then run a command that changes attributes or allocation, and return the new inode."""
         async with self.flushing:
-            with suppress(OSError, CurveError):  # fsync reports it, and a truncation must work on a full store
+            # fsync reports a failed flush. It must not fail this command, so that truncation works on a full object
+            # store.
+            with suppress(OSError, CurveError):
                 await self._flush()
             content = isinstance(command, Allocate) or command.size is not None
             return self._changed(await self._in_steps(unique, command), by_the_kernel=content)
@@ -340,7 +375,10 @@ class OpenFile:
         return reply.inode
 
     def _changed(self, inode: Inode | None, *, by_the_kernel: bool) -> Inode:
-        """by_the_kernel: the kernel's pages have this change, which has made a new version."""
+        """Record the result of a change, and return the local view of the inode.
+
+        `by_the_kernel` means that the change created a new version and that the kernel's cached pages include it.
+        """
         assert inode is not None
         if by_the_kernel:
             for handle, version in self.kernel_has.items():
@@ -357,7 +395,7 @@ class OpenFile:
 
 
 def _overdue(error: Exception) -> bool:
-    """Return whether a write was refused because the mount had been silent beyond its time limit."""
+    """Return whether a write was rejected because the mount had been out of contact beyond its time limit."""
     return isinstance(error, OSError) and error.errno == errno.ETIME
 
 
@@ -366,13 +404,13 @@ def _for_programs(error: Exception) -> Exception:
 
 
 def errno_of(error: Exception) -> int:
-    """Return the errno with which programs are told that their writes were dropped: ENOSPC or EIO."""
+    """Return the errno with which applications are told that their writes were dropped: ENOSPC or EIO."""
     full = isinstance(error, NoSpace) or (isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT))
     return errno.ENOSPC if full else errno.EIO
 
 
 def _part(data: bytes | memoryview, start: int, offset: int, size: int) -> bytes:
-    """Of data that begin at `start` of the file."""
+    """Return `size` bytes at a file offset from `data`, which begins at the file offset `start`."""
     return bytes(data[offset - start : offset - start + size])
 
 
@@ -381,7 +419,7 @@ def _by_chunks(start: int, end: int) -> list[tuple[int, int]]:
 
 
 def batches_of(stage: Stage) -> Iterator[list[tuple[int, int]]]:
-    """The ranges of its records, for one command after the other."""
+    """Split the ranges of a staging file into batches, each of which fits into one command."""
     batch: list[tuple[int, int]] = []
     size = 0
     for start, end in (part for run in stage.extents.runs() for part in _by_chunks(*run)):

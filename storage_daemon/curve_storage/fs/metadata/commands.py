@@ -1,4 +1,7 @@
-"""A committed command → its reply and the keys that change. The same on every replica: no clock, no chance, no I/O."""
+"""Execute a committed command, producing its reply and the keys that it changes.
+
+The result is the same on every replica, because it depends only on the stored keys and on the Raft log entry.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,17 @@ from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.requests import Head, Reply, encode
 
 _ASK_AGAIN = (errno.EINPROGRESS, errno.ERANGE)
-"""The request goes on with another command, under the same name."""
+"""Errors after which the client continues with another command under the same request ID, so they are not cached."""
 
 
 class Outcome(NamedTuple):
-    """result: an encoded Reply, or why there is none. ranges: deleted before the changes are made."""
+    """The effect of one command.
+
+    Attributes:
+        result: The encoded reply, or the error that the client gets instead.
+        changes: The new value of each changed key, or None if the key is deleted.
+        ranges: Key ranges to delete before the changes are applied.
+    """
 
     result: bytes | CurveError
     changes: dict[bytes, bytes | None]
@@ -27,7 +36,10 @@ class Outcome(NamedTuple):
 
 
 def execute(stored: Keys, head: Head, wall: int, command: r.Command) -> Outcome:
-    """wall: the leader's time of day, milliseconds. Raises what `stored` raises."""
+    """Execute a command against the stored keys, without modifying them.
+
+    `wall` is the leader's wall-clock time in milliseconds. Errors of `stored` are propagated.
+    """
     partition = Partition(stored, head.filesystem, head.partition, passes=NOBODY)
     if isinstance(command, r.Drop):
         partition.state = State(dropped=True)
@@ -70,7 +82,7 @@ def execute(stored: Keys, head: Head, wall: int, command: r.Command) -> Outcome:
 
 
 def _administer(partition: Partition, command: r.Command) -> Reply:
-    """Raises OSError."""
+    """Execute an administrator's command. Raises OSError or LeaseConflictError."""
     match command:
         case r.Format():
             return Reply(usage=partition.state.usage)
@@ -97,8 +109,10 @@ def _end_session(partition: Partition, session: sessions.Session, number: int) -
 
 
 def _change(stored: Keys, partition: Partition, session: sessions.Session, number: int, command: r.Command) -> Reply:
-    """number: of the session. Raises OSError, Occupied."""
-    if not isinstance(command, r.Disown):  # a command that overtakes its mount's late journal would have that refused
+    """Execute a mount's command. Raises OSError or LeaseConflictError."""
+    # Make the command wait for the mount's own outstanding journals. If it overtook the journal of an expired lease,
+    # that journal would be rejected.
+    if not isinstance(command, r.Disown):
         partition.unreturned = dict.fromkeys(session.journals, Lease(number, 0))
     if session.overdue and isinstance(command, (r.Write, r.LateWrite)):
         refuse(errno.ETIME)
@@ -121,7 +135,8 @@ def _change(stored: Keys, partition: Partition, session: sessions.Session, numbe
         case r.RecallReservations():
             return reservations.recall(partition, command)
         case r.SetWriteError():
-            if command.errno:  # the file belongs to the new holder of the lock, who must not get this error
+            # If the mount has lost its lock, the file belongs to the new lock holder, who must not get this error.
+            if command.errno:
                 locks.refuse_loser(partition, command.node, number)
             return slices.set_write_error(partition, command)
         case r.Replay():

@@ -1,4 +1,4 @@
-"""A partition is filled from a dump. It exists from the page on that has its state, which comes last."""
+"""Fill a new partition from a dump. The partition's state is in the last page, so it exists only once complete."""
 
 from __future__ import annotations
 
@@ -18,11 +18,14 @@ KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.RECORD: slices.decode_record, keys.XATTR: bytes, keys.NAMELESS: bytes, keys.TREE: decode_tree,
     keys.DOOMED: bytes,
 }  # fmt: skip
-"""What is taken over, and how its values are read. The rest is about mounts and objects of the dumped file system."""
+"""The kinds of keys that are imported, each with a decoder that validates its values.
+
+The other kinds describe the mounts and garbage objects of the dumped file system.
+"""
 
 
 def load(partition: Partition, wanted: Load) -> int:
-    """An errno, or 0. That the keys fit together the sender has checked, see `check`."""
+    """Import one page and return 0 or an errno. The sender has already checked the dump with `consistency`."""
     attempt, begun = wanted.attempt.to_bytes(8), partition.get(keys.LOADING)
     if begun != attempt and (begun is not None or partition.exists):
         return errno.EEXIST
@@ -31,12 +34,13 @@ def load(partition: Partition, wanted: Load) -> int:
             KINDS[key[:1]](value)
     except (KeyError, msgspec.DecodeError):
         return errno.EINVAL
-    if not partition.exists:  # else a late copy
+    # If the partition is complete, this command is a delayed duplicate and is ignored.
+    if not partition.exists:
         for key, value in (*wanted.pairs, (keys.LOADING, attempt)):
             partition.put(key, _without_leases(value) if key == keys.STATE else value)
     return 0
 
 
 def _without_leases(state: bytes) -> bytes:
-    """Their count stays: inodes still carry their numbers."""
+    """Remove leases and reservations from a state. Keep the lease counter, because inodes still have lease IDs."""
     return encode(msgspec.structs.replace(decode_state(state), leases={}, reservations=[]))

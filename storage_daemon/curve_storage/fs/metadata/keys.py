@@ -1,20 +1,22 @@
-"""The keys of a copyset. Numbers are big-endian, so that ranges are in their order.
+"""The layout of the keys in a metaserver's key-value store.
 
-Every key of a partition begins with file system and partition, u32 each; file system 0 is the copyset's own.
+Every key of a partition starts with the file system ID and the partition number, each a u32. File system 0 is reserved
+for the copyset's own keys. Numbers are big-endian, so that keys sort numerically. After the prefix come a letter and
+its arguments:
 
     p                          the partition's state
-    i node                     inode
-    e parent name              entry
-    c parent position          the same for listings: node and name
-    r node chunk order         record
-    x node name                extended attribute
-    k node                     locks
-    s session                  session with its answers
-    u held node                a node without a name
-    g time node order          a record whose objects are to be deleted
-    q node                     a tree
-    z node                     a directory of a deleted tree: the position up to which it is emptied
-    b                          it was filled from a dump, or is being: the attempt
+    i ino                      an inode
+    e parent name              a directory entry
+    c parent position          the listing index: the inode number and name of an entry
+    r ino chunk seq            a slice
+    x ino name                 an extended attribute
+    k ino                      the locks of a file
+    s session                  a mount's session and its cached replies
+    u last_open_time ino       an unlinked inode that awaits removal
+    g time ino seq             a removed slice whose objects await deletion
+    q ino                      a quota directory
+    z ino                      a directory below a deleted quota directory: the position up to which it is emptied
+    b                          the ID of the import that fills, or has filled, the partition
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from struct import Struct
 from typing import Final
 
 Range = tuple[bytes, bytes]
-"""From the first key to before the second."""
+"""A key range that includes its start and excludes its end."""
 
 APPLIED: Final = bytes(8) + b"applied"
 FORMAT: Final = bytes(8) + b"format"
@@ -47,20 +49,21 @@ LOADING: Final = b"b"
 
 
 def prefix(filesystem: int, partition: int) -> bytes:
+    """Return the bytes with which all keys of a partition start."""
     return _PREFIX.pack(filesystem, partition)
 
 
 def key(kind: bytes, *numbers: int) -> bytes:
-    """Without the prefix."""
+    """Build a key, without the partition prefix, from its letter and numeric arguments."""
     return kind + _NUMBERS[len(numbers)].pack(*numbers)
 
 
 def numbers(found: bytes, count: int) -> tuple[int, ...]:
-    """The first of a key without the prefix."""
+    """Return the first `count` numeric arguments of a key that has no partition prefix."""
     return _NUMBERS[count].unpack_from(found, 1)
 
 
 def behind(start: bytes) -> bytes:
-    """The first key after all that begin so."""
+    """Return the smallest key that is greater than all keys that begin with `start`."""
     start = start.rstrip(b"\xff")
     return start[:-1] + bytes((start[-1] + 1,))

@@ -1,4 +1,4 @@
-"""One partition as one request sees it: what it changes takes effect together, or not at all."""
+"""One request's transactional view of a partition: its changes take effect together or not at all."""
 
 from __future__ import annotations
 
@@ -17,23 +17,26 @@ from curve_storage.fs.protocol.model import LARGEST, NODE_BITS, Inode, Tree, Usa
 from curve_storage.fs.protocol.requests import LEASE_TTL, Head, Leased, Reply, encode
 
 LONGEST_TICK: Final = 5000
-"""Milliseconds by which one command moves the partition's clock at most."""
+"""The most milliseconds by which one command can advance the partition's clock."""
 ANYBODY: Final = None
+"""The value of `bypass_session` that ignores all leases."""
 NOBODY: Final = 0
+"""The value of `bypass_session` with which every live lease causes a conflict."""
 
 
 class Keys(Protocol):
-    """What the rules read. Raises Corruption, DiskFailed."""
+    """Read access to an ordered key-value store. Methods may raise Corruption or DiskFailed."""
 
     def get(self, key: bytes) -> bytes | None: ...
 
     def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
-        """At most `limit` from `start` to before `end`; backwards: the last ones, the last first."""
+        """Return up to `limit` pairs with `start <= key < end`, in descending order from the end if `backwards`."""
         ...
 
 
-class Occupied(Exception):  # no error: the request is repeated
-    """The request has met a lease, and has changed nothing."""
+# This is control flow rather than a failure: the client retries the request.
+class Occupied(Exception):
+    """The request is blocked by a lease or a quota reservation, and has changed nothing."""
 
     def __init__(self, number: int, lease: Lease, node: int = 0) -> None:
         self.leased = Leased(number, lease.session, node)
@@ -45,29 +48,41 @@ decode_tree: Final = msgspec.msgpack.Decoder(Tree).decode
 
 
 def refuse(number: int) -> NoReturn:
-    """The request ends with this errno, and has changed nothing."""
+    """Abort the request with an errno. Its changes are discarded."""
     raise OSError(number, os.strerror(number))
 
 
 def ended_by(error: OSError | Occupied) -> Reply:
+    """Return the reply for a request that was aborted by an errno or a lease conflict."""
     return Reply(leased=error.leased) if isinstance(error, Occupied) else Reply(error.errno or errno.EIO)
 
 
 def missing(head: Head) -> InvalidArgument:
-    """Not NotFound: that sends a client to other members, without end."""
+    """Return the error for an unknown partition. NotFound would make the client try other replicas forever."""
     return InvalidArgument(
-        f"partition {head.partition} is not in this copyset: it was deleted, or never made",
+        f"partition {head.partition} is not in this copyset; it was deleted or never created",
         where=f"file system {head.filesystem}",
         todo="See `curve fs list`",
     )
 
 
 class Partition:
-    """Keys are without the prefix. `get` sees this request's changes, `scan` does not.
+    """A partition's keys together with the buffered changes of one request.
 
-    passes: the session whose leased nodes are given as they are stored; ANYBODY, NOBODY. state: is not read then.
-    keys, inodes: what it has changed. lease: that of new nodes. unreturned: leases that are in the way although they
-    may have ended. spender: the session whose quota reservation this request may use, or 0."""
+    Methods take keys without the partition prefix. `get` sees the buffered changes, but `scan` does not.
+
+    Args:
+        bypass_session: The session whose leased inodes are returned as stored instead of causing a conflict, or
+            BYPASS_ALL_LEASES or BYPASS_NO_LEASES.
+        state: The partition's state. If it is None, it is read from the store.
+
+    Attributes:
+        keys: The keys that the request has changed, with their prefix.
+        inodes: The inodes that the request has changed.
+        lease: The lease that new inodes belong to, or 0.
+        unreturned: Leases that cause a conflict even if they have expired, because their journal is outstanding.
+        reserving_session: The session whose quota reservation this request may use, or 0.
+    """
 
     def __init__(
         self, stored: Keys, filesystem: int, number: int, *, passes: int | None = ANYBODY, state: State | None = None
@@ -89,7 +104,7 @@ class Partition:
         self.state = state or State()
 
     def tick(self, wall: int) -> None:
-        """wall: the leader's time of day, milliseconds."""
+        """Advance the clock to the leader's wall time in milliseconds, and expire leases and reservations."""
         self.state.clock += max(0, min(wall - self.state.wall, LONGEST_TICK))
         self.state.wall = wall
         oldest = self.state.clock - LEASE_TTL * 1000
@@ -115,13 +130,13 @@ class Partition:
         return [(key[len(self.prefix) :], value) for key, value in found]
 
     def below(self, start: bytes, limit: int = LARGEST, *, backwards: bool = False) -> list[Pair]:
-        """Of the keys that begin so."""
+        """Return the stored pairs whose keys begin with `start`."""
         return self.scan(start, keys.behind(start), limit, backwards=backwards)
 
-    # ---- inodes
+    # ---- Inodes
 
     def find(self, node: int) -> Inode | None:
-        """Raises Occupied."""
+        """Return an inode, or None if it does not exist. Raises LeaseConflictError if it is leased."""
         inode = self._inodes.get(node)
         if inode is None and (inode := self.peek(node)) is not None:
             if inode.lease != self.lease:
@@ -130,7 +145,7 @@ class Partition:
         return inode
 
     def peek(self, node: int) -> Inode | None:
-        """A copy, whoever has it under a lease."""
+        """Return a copy of an inode, or None, regardless of any lease on it."""
         found = self.get(keys.key(keys.INODE, node))
         return None if found is None else decode_inode(found)
 
@@ -139,32 +154,33 @@ class Partition:
             return
         if (lease := self.state.leases.get(inode.lease) or self.unreturned.get(inode.lease)) is None:
             inode.lease = 0
-            self.put(keys.key(keys.INODE, inode.node), encode(inode))  # no late journal changes it any more
+            # Store the cleared lease ID, so that a late journal of the expired lease can no longer change the inode.
+            self.put(keys.key(keys.INODE, inode.node), encode(inode))
         elif lease.session != self._passes:
             raise Occupied(inode.lease, lease, inode.node)
 
     def leases_in(self, tree: int) -> dict[int, Lease]:
-        """tree 0: in the whole file system."""
+        """Return the live leases in a quota directory, or with 0 those in the whole file system."""
         return {number: each for number, each in self.state.leases.items() if tree in (0, each.tree)}
 
     def without_leases(self, tree: int) -> None:
-        """Raises Occupied while there is one."""
+        """Raise LeaseConflictError if there is a live lease in the quota directory, or with 0 anywhere."""
         for number, lease in self.leases_in(tree).items():
             raise Occupied(number, lease)
 
     def new_node(self, chosen: int) -> int:
-        """chosen: see `Make.node`."""
+        """Allocate an inode number. `chosen` is `CreateInode.ino`, which is used only under a lease."""
         self.state.nodes += 1
         if self.state.nodes >> NODE_BITS:
             refuse(errno.ENOSPC)
         return self.number << NODE_BITS | self.state.nodes
 
     def inode(self, node: int) -> Inode:
-        """The same object each time. ESTALE: it is gone."""
+        """Return an inode, as the same object on every call. Fails with ESTALE if it does not exist."""
         return self.find(node) or refuse(errno.ESTALE)
 
     def changed(self, inode: Inode, time: int | None = None) -> None:
-        """It is stored as it is at the end of the request. time: its new ctime."""
+        """Mark an inode to be stored at the end of the request, and set its ctime to `time` if that is given."""
         if inode.node not in self.inodes:
             inode.change += 1
             self.inodes[inode.node] = self._inodes[inode.node] = inode
@@ -176,10 +192,10 @@ class Partition:
         self._inodes.pop(inode.node, None)
         self.delete(keys.key(keys.INODE, inode.node))
 
-    # ---- usage
+    # ---- Quotas
 
     def tree(self, node: int) -> Tree | None:
-        """A copy. None: there is none, or it was deleted."""
+        """Return a copy of a quota directory's record, or None if it does not exist or was deleted."""
         found = self.get(keys.key(keys.TREE, node)) if node else None
         return None if found is None else decode_tree(found)
 
@@ -187,22 +203,22 @@ class Partition:
         self.put(keys.key(keys.TREE, tree.node), encode(tree))
 
     def doomed(self, inode: Inode) -> bool:
-        """Whether its tree was deleted."""
+        """Return whether the inode belongs to a quota directory that has been deleted."""
         return bool(inode.tree) and self.get(keys.key(keys.TREE, inode.tree)) is None
 
     def reservations_in(self, tree: int) -> list[Reservation]:
-        """Return the reservations that count against a tree's quota, or with 0 against that of the file system."""
+        """Return the reservations that count against a quota directory, or with 0 against the file system."""
         return [each for each in self.state.reservations if tree in (0, each.tree)]
 
     def reservation(self, session: int, tree: int) -> Reservation | None:
-        """Return the reservation of a session in exactly this tree."""
+        """Return the reservation of a session in exactly this quota directory."""
         for each in self.state.reservations:
             if each.session == session and each.tree == tree:
                 return each
         return None
 
     def unpromised_bytes(self, node: int) -> int:
-        """Return the free bytes of a tree that no lease or reservation has been promised. LARGEST: it has no quota."""
+        """Return a quota directory's free bytes minus lease shares and reservations, or MAX_INT64 without a quota."""
         free, tree = LARGEST, self.tree(node)
         if node and tree is None:
             return 0
@@ -214,8 +230,12 @@ class Partition:
         return free
 
     def count(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
-        """So much more is in use for it, or less. ENOSPC: beyond a quota. ESTALE: more in a tree that was deleted.
-        Raises Occupied where it needs the share of a lease or a reservation."""
+        """Add bytes and files, which may be negative, to the quotas that apply to an inode.
+
+        Raises:
+            OSError: ENOSPC if `checked` and a quota is exceeded; ESTALE for growth in a deleted quota directory.
+            LeaseConflictError: The change needs space that is promised to a lease or a reservation.
+        """
         if size > 0 and self.spender and (reserved := self.reservation(self.spender, inode.tree)) is not None:
             checked = checked and size > reserved.bytes
             reserved.bytes = max(0, reserved.bytes - size)
@@ -250,7 +270,7 @@ class Partition:
             self.put(keys.key(keys.INODE, node), encode(inode))
 
     def changes(self) -> dict[bytes, bytes | None]:
-        """All of this request, with the prefix."""
+        """Return all keys that the request has changed, with their prefix, including the partition's state."""
         self.store_inodes()
         self.put(keys.STATE, encode(self.state))
         return self.keys

@@ -1,4 +1,4 @@
-"""What a leader answers from the state that it has applied. Every reply is bounded in size and in work."""
+"""Answer read-only queries from the leader's applied state. The size and cost of every reply are bounded."""
 
 from __future__ import annotations
 
@@ -14,20 +14,28 @@ from curve_storage.fs.protocol.requests import PAGE, Head, Listed, Reply
 from curve_storage.units import MiB
 
 _REPLY = MiB
-"""Bytes after which no further item is added."""
+"""The size in bytes after which no further item is added to a reply."""
 
 
 def answer(stored: Keys, head: Head, query: r.Query) -> Reply:
-    """Raises InvalidArgument without the partition, Fenced for a session that has ended, and what `stored` raises."""
+    """Answer a client's query. Errors of `stored` are propagated.
+
+    Raises:
+        InvalidArgument: The partition does not exist.
+        Fenced: The mount's session has ended.
+    """
     partition = Partition(stored, head.filesystem, head.partition, passes=head.session)
     if not partition.exists or partition.state.dropped:
         raise missing(head)
     if head.session and sessions.load(partition, head.session).left:
-        raise Fenced("the mount has ended or was released", where=f"mount {head.session:x}", todo="Mount it again")
+        raise Fenced(
+            "the mount has ended or was released", where=f"mount {head.session:x}", todo="Mount the file system again"
+        )
     return answer_in(partition, query)
 
 
 def answer_in(partition: Partition, query: r.Query) -> Reply:
+    """Answer a query from an open partition. An errno or a lease conflict is returned in the reply."""
     try:
         return _answer(partition, query)
     except (OSError, Occupied) as error:
@@ -38,7 +46,8 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
     match query:
         case r.Lookup():
             if not partition.inode(query.parent).links:
-                refuse(errno.ESTALE)  # its name may be another's by now
+                # The directory was removed, and its name may now refer to another one.
+                refuse(errno.ESTALE)
             entry = directories.find(partition, query.parent, query.name)
             return Reply(errno.ENOENT) if entry is None else Reply(inode=partition.inode(entry.node))
         case r.GetInode():
@@ -84,7 +93,8 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
                 number=partition.state.keep,
             )
         case r.Export():
-            refuse(errno.EINVAL)  # see `exports`
+            # Exports need a snapshot of the database, so `fs.metaserver.exports` answers them.
+            refuse(errno.EINVAL)
         case _:
             assert_never(query)
 

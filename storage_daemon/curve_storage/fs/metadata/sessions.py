@@ -1,9 +1,12 @@
-"""Exactly once: a mount's commands may arrive twice, late, and again from its next data process.
+"""Execute each command of a mount exactly once.
 
-A process numbers its commands, and tells the lowest number whose answer it may still need. Answers are kept until then;
-what comes with a lower number is a late copy. A successor knows no numbers, but the kernel gives it the unanswered
-requests under their old names: so answers are found by that name, and those of earlier processes stay until the present
-one says that no such request is left.
+A command may arrive twice, arrive late, or be sent again by the mount's next data process after a crash or an upgrade.
+Each process numbers its commands and reports the lowest number whose reply it may still need. Replies are cached until
+then, and a command with a lower number is rejected as a delayed duplicate.
+
+A new process does not know its predecessor's numbers, but the kernel resends unanswered FUSE requests with their
+original IDs. Replies are therefore cached by that request ID. The replies to earlier processes are kept until the
+current process reports that no such request remains (`RequestHeader.settled`).
 """
 
 from __future__ import annotations
@@ -20,15 +23,23 @@ from curve_storage.fs.protocol.requests import SESSION_TTL, Command, Head, Renew
 
 
 class Answer(msgspec.Struct, array_like=True):
+    """An encoded reply, with the process generation and sequence number of the command that produced it."""
+
     generation: int
     number: int
     reply: bytes
 
 
 class Session(msgspec.Struct, array_like=True):
-    """seen: on the partition's clock. answers: by the kernel's name, else by the negative number. left: the mount has
-    ended; this stays, so that no late command takes effect. journals: by lease, how many of its lines were applied;
-    until it is given back, also when it has ended."""
+    """The state that a partition keeps for one mount.
+
+    Attributes:
+        last_seen: The time of the mount's last command, on the partition's clock.
+        replies: Cached replies by request ID or, for commands without one, by the negated sequence number.
+        ended: Whether the mount has ended. The record is kept so that no delayed command takes effect.
+        journals: The number of applied journal entries for each lease. It is kept until the mount releases the lease,
+            even if the lease has expired.
+    """
 
     generation: int = 0
     low: int = 0
@@ -37,17 +48,17 @@ class Session(msgspec.Struct, array_like=True):
     left: bool = False
     journals: dict[int, int] = {}
     limit: int = 0
-    """Milliseconds of silence after which the mount is overdue; 0 means never."""
+    """Milliseconds without contact after which the mount is overdue; 0 means never."""
     overdue: bool = False
-    """The mount's staged writes are too old. They are refused with ETIME until it has set them aside."""
+    """Whether the mount's staged writes are too old. They fail with ETIME until the mount has set them aside."""
     last_late_lease: int = 0
-    """The journals of leases up to this number are too old, and are always refused."""
+    """The journals of leases with IDs up to this one are too old, and are always rejected."""
 
     def check_silence(self, state: State, command: Command) -> bool:
-        """Marks the mount as overdue if it has been silent for too long, and returns whether it has.
+        """Mark the mount as overdue if it has been out of contact for too long, and return whether it has.
 
-        Call this before `hear`. The partition's clock advances only while commands arrive, so an outage of the whole
-        cluster does not count.
+        Call this before `on_command`. The partition's clock advances only while commands arrive, so an outage of the
+        whole cluster does not count.
         """
         known = self.limit > 0
         if isinstance(command, Renew) and command.limit:
@@ -58,16 +69,16 @@ class Session(msgspec.Struct, array_like=True):
         return silent
 
     def refusal(self, head: Head) -> CurveError | None:
-        """Why the command must not be applied."""
+        """Return an error if the command is from a fenced process or is a delayed duplicate, otherwise None."""
         where = f"mount {head.session:x}"
         if head.generation < self.generation or self.left:
-            return Fenced("another process serves this mount now, or it has ended", where=where)
+            return Fenced("the mount has ended, or a newer data process has taken it over", where=where)
         if head.generation == self.generation and head.number < self.low:
-            return Aborted("this is a late copy of a command that was answered", where=where)
+            return Aborted("rejected a delayed duplicate of a command that was already answered", where=where)
         return None
 
     def hear(self, head: Head, clock: int) -> bytes | None:
-        """The reply that this command has had before."""
+        """Record a command's arrival, prune the reply cache, and return the cached reply if it is a duplicate."""
         self.low = max(self.low, head.low) if head.generation == self.generation else head.low
         self.generation, self.seen = head.generation, clock
         known, put_off = self.answers.get(_name(head)), self.answers.get(-head.number)
@@ -87,7 +98,11 @@ class Session(msgspec.Struct, array_like=True):
         self.answers[_name(head)] = Answer(head.generation, head.number, reply)
 
     def put_off(self, head: Head, reply: bytes) -> None:
-        """It has met a lease. It comes again with another number, and no copy of this one may take effect."""
+        """Cache a lease conflict under the command's sequence number only.
+
+        The client retries with a new number and the same request ID. The retry must run, but a duplicate of this
+        attempt must not.
+        """
         self.keep(head._replace(unique=0), reply)
 
 
@@ -99,6 +114,7 @@ def _name(head: Head) -> int:
 
 
 def load(partition: Partition, session: int) -> Session:
+    """Return the stored session, or a new one if the mount is unknown."""
     found = partition.get(keys.key(keys.SESSION, session))
     return Session() if found is None else _decode(found)
 
@@ -108,5 +124,6 @@ def store(partition: Partition, number: int, session: Session) -> None:
 
 
 def alive(partition: Partition, number: int) -> bool:
+    """Return whether a session has not ended and has sent a command within SESSION_TTL."""
     session = load(partition, number)
     return not session.left and partition.state.clock - session.seen <= SESSION_TTL * 1000

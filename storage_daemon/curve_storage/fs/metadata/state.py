@@ -1,4 +1,4 @@
-"""What a partition stores of itself, beside its nodes."""
+"""The record that describes a partition as a whole: its clock, usage, leases and quota reservations."""
 
 from __future__ import annotations
 
@@ -8,7 +8,13 @@ from curve_storage.fs.protocol.model import Usage
 
 
 class Lease(msgspec.Struct, array_like=True):
-    """seen: on the partition's clock. bytes, files: see `Grant`; of these its journal has used so many."""
+    """A mount's lease on inodes of one quota directory.
+
+    Attributes:
+        last_seen: The time of the last renewal, on the partition's clock.
+        bytes, files: The lease's share of the quotas. See `LeaseGrant`.
+        used_bytes, used_files: How much of the share its journal has used.
+    """
 
     session: int
     tree: int
@@ -20,7 +26,7 @@ class Lease(msgspec.Struct, array_like=True):
 
 
 class Reservation(msgspec.Struct, array_like=True):
-    """Quota that a session has set aside in a tree. `seen` is its last renewal, on the partition's clock."""
+    """Quota that a session has reserved in a quota directory. `last_seen` is its last renewal, in partition time."""
 
     session: int
     tree: int
@@ -30,10 +36,17 @@ class Reservation(msgspec.Struct, array_like=True):
 
 
 class State(msgspec.Struct, array_like=True):
-    """clock: milliseconds in which commands came. It stands still while the copyset does not serve, and no wrong time
-    of day moves it far: sessions and nameless files end by it. wall: the leader's time at the last command. keep:
-    milliseconds, see `Format`. dropped: only this is left of it, so that no late command makes it anew. leased: the
-    number of the newest lease."""
+    """The state of a partition, which every command reads and updates.
+
+    Attributes:
+        retention_ms: How long unreferenced inodes and objects are kept. See `FormatPartition`.
+        ino_counter: The counter part of the highest inode number that has been allocated.
+        clock: The partition's clock, in milliseconds, by which sessions, leases and unlinked files expire. Only
+            commands advance it, each by at most MAX_TICK_MS, so neither an outage nor a wrong wall clock moves it far.
+        wall: The leader's wall-clock time at the last command, in milliseconds.
+        dropped: Whether the partition was deleted. This record remains, so that no delayed command recreates it.
+        last_lease_id: The ID of the newest lease.
+    """
 
     keep: int = 0
     nodes: int = 1

@@ -1,9 +1,11 @@
-"""The daemon that keeps names, attributes and records of file systems, on the `replica` layer. Its rules: `metadata`.
+"""The metaserver, the daemon that stores and replicates the metadata of file systems.
 
-main, daemon, config     the program
-service                  requests of the data port → log and queries
-replicas, machine        a copyset as a raft state machine; `transfer`: its copies
-recalls                  tells a mount that another wants its lease
-exports, replay          for `curve fs dump` and `waldump`
-engine                   RocksDB; `backlog`, `full_disk`: while it has no space
+It builds on `replica_server`, as the chunkserver does. Each copyset is a Raft group whose replicas apply the commands
+of `fs.metadata` to their own RocksDB database.
+
+- `main`, `daemon`, `config`: the program and its assembly.
+- `service`: receives commands and queries on the data port. `lease_recall` notifies lease holders.
+- `state_machine`, `raft_snapshot`, `replica_store`: a replica, its transfer to another member, and its directory.
+- `kv_store`: the RocksDB wrapper. `deferred_writes` and `disk_full` handle a full disk.
+- `exports`, `wal_decoder`, `inventory`: support for `curve fs dump`, `curve fs waldump` and restoring the MDS.
 """

@@ -9,10 +9,12 @@ from curve_storage.units import GiB, MiB
 
 
 class MetaServerConfig(DaemonConfig):
+    """The settings of a metaserver, in addition to those that it shares with the chunkserver."""
+
     listen: str = "0.0.0.0:6800"
     http: str = "0.0.0.0:6801"
     log: LogConfig = LogConfig(segment_size=16 * MiB, max_size=256 * MiB)
-    cache_size: Size = Field(default=256 * MiB, ge=MiB, description="memory for metadata that were read from the disk")
-    reserve: Size = Field(
-        default=GiB, ge=0, description="with less free space than this on the disk, what makes anything new waits"
+    cache_size: Size = Field(
+        default=256 * MiB, ge=MiB, description="memory for caching metadata that was read from the disk"
     )
+    reserve: Size = Field(default=GiB, ge=0, description="free disk space below which requests that add metadata wait")

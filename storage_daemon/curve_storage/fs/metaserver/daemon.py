@@ -1,4 +1,4 @@
-"""A metaserver assembled: copysets of partitions on what every daemon with replicas has."""
+"""Assemble a metaserver from the shared replica server components and the metadata state machine."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ log = logs.get("metaserver")
 
 
 class MetaServer:
-    """Implements replica.program.Server."""
+    """The metaserver daemon. Implements the server protocol of `replica_server.entrypoint`."""
 
     def __init__(
         self,
@@ -40,12 +40,18 @@ class MetaServer:
         )
 
     async def start(self) -> None:
-        """Raises CurveError: a foreign or used directory, a refused registration, an address in use …"""
+        """Open the data directory, register with the MDS, load the replicas and start serving.
+
+        Raises CurveError, for example if the directory belongs to another daemon or is in use, if the MDS refuses the
+        registration, or if the address is in use.
+        """
         config, daemon = self.config, self.daemon
         await daemon.open()
         machines = Machines(Surroundings(shared_cache(config.cache_size), daemon.io))
         daemon.closing.callback(machines.close)
-        daemon.closing.callback(daemon.io.shutdown, cancel_futures=True)  # before that: a thread may be flushing
+        # Callbacks run in reverse order. Stop the I/O threads before closing the databases, because one may be
+        # flushing.
+        daemon.closing.callback(daemon.io.shutdown, cancel_futures=True)
         self.copysets = Copysets(config.data, machines, trash_retention=config.trash_retention)
         disk = DiskState(config.data, daemon.failed)
         store = MetaStore(config.data, self.copysets, disk, config.reserve, daemon.clock)
@@ -65,7 +71,10 @@ class MetaServer:
         daemon.started(self.copysets)
 
     async def _await_level(self) -> None:
-        """Until then the MDS would refuse it: the release before could not come back beside a metaserver."""
+        """Wait until the cluster's feature level allows file systems.
+
+        The MDS refuses metaservers before that, because they would make a rollback to the previous release impossible.
+        """
         daemon, needed = self.daemon, Feature.FILE_SYSTEMS.level
         while True:
             try:

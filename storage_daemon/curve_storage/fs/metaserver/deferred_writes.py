@@ -1,4 +1,4 @@
-"""Changes that an engine refuses while its disk is full. They wait in memory; the log has their commands."""
+"""Buffer changes in memory while the database's disk is full. Their commands are already in the Raft log."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from curve_storage.fs.protocol.model import LARGEST
 
 
 class Backlog:
-    """Implements Keys: the engine as it will be. For the few commands until its group is paused."""
+    """A `KeyReader` that overlays unwritten changes on the database, until the Raft group has been paused."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -37,7 +37,7 @@ class Backlog:
         self._changes.update(changes)
 
     def store(self) -> None:
-        """All or nothing. Raises what the engine raises."""
+        """Write all buffered changes to the database atomically. Its errors are propagated."""
         self._engine.write(self._changes, self._ranges)
 
 

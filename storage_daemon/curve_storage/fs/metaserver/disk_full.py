@@ -1,4 +1,4 @@
-"""Replicas whose disk is full to the last byte: they apply nothing, let another one lead, and go on by themselves."""
+"""Pause replicas whose disk is completely full, move leadership away, and resume when there is space."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from curve_storage.telemetry import logs
 
 _INTERVAL: Final = 0.5
 _PASS_ON_EVERY: Final = 5
-"""Rounds: the others may be full, too."""
+"""The number of polls between attempts to transfer leadership. The other members may be full too."""
 
 log = logs.get("metaserver")
 
 
 async def watch(host: Host, machines: Mapping[int, Machine], on_failed: Callable[[CurveError], None]) -> None:
-    """Until cancelled."""
+    """Poll all replicas until cancelled, pausing and resuming them as their disk fills and empties."""
     paused: set[int] = set()
     for number in itertools.count():
         await asyncio.sleep(_INTERVAL)
@@ -36,9 +36,9 @@ async def watch(host: Host, machines: Mapping[int, Machine], on_failed: Callable
             except CurveError as error:
                 on_failed(error)
         for group in waiting - paused:
-            log.error("the disk is full, this replica waits", group=group, todo="Free space on it")
+            log.error("the disk is full; pausing the replica", group=group, todo="Free space on the metaserver's disk")
         for group in paused - waiting:
-            log.info("the replica goes on", group=group)
+            log.info("disk space is available again; resuming the replica", group=group)
         for group in waiting | paused:
             pause(host, group, group in waiting)
         for group in waiting if number % _PASS_ON_EVERY == 0 else waiting - paused:
@@ -52,4 +52,4 @@ def _pass_on(host: Host, group: int, attempt: int) -> None:
     others = [node for node in status.membership.voters if node != host.node_id]
     if status.role is Role.LEADER and others:
         host.transfer_leader(group, others[attempt % len(others)])
-        log.info("another one is asked to lead", group=group)
+        log.info("transferring leadership because the disk is full", group=group)

@@ -1,4 +1,4 @@
-"""Partitions as they were at one moment, for who reads them page by page while commands go on."""
+"""Serve point-in-time views of a partition, which `curve fs dump` and `curve fs fsck` read page by page."""
 
 from __future__ import annotations
 
@@ -11,20 +11,22 @@ from curve_storage.fs.protocol.requests import Export, Head, Reply
 from curve_storage.units import KiB
 
 IDLE: Final = 60.0
-"""Seconds after which a view that nobody reads ends: it keeps old tables on the disk."""
+"""Seconds after which an unused view is closed, because it keeps obsolete table files on the disk."""
 _MOST: Final = 8
 _PAGE: Final = 128 * KiB
-"""Bytes in one turn of the event loop: a few milliseconds."""
+"""The bytes in one page. Reading them blocks the event loop for a few milliseconds."""
 
 
 class Exports:
+    """The open export views of one replica."""
+
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._views: dict[int, Frozen] = {}
         self._idle_since: dict[int, float] = {}
 
     def answer(self, head: Head, query: Export) -> Reply:
-        """Raises what the engine raises."""
+        """Open, read or close a view, as described in `ExportPage`. Errors of the database are propagated."""
         if query.after is None:
             self._end(query.view)
             return Reply()
@@ -38,7 +40,7 @@ class Exports:
         return Reply(pairs=[(key[len(prefix) :], value) for key, value in view.take(_PAGE) if key.startswith(prefix)])
 
     def expire(self, now: float) -> None:
-        """Now and then. now: monotonic seconds."""
+        """Close idle views. Call it periodically with the monotonic time."""
         for view in list(self._views):
             if now - self._idle_since.setdefault(view, now) >= IDLE:
                 self._end(view)

@@ -1,4 +1,4 @@
-"""What a copyset of partitions holds, for an MDS whose metadata were restored."""
+"""Report the partitions and mounts of a copyset to an MDS whose metadata was restored from a backup."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ _END = b"\xff" * 9
 
 
 async def take(machine: Machine, wish: InventoryRequest) -> Inventory:
-    """Raises StoreReadOnly, DiskFailed, Corruption."""
+    """Return the inventory of one replica. Raises StoreReadOnly, DiskFailed or Corruption."""
     machine.catch_up()
     return Inventory(partitions=partitions(machine.engine))
 
 
 def partitions(stored: Keys) -> list[HeldPartition]:
+    """Return every partition in a database, with its live and its ended sessions."""
     found = []
     start = keys.prefix(1, 0)
     while first := stored.scan(start, _END, 1):

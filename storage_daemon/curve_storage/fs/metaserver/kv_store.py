@@ -1,8 +1,8 @@
-"""The ordered keys of one replica, in a RocksDB of its own that writes no log: the raft log is that.
+"""The ordered key-value store of one replica: a RocksDB database without its own write-ahead log.
 
-What is on the disk is always the state after some whole batch, since there is one column family and tables are flushed
-in order. One database per replica, not per daemon: so a replica is received, exchanged, found damaged and removed as a
-directory, like any other.
+The Raft log serves as the write-ahead log. The state on disk always corresponds to a whole number of batches, because
+there is one column family and memtables are flushed in order. Each replica has its own database, so that it can be
+received, replaced, found corrupt and removed as a directory.
 """
 
 from __future__ import annotations
@@ -34,27 +34,30 @@ from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.units import KiB, MiB
 
 Changes = Mapping[bytes, bytes | None]
-"""None: the key goes."""
+"""New values by key. None deletes the key."""
 _ROOM_TO_OPEN: Final = MiB
+"""The free disk space, in bytes, below which no attempt is made to reopen a database for writing."""
 
 
 def shared_cache(size: int) -> Cache:
-    """For the blocks of all engines of a process, indices and filters too. size: bytes."""
+    """Return a block cache of `size` bytes for all databases of a process, including their indexes and filters."""
     return Cache(size)
 
 
 class Engine:
-    """Implements partition.Keys. All methods raise Corruption, StoreReadOnly, DiskFailed.
+    """One RocksDB database. Implements `KeyReader`. Methods raise Corruption, StoreReadOnly or DiskFailed.
 
-    Opening a database for writing makes files. On a full disk it is opened for reading, until `make_writable`."""
+    Opening a database for writing creates files. On a full disk it is opened read-only until `make_writable` succeeds.
+    """
 
     def __init__(self, path: Path, cache: Cache, *, create: bool = False) -> None:
         self.path = path
         self._write = WriteOptions()
-        self._write.disable_wal = True  # type: ignore[method-assign, assignment]  # the library's stubs are wrong
+        # The library's type stubs are wrong.
+        self._write.disable_wal = True  # type: ignore[method-assign, assignment]
         self._frozen: set[Frozen] = set()
         if not create and not (path / "CURRENT").exists():
-            raise Corruption("its database is missing", where=str(path), todo="The replica must be rebuilt")
+            raise Corruption("the replica's database is missing", where=str(path), todo="The replica must be rebuilt")
         self._options = _options(cache, create)
         self._writable = False
         self._db: Any = None
@@ -67,7 +70,7 @@ class Engine:
                 self._db = self._database(AccessType.read_only())
 
     def _database(self, access: AccessType) -> Any:
-        """Unless the column family is named, one that exists gets neither our cache nor our filters."""
+        """Open the database. The column family must be named, or an existing one ignores the cache and filters."""
         return Rdict(str(self.path), self._options, {"default": self._options}, access)
 
     def _open_for_writing(self) -> None:
@@ -77,11 +80,12 @@ class Engine:
         self._db, self._writable = opened, True
 
     def make_writable(self) -> None:
-        """Raises StoreReadOnly while the disk on which it was opened is still full."""
+        """Reopen a read-only database for writing. Raises StoreReadOnly if the disk is still full."""
         if self._writable or self._db is None:
             return
         with _errors(self.path):
-            if shutil.disk_usage(self.path).free < _ROOM_TO_OPEN:  # each attempt would leave files
+            # Check the free space first, because every failed attempt to open would leave files behind.
+            if shutil.disk_usage(self.path).free < _ROOM_TO_OPEN:
                 raise disk_failed(OSError(errno.ENOSPC, "full"), self.path)
         self._open_for_writing()
 
@@ -93,8 +97,11 @@ class Engine:
         return found
 
     def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
-        """A cursor walks over all that was deleted until it meets a key or its bound. The library has no lower bound
-        that works: so the way back ends at the range's first key. `bounds` must live as long as the cursor."""
+        """Return up to `limit` pairs with `start <= key < end`, in descending order from the end if `backwards`.
+
+        An iterator skips tombstones until it finds a key or reaches its bound. The library's lower bound does not work,
+        so a backward scan stops explicitly at the range's first key. `bounds` must outlive the iterator.
+        """
         bounds = ReadOptions()
         bounds.set_iterate_upper_bound(end)
         found: list[Pair] = []
@@ -113,7 +120,7 @@ class Engine:
         return found
 
     def write(self, changes: Changes, ranges: Sequence[Range] = ()) -> None:
-        """All or nothing. ranges: are deleted first."""
+        """Delete `ranges` and then apply `changes`, in one atomic batch."""
         if not self._writable:
             self.make_writable()
         batch = WriteBatch(raw_mode=True)
@@ -130,16 +137,16 @@ class Engine:
             raise _translated(error, self.path) from error
 
     def flush(self) -> None:
-        """What was written before is durable when it returns. Blocks: for a thread."""
+        """Make all earlier writes durable. This blocks, so call it from a worker thread."""
         with _errors(self.path):
             self._open().flush()
 
     def size(self) -> int:
-        """Bytes on the disk; 0 when it is closed."""
+        """Return the bytes that the database uses on the disk, or 0 if it is closed."""
         return 0 if self._db is None else int(self._db.property_int_value("rocksdb.total-sst-files-size") or 0)
 
     def freeze(self) -> Frozen:
-        """All pairs as they are now, while writes go on."""
+        """Return a point-in-time view of all pairs, which later writes do not affect."""
         options = ReadOptions()
         options.fill_cache(False)  # type: ignore[call-arg]
         frozen = Frozen(self._open().iter(options), self.path, self._frozen)
@@ -147,14 +154,16 @@ class Engine:
         return frozen
 
     def close(self) -> None:
-        """Nothing touches the directory any more. Not while `flush` runs. May be repeated."""
+        """Close the database and its views. Safe to repeat, but must not be called while `flush` runs."""
         for frozen in list(self._frozen):
-            frozen.close()  # it would keep the database open
+            # An open iterator would keep the database open.
+            frozen.close()
         db, self._db = self._db, None
         if db is not None:
             try:
                 db.close()
-            except Exception:  # its last flush has failed: the log has what it lacks
+            # The final flush has failed. That is harmless, because the Raft log has the missing changes.
+            except Exception:
                 return
 
     def _open(self) -> Any:
@@ -164,6 +173,8 @@ class Engine:
 
 
 class Frozen:
+    """A point-in-time iterator over a database."""
+
     def __init__(self, cursor: Any, path: Path, among: set[Frozen]) -> None:
         self._cursor = cursor
         self._path = path
@@ -171,13 +182,15 @@ class Frozen:
         cursor.seek_to_first()
 
     def seek(self, key: bytes) -> None:
-        """`take` goes on at this key, or the next one."""
+        """Make `next_batch` continue at the first key that is not less than `key`."""
         if self._cursor is not None:
             self._cursor.seek(key)
 
     def take(self, size: int) -> list[Pair]:
-        """The next pairs, of about `size` bytes; none at the end, after which it begins anew. Raises Aborted when the
-        engine was closed."""
+        """Return the next pairs, about `size` bytes in total. At the end, return an empty list and rewind.
+
+        Raises Aborted if the database has been closed.
+        """
         cursor = self._cursor
         if cursor is None:
             raise Aborted("the replica was replaced or removed", where=str(self._path))
@@ -201,8 +214,10 @@ class Frozen:
 def _options(cache: Cache, create: bool) -> Options:
     table = BlockBasedOptions()
     table.set_block_cache(cache)
-    table.set_bloom_filter(10, False)  # every new name is looked for first
-    # In pages: whole ones of a large file outgrow a shard of the cache, and would be read anew for every key.
+    # Use a Bloom filter, because creating a name first looks up a key that does not exist.
+    table.set_bloom_filter(10, False)
+    # Partition indexes and filters. Those of a large table file would not fit into one cache shard, and would be read
+    # again for every key.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
     table.set_cache_index_and_filter_blocks(True)
@@ -229,12 +244,14 @@ def _errors(path: Path) -> Iterator[None]:
 
 
 def _translated(error: Exception, path: Path) -> CurveError:
-    """The library has one class for all: its words tell."""
+    """Convert a RocksDB error to a CurveError. The library has one exception class, so its text decides."""
     said = str(error)
     if isinstance(error, CurveError):
         return error
     if "No space left" in said or "quota exceeded" in said:
         return disk_failed(OSError(errno.ENOSPC, said), path)
     if "Corruption" in said or "No such file" in said:
-        return Corruption(f"its database is damaged: {said}", where=str(path), todo="The replica must be rebuilt")
+        return Corruption(
+            f"the replica's database is corrupt: {said}", where=str(path), todo="The replica must be rebuilt"
+        )
     return disk_failed(OSError(errno.EMFILE if "Too many open" in said else errno.EIO, said), path)

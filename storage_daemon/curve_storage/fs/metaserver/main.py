@@ -1,4 +1,4 @@
-"""`curve-metaserver --config FILE`. Exit codes: see `replica.program`."""
+"""The entry point of `curve-metaserver --config FILE`. See `replica_server.entrypoint` for the exit codes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from curve_storage.replica_server import entrypoint
 
 
 def main() -> None:
-    entrypoint.run("metaserver", "Keeps metadata of the file systems of a Curve cluster", MetaServerConfig, MetaServer)
+    entrypoint.run("metaserver", "Stores the file system metadata of a Curve cluster", MetaServerConfig, MetaServer)
 
 
 if __name__ == "__main__":

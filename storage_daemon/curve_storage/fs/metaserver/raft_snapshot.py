@@ -1,7 +1,7 @@
-"""A copy of a replica for another member: one `CURVEFS` dump, from a frozen view while commands go on.
+"""Send and receive Raft snapshots of a replica, each as one `CURVEFS` dump of a point-in-time view.
 
-The receiver fills a database of its own for each attempt, and only a whole one becomes `<group>.ready`
-(see `replica.exchange`).
+The sender keeps applying commands meanwhile. The receiver fills a new database for each attempt, and renames only a
+complete one to `<group>.ready`. See `replica_server.snapshot_install`.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from curve_storage.units import KiB
 DATABASE: Final = "db"
 _NAME: Final = "curvefs.dump"
 _TURN: Final = 128 * KiB
-"""Bytes of keys and values in one turn of the event loop: a few milliseconds."""
+"""The bytes of keys and values to read in one iteration of the event loop, which takes a few milliseconds."""
 
 
 def discard(path: Path) -> None:
-    """Absent is fine. Raises OSError."""
+    """Remove a directory tree if it exists. Raises OSError."""
     if path.exists():
         shutil.rmtree(path)
 
 
 def make_ready(incoming: Path, target: Path) -> None:
-    """Raises OSError."""
+    """Durably rename a received replica to `<group>.ready`, which commits its installation. Raises OSError."""
     discard(target.with_name(target.name + OLD))
     fsync_directory(incoming)
     os.rename(incoming, target.with_name(target.name + READY))
@@ -47,11 +47,11 @@ def make_ready(incoming: Path, target: Path) -> None:
 
 
 def gone(path: Path) -> Aborted:
-    return Aborted("this copy is not wanted any more", where=str(path))
+    return Aborted("the Raft snapshot is no longer needed", where=str(path))
 
 
 class Source:
-    """Implements consensus.api.SnapshotSource. on_damage: told what keeps it from reading."""
+    """Reads a Raft snapshot. Implements `consensus.api.SnapshotSource` and reports corruption to `on_corruption`."""
 
     def __init__(self, frozen: Frozen, index: int, on_damage: Callable[[Corruption], None]) -> None:
         self.index = index
@@ -60,7 +60,7 @@ class Source:
         self._count = 0
 
     async def count(self) -> None:
-        """First: the dump begins with the number of its pairs."""
+        """Count the pairs. Call it before `pieces`, because the dump's header contains their number."""
         try:
             while pairs := self._take():
                 self._count += len(pairs)
@@ -70,7 +70,7 @@ class Source:
             raise
 
     def leave_out(self, held: bytes) -> None:
-        """Everything is sent."""
+        """Ignore what the receiver already has, because the whole dump is always sent."""
 
     async def pieces(self) -> AsyncIterator[Piece]:
         writer, offset = dump_format.Writer(), 0
@@ -93,7 +93,10 @@ class Source:
 
 
 class Sink:
-    """Implements consensus.api.SnapshotSink. install: given the directory of the whole copy."""
+    """Receives a Raft snapshot. Implements `consensus.api.SnapshotSink`.
+
+    `install` is called with the directory of the complete snapshot.
+    """
 
     held = b""
 
@@ -112,9 +115,11 @@ class Sink:
         self._engine = Engine(self._path / DATABASE, cache, create=True)
 
     async def piece(self, piece: Piece) -> None:
-        """One that fails is not taken again: the copy begins anew."""
+        """Store the next piece. After a failure all further pieces are refused, so that the transfer restarts."""
         if self._aborted or (piece.name, piece.offset) != (_NAME, self._offset):
-            raise FailedPrecondition(f"{piece.name} at {piece.offset} is not what comes next", where=str(self._path))
+            raise FailedPrecondition(
+                f"Raft snapshot piece {piece.name} at offset {piece.offset} is out of order", where=str(self._path)
+            )
         self._offset = -1
         self._engine.write(dict(self._reader.feed(bytes(piece.data))))
         self._offset = piece.offset + len(piece.data)
@@ -124,7 +129,9 @@ class Sink:
             raise gone(self._path)
         self._reader.finish()
         if self._engine.get(keys.APPLIED) != index.to_bytes(8):
-            raise Corruption(f"the copy is not that of index {index}", where=str(self._path))
+            raise Corruption(
+                f"the received Raft snapshot does not have the expected index {index}", where=str(self._path)
+            )
         await asyncio.get_running_loop().run_in_executor(self._io, self._engine.flush)
         self._engine.close()
         await self._install(self._path)

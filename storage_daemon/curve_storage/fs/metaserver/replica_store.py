@@ -1,4 +1,4 @@
-"""A metaserver's disk: its replicas as directories, and what heartbeats say of it."""
+"""Manage a metaserver's replica directories, and report the state of its disk in heartbeats."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from curve_storage.system.atomic_file import TEMPORARY, fsync_directory
 
 
 class Machines:
-    """Implements replica.copysets.Machines."""
+    """Creates, opens and removes metadata replicas on behalf of `replica_server.copysets`."""
 
     def __init__(self, around: Surroundings) -> None:
         self._around = around
@@ -53,13 +53,16 @@ class Machines:
             found.close()
 
     def close(self) -> None:
-        """When no thread works on them any more."""
+        """Close all replicas. Call it only after the worker threads have stopped."""
         for path in list(self._open):
             self._close(path)
 
 
 class MetaStore:
-    """Implements replica.usage.Store. reserve: bytes below which the disk counts as full."""
+    """The capacity and health of a metaserver's disk. Implements the protocol in `replica_server.store`.
+
+    The disk counts as full when fewer than `reserve` bytes are free.
+    """
 
     def __init__(self, data: Path, copysets: Copysets[Machine], disk: DiskState, reserve: int, clock: Clock) -> None:
         self._data = data
@@ -70,7 +73,7 @@ class MetaStore:
         self._measure()
 
     def _measure(self) -> None:
-        """The file system may hold other things: its capacity is what this daemon has, and may still take."""
+        """Update the usage. The disk may be shared, so the capacity is the replicas' size plus usable free space."""
         try:
             free = shutil.disk_usage(self._data).free
         except OSError as error:
@@ -82,8 +85,13 @@ class MetaStore:
     def usage(self) -> Usage:
         state, message = self._disk.state()
         if self.full and state == mds_pb2.DISK_STATE_NORMAL:
-            state, message = mds_pb2.DISK_STATE_FULL, "only the reserve is left: nothing new is made here"
-        return Usage(state, message, self.capacity >> 26 << 26, self._used)  # coarse: a beat without news is left out
+            state, message = (
+                mds_pb2.DISK_STATE_FULL,
+                "free space is below the reserve; requests that add metadata are refused",
+            )
+        # Round the capacity to 64 MiB, so that small fluctuations do not prevent unchanged heartbeats from being
+        # skipped.
+        return Usage(state, message, self.capacity >> 26 << 26, self._used)
 
     async def housekeeping(self) -> None:
         self._measure()

@@ -1,4 +1,4 @@
-"""The data port of a metaserver: commands go to the log of their copyset, queries are answered by its leader."""
+"""The metaserver's data port: commands are proposed to their copyset's Raft log, and the leader answers queries."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
 _GROWING = (r.Format, r.Load, r.MakeTree, r.Make, r.Link, r.Write, r.LateWrite, r.Append, r.SetXattr)
+"""The commands that add metadata, and are refused while the disk is full."""
 _READERS_TOO = (r.Renew, r.Leave, r.GiveBack, r.SetLock, r.CloseLocks, r.CloseUnlinked)
+"""The commands that read-only mounts may send too."""
 
 log = logs.get("metaserver")
 
@@ -43,7 +45,10 @@ class _Group(msgspec.Struct):
 
 
 class MetaService:
-    """clock: the cluster's. loading: replicas that are not there yet may still come."""
+    """Authorizes and dispatches metadata requests.
+
+    `clock` is the cluster's clock. While `loading` is set, a missing replica may still be about to load.
+    """
 
     def __init__(self, host: ConsensusHost, groups: Mapping[int, Machine], store: MetaStore, clock: Clock) -> None:
         self._host = host
@@ -63,9 +68,14 @@ class MetaService:
         command = r.decode_command(payload)
         head = self._head(request, write=not isinstance(command, _READERS_TOO))
         if isinstance(command, r.Administration) == bool(head.session) and not isinstance(command, r.Sweep):
-            raise InvalidArgument("mounts and administrators each have their own commands", todo="Upgrade the client")
+            raise InvalidArgument(
+                "a mount sent an administrator's command, or an administrator sent a mount's command",
+                todo="Upgrade the client",
+            )
         if self._store.full and isinstance(command, _GROWING) and self._host.lease_valid(head.group):
-            raise StoreReadOnly("the metaserver's disk is full", todo="Free space on it; removing files works")
+            raise StoreReadOnly(
+                "the metaserver's disk is full", todo="Free space on the disk; deleting files still works"
+            )
         if self._store.full and isinstance(command, r.Acquire):
             request.reply(b"", encode(Reply()))
             return
@@ -89,6 +99,7 @@ class MetaService:
         barrier.add_done_callback(lambda _: self._answer(request, head, query, barrier.result))
 
     def _answer(self, request: Request, head: Head, query: r.Query, allowed: Callable[[], None] = lambda: None) -> None:
+        """Answer a query. `allowed` raises if the read barrier has failed."""
         try:
             allowed()
             reply = self._machine(head.group).answer(head, query)
@@ -99,18 +110,23 @@ class MetaService:
                 self._recalls.want((head.filesystem, head.partition, query.lease), query.node)
             request.reply(b"", encode(reply))
         except Corruption as error:
-            log.error("a replica is damaged", group=head.group, error=str(error))
-            request.fail(Unavailable(f"this replica is damaged: {error.what}", todo="Another one takes over"))
+            log.error(
+                "a query found a corrupt replica; it will be taken out of service", group=head.group, error=str(error)
+            )
+            request.fail(
+                Unavailable(f"this replica is corrupt: {error.what}", todo="Retry; another replica will take over")
+            )
         except CurveError as error:
             request.fail(error)
             if isinstance(error, DiskFailed):
                 self._store.failed(error)
         except Exception as error:
-            log.exception("a query failed", group=head.group)
+            log.exception("a metadata query failed with an unexpected error", group=head.group)
             request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
 
     def _watch(self, request: Request, name: Name) -> None:
-        if self._store.full:  # a journal cannot be refused, but it can be the last
+        # A journal cannot be rejected for lack of space, so recall the lease to keep it from growing further.
+        if self._store.full:
             self._recalls.want(name, 0)
         self._recalls.watch(
             name, lambda node: request.reply(b"", encode(Reply(more=node is not None, number=node or 0)))
@@ -123,13 +139,16 @@ class MetaService:
         request.reply(encode({"leader": status.leader, "term": status.term}))
 
     def _head(self, request: Request, *, write: bool) -> Head:
+        """Decode and validate a request's header, and check that its token allows the access."""
         head = Head._make(HEAD.unpack(request.meta))
         if not head.filesystem or head.partition > LARGEST >> NODE_BITS or max(head[3:]) > LARGEST:
             raise InvalidArgument("a number in the request is out of range", todo="Upgrade the client")
         if request.identity is not None:
             request.identity.check(SCOPE, head.filesystem, write=write)
             if not request.identity.cluster and request.identity.epoch != head.session:
-                raise PermissionDenied("the token is that of another mount", todo="Use the one that the MDS gave")
+                raise PermissionDenied(
+                    "the token belongs to another mount", todo="Use the token that the MDS issued for this mount"
+                )
         self._machine(head.group)
         return head
 
@@ -139,5 +158,9 @@ class MetaService:
             where = "copyset {}/{}".format(*split_group(group))
             if self.loading:
                 raise Unavailable("the metaserver is starting", where=where, todo="Retry")
-            raise NotFound("this metaserver holds no such copyset", where=where, todo="Ask the MDS again")
+            raise NotFound(
+                "this metaserver holds no such copyset",
+                where=where,
+                todo="Request the copyset's current members from the MDS",
+            )
         return found

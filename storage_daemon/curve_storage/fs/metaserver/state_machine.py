@@ -1,7 +1,8 @@
-"""One replica of a copyset of partitions, as the state machine of its raft group.
+"""The Raft state machine of one replica of a metadata copyset.
 
-Its directory holds `db`, the engine. A command in the log: header = format u8, the leader's time of day in milliseconds
-u64, the request's HEAD; payload = the request. Each command is one batch, with its index.
+The replica's directory contains its database, `db`. The header of a command's log entry consists of the format (u8),
+the leader's wall-clock time in milliseconds (u64) and the packed `RequestHeader`. The payload is the encoded command.
+Each command is written as one batch together with its log index.
 """
 
 from __future__ import annotations
@@ -30,27 +31,27 @@ from curve_storage.replica_server.disk.errors import data_lost
 from curve_storage.units import MiB
 
 FORMAT: Final = 1
-"""Of commands, and of keys and values."""
+"""The format version of log entries, keys and values."""
 _STAMP: Final = Struct("<BQ")
 _PACE: Final = CheckpointPace(after_bytes=8 * MiB, after_seconds=60.0)
-"""Commands are small: so a restart replays some 60,000 at most."""
+"""When to checkpoint. Commands are small, so a restart replays at most about 60,000 of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """What the replicas of one daemon share. io: threads for what waits for the disk."""
+    """What all replicas of one daemon share: the block cache, and the threads for blocking disk I/O."""
 
     cache: Cache
     io: Executor
 
 
 def header(head: bytes, wall: float) -> bytes:
-    """Of a command's log entry. wall: seconds since 1970."""
+    """Return the header of a command's log entry. `wall` is in seconds since the Unix epoch."""
     return _STAMP.pack(FORMAT, max(0, int(wall * 1000))) + head
 
 
 def create(path: Path, cache: Cache) -> None:
-    """An empty database, durably."""
+    """Create an empty replica database and make it durable."""
     engine = Engine(path, cache, create=True)
     try:
         engine.write({keys.FORMAT: bytes((FORMAT,)), keys.APPLIED: bytes(8)})
@@ -60,26 +61,35 @@ def create(path: Path, cache: Cache) -> None:
 
 
 def execute(stored: Keys, header: bytes, payload: memoryview, where: str) -> commands.Outcome:
-    """Of a command's log entry. Raises NewerVersion, and what `stored` raises."""
+    """Decode and execute a command's log entry. Raises NewerVersion, and propagates errors of `stored`."""
     _check_format(header[0], where)
     try:
         command = decode_command(payload)
-    except msgspec.ValidationError as error:  # the leader has understood it
-        raise NewerVersion(f"a command that is not known here: {error}", todo="Run a newer version") from error
+    # The leader decoded this command before proposing it, so it must run a newer version.
+    except msgspec.ValidationError as error:
+        raise NewerVersion(
+            f"the Raft log contains a command that this version does not support: {error}", todo="Run a newer version"
+        ) from error
     head = Head._make(HEAD.unpack_from(header, _STAMP.size))
     return commands.execute(stored, head, _STAMP.unpack_from(header)[1], command)
 
 
 class Machine:
-    """Implements consensus.api.StateMachine. Raises Corruption, NewerVersion, StoreReadOnly, DiskFailed."""
+    """One replica of a metadata copyset. Implements `consensus.api.StateMachine`.
+
+    Methods raise Corruption, NewerVersion, StoreReadOnly or DiskFailed.
+    """
 
     def __init__(self, path: Path, around: Surroundings) -> None:
         self.path = path
         self._where = str(path)
         self.busy = asyncio.Lock()
-        """Held while a thread works on the engine or its directory."""
+        """Held while a worker thread uses the database or its directory."""
         self.damage: Corruption | None = None
-        """Met outside of a command: the next one takes the replica out of service."""
+        """Corruption that was found outside `apply`.
+
+        The next `apply` raises it, which takes the replica out of service.
+        """
         self._around = around
         self._ended = False
         self._open()
@@ -89,7 +99,9 @@ class Machine:
         try:
             form, applied = engine.get(keys.FORMAT), engine.get(keys.APPLIED)
             if form is None or applied is None:
-                raise Corruption("its database is empty", where=str(self.path), todo="The replica must be rebuilt")
+                raise Corruption(
+                    "the replica's database is empty", where=str(self.path), todo="The replica must be rebuilt"
+                )
             _check_format(form[0], str(self.path))
         except CurveError:
             engine.close()
@@ -116,13 +128,14 @@ class Machine:
         return outcome.result
 
     def catch_up(self) -> None:
-        """The engine has all that was applied. Raises StoreReadOnly while its disk is full, DiskFailed."""
+        """Write any deferred changes to the database. Raises StoreReadOnly while the disk is full, or DiskFailed."""
         self.engine.make_writable()
         if self._backlog is not None:
             self._backlog.store()
             self._backlog = None
 
     def answer(self, head: Head, query: Query) -> Reply:
+        """Answer a query from the applied state."""
         try:
             if isinstance(query, Export):
                 self.catch_up()
@@ -133,13 +146,13 @@ class Machine:
             raise
 
     def settle(self) -> None:
-        """Nothing is put off."""
+        """Do nothing, because `apply` leaves no work to finish at the end of a batch."""
 
     def on_role(self, leader: bool, term: int) -> None:
-        """A leader keeps nothing of its own."""
+        """Do nothing, because the leader has no state of its own."""
 
     def on_membership(self, membership: Membership) -> None:
-        """Nothing here depends on the members."""
+        """Do nothing, because the state does not depend on the membership."""
 
     def pace(self) -> CheckpointPace:
         return _PACE
@@ -169,7 +182,7 @@ class Machine:
         return raft_snapshot.Sink(self.path, self._around.cache, self._around.io, self._install)
 
     async def _install(self, incoming: Path) -> None:
-        """The received replica, whose database is closed, takes this one's place."""
+        """Replace this replica with a received Raft snapshot, whose database must be closed."""
         loop, io = asyncio.get_running_loop(), self._around.io
         async with self.busy:
             if self._ended:
@@ -184,16 +197,19 @@ class Machine:
                 self._open()
                 if old is not None:
                     await loop.run_in_executor(io, raft_snapshot.discard, old)
-            except (OSError, CurveError) as error:  # it may count already: only a start knows
+            # The new replica may already have replaced the old one on disk. Only a restart can determine that.
+            except (OSError, CurveError) as error:
                 raise data_lost(error if isinstance(error, OSError) else OSError(0, str(error)), self.path) from error
             self.damage = None
 
     def close(self) -> None:
-        """Not while `busy` is held by another."""
+        """Close the database. Must not be called while another task holds `busy`."""
         self._ended, self._backlog = True, None
         self.engine.close()
 
 
 def _check_format(found: int, where: str) -> None:
     if found != FORMAT:
-        raise NewerVersion(f"format {found} of metadata is not known here", where=where, todo="Run a newer version")
+        raise NewerVersion(
+            f"metadata format {found} is not supported by this version", where=where, todo="Run a newer version"
+        )

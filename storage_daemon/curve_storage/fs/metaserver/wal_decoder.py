@@ -1,4 +1,4 @@
-"""What the commands in a metaserver's log do to the keys of a copyset, found by applying them to a copy."""
+"""Derive the key changes of the commands in a metaserver's Raft log, by replaying them on a copy of the replica."""
 
 from __future__ import annotations
 
@@ -20,20 +20,31 @@ from curve_storage.fs.protocol.wal_format import Change
 from curve_storage.units import MiB
 from curve_storage.wire.messages import split_group
 
-_AGAIN = "If the metaserver runs, repeat this or stop it"
+_AGAIN = "If the metaserver is running, retry, or stop it first"
 
 
 def changes(data: Path, group: int, scratch: Path) -> Iterator[tuple[int, list[Change]]]:
-    """Each command's index and changes: from the first one if the log still has that, else from the replica's last
-    checkpoint. The last ones may not be committed. data: the metaserver's directory, which is only read. scratch: an
-    empty directory with room for a copy of log and replica. Raises NotFound, Corruption, NewerVersion, OSError."""
+    """Yield the log index and the key changes of each command of a copyset.
+
+    The replay starts at the first command if the log still has it, and otherwise at the replica's last checkpoint. The
+    last commands may be uncommitted. Raises NotFound, Corruption, NewerVersion or OSError.
+
+    Args:
+        data: The metaserver's data directory, which is only read.
+        scratch: An empty directory with space for a copy of the log and the replica.
+    """
     replica, database = data / "copysets" / f"{group:016x}", scratch / raft_snapshot.DATABASE
     where = "{}, copyset {}/{}".format(data, *split_group(group))
-    missing = NotFound("there is no such replica", where=where, todo="See `curve fs show`, and the metaserver's `data`")
+    missing = NotFound(
+        "the data directory has no such replica",
+        where=where,
+        todo="Check the copyset with `curve fs show`, and the metaserver's `data` setting",
+    )
     if not (replica / raft_snapshot.DATABASE).is_dir() or not any((data / "log").iterdir()):
         raise missing
     shutil.copytree(replica / raft_snapshot.DATABASE, database)
-    shutil.copytree(data / "log", scratch / "log")  # reading it tidies it up
+    # Work on a copy, because opening the log can repair and modify it.
+    shutil.copytree(data / "log", scratch / "log")
     with ExitStack() as closing:
         shared = SharedLog(RealDisk(scratch / "log"), LogConfig())
         shared.open()
@@ -41,7 +52,7 @@ def changes(data: Path, group: int, scratch: Path) -> Iterator[tuple[int, list[C
         if (log := shared.groups.get(group)) is None:
             raise missing
         if log.corrupt:
-            raise Corruption(f"its log is damaged: {log.corrupt}", where=where, todo=_AGAIN)
+            raise Corruption(f"the replica's Raft log is corrupt: {log.corrupt}", where=where, todo=_AGAIN)
         cache = shared_cache(32 * MiB)
         if not log.base_index:
             shutil.rmtree(database)
@@ -50,7 +61,9 @@ def changes(data: Path, group: int, scratch: Path) -> Iterator[tuple[int, list[C
         closing.callback(engine.close)
         applied = int.from_bytes(engine.get(keys.APPLIED) or b"")
         if applied < log.base_index:
-            raise Corruption("the log does not go on where the database ends", where=where, todo=_AGAIN)
+            raise Corruption(
+                "the Raft log does not continue where the replica's database ends", where=where, todo=_AGAIN
+            )
         for index in range(applied + 1, log.last_index + 1):
             (entry,) = log.read(index, index, 0)
             if entry.kind == COMMAND and entry.header:

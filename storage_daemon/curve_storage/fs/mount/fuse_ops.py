@@ -1,7 +1,7 @@
-"""The kernel's requests for a file system: decoded, given to the client, and their replies encoded.
+"""Decode the kernel's FUSE requests, pass them to the file system client, and encode the replies.
 
-The kernel's number of a node is the file system's own, and handles carry no state: a successor needs no table of
-either.
+FUSE node IDs are the file system's own inode numbers, and a handle encodes all that it needs. A new data process
+therefore needs no translation table for either.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from curve_storage.fuse.ops import Buffer, Operations
 from curve_storage.fuse.request import Request
 
 _DOT, _DOT_DOT = 1, 2
-"""Their positions in a listing."""
+"""The positions of "." and ".." in a directory listing."""
 _SHORT_ENTRY: Final = abi.DIRENT.size + 16
 _MOST_SENT_BACK: Final = 1024
 _CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
 _NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
 _SECOND_COMMAND: Final = 1 << 61
-"""In the name of a request's second command: above the kernel's names, and below those of stages."""
+"""Set in the request ID of a request's second command. Above the kernel's IDs, and below those of staging files."""
 _LABEL: Final = b"security.selinux"
-"""A mount has one label for all, as with every FUSE. Told that there are none, `ls -l` does not ask each file."""
+"""Not supported, because a FUSE mount has one label for all files. `ls -l` then stops requesting it per file."""
 _MISSING: Final = (errno.ENOENT, errno.ESTALE)
-# Plain numbers: each operation on a member of a flag makes a new one.
+# Use plain integers, because every operation on an enum flag creates a new object.
 _MODE: Final = int(SetAttr.MODE)
 _UID: Final = int(SetAttr.UID)
 _GID: Final = int(SetAttr.GID)
@@ -68,7 +68,7 @@ def _time(seconds: int, nanoseconds: int) -> int:
 
 
 class FileRequests(Operations):
-    """granted: the flags that INIT has negotiated."""
+    """The FUSE request handlers of a file system mount. `granted` holds the flags that FUSE_INIT has negotiated."""
 
     wanted = (handshake.WANTED & ~Init.EXPLICIT_INVAL_DATA) | (
         Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
@@ -77,7 +77,8 @@ class FileRequests(Operations):
     )  # fmt: skip
     errands = True
     ordinary = frozenset(errno.errorcode) - {errno.EIO}
-    patience = r.LEASE_TTL + 5  # longer than any wait while the cluster works
+    # No request waits longer than this while the cluster is healthy.
+    patience = r.LEASE_TTL + 5
 
     def __init__(
         self, filesystem: Filesystem, passthrough: Passthrough | None = None, cache: KernelCache | None = None
@@ -91,11 +92,11 @@ class FileRequests(Operations):
         self._locking = Locking(filesystem)
         self._sizes = Sizes(filesystem.clock)
         self._sent_back: deque[tuple[int, int]] = deque(maxlen=_MOST_SENT_BACK)
-        """Threads, each with the removed directory in which it has looked."""
+        """The (thread, directory) pairs whose lookup in a removed directory has already failed with ESTALE."""
         self._listed = Listed(filesystem.clock, self._cache.timeouts.attributes)
 
     def _told(self, inode: Inode) -> Inode:
-        """The kernel is about to get its attributes."""
+        """Record that the kernel is about to receive this inode's attributes, and return the inode."""
         self._listed.seen(inode)
         return self._sizes.told(inode)
 
@@ -108,7 +109,7 @@ class FileRequests(Operations):
         return replies.entry(inode, name_timeout, self._attribute_timeout(inode, since))
 
     async def _is_stale(self, node: int, names: list[tuple[int, bytes]]) -> bool:
-        """Return whether one of these cached names no longer leads to the node."""
+        """Return whether one of these cached names no longer leads to the inode."""
         for parent, name in names:
             reply = await self._partitions.ask(parent, r.Lookup(parent, name), expected=_MISSING)
             if reply.inode is None or reply.inode.node != node:
@@ -132,11 +133,14 @@ class FileRequests(Operations):
             self._sizes.refused(request.pid, node)
             raise _error(errno.ESTALE)
 
-    # ---- names
+    # ---- Names
 
     async def _lookup(self, request: Request, node: int, body: memoryview) -> bytes | int:
-        """In a directory that another mount has removed, ESTALE lets the kernel walk the path anew. A thread that
-        comes again has the directory itself, not its name."""
+        """Look up a name in a directory.
+
+        If another mount has removed the directory, ESTALE makes the kernel resolve the path again. A thread that
+        returns to the same directory holds it by descriptor or as its working directory, and gets ENOENT.
+        """
         name, since = _names(body)[0], self._cache.epoch
         reply = await self._partitions.ask(node, r.Lookup(node, name), expected=_MISSING)
         if reply.errno == errno.ESTALE and (request.pid, node) not in self._sent_back:
@@ -144,7 +148,8 @@ class FileRequests(Operations):
             return errno.ESTALE
         if reply.errno:
             self._cache.forget((node, name))
-            self._sizes.tries_again(request.pid, node)  # a retry ends here, so the thread's next call is a new one
+            # A retry ends with this ENOENT, so the thread's next request is a new system call.
+            self._sizes.tries_again(request.pid, node)
             return errno.ENOENT
         inode = self._files.view(reply.inode)
         await self._files.invalidate_before_growth(inode)
@@ -176,7 +181,11 @@ class FileRequests(Operations):
         return self._entry(node, name, inode, since)
 
     async def _create(self, request: Request, node: int, body: memoryview) -> bytes:
-        """Another mount may have made it since the kernel has looked. ESTALE lets the kernel look again."""
+        """Create and open a file.
+
+        Another mount may have created it since the kernel's lookup. Unless it can be opened directly, ESTALE makes the
+        kernel look it up again.
+        """
         flags, mode, umask, how = abi.CREATE_IN.unpack_from(body)
         name, or_open = _names(body, abi.CREATE_IN.size)[0], not flags & os.O_EXCL
         since = self._cache.epoch
@@ -199,7 +208,8 @@ class FileRequests(Operations):
         flags, mode, umask, _ = abi.CREATE_IN.unpack_from(body)
         inode = await self._make(request, node, None, mode, umask)
         opened = await self._open_new(request, inode, flags)
-        return replies.entry(inode, 0.0, 0.0, links=1) + opened  # the kernel takes that link away
+        # Report one link, because the kernel decrements the link count of a temporary file.
+        return replies.entry(inode, 0.0, 0.0, links=1) + opened
 
     async def _open_new(self, request: Request, inode: Inode, flags: int) -> bytes:
         handle = self._files.opened(request.unique, inode, flags)
@@ -263,7 +273,7 @@ class FileRequests(Operations):
     async def _readdirplus(self, request: Request, node: int, body: memoryview) -> bytes:
         return await self._readdir(request, node, body, plus=True)
 
-    # ---- attributes
+    # ---- Attributes
 
     async def _getattr(self, request: Request, node: int, body: memoryview) -> bytes:
         since = self._cache.epoch
@@ -327,11 +337,12 @@ class FileRequests(Operations):
         assert usage is not None
         return replies.space(usage)
 
-    # ---- contents
+    # ---- File content
 
     async def _open(self, request: Request, node: int, body: memoryview) -> bytes:
         flags = abi.OPEN_IN.unpack_from(body)[0]
-        self._listed.forget(node)  # close-to-open
+        # Close-to-open consistency also applies to extended attributes.
+        self._listed.forget(node)
         again = self._sizes.tries_again(request.pid, node) or request.repeated
         believed = None if again else self._sizes.believed(node)
         check = None if again else self._check_opened
@@ -356,7 +367,8 @@ class FileRequests(Operations):
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
         passed = self._passthrough is not None and inode in self._passthrough
-        flags = request.flags | os.O_DIRECT if passed else request.flags  # its readers do not see what is staged
+        # Commit synchronously, because passthrough readers cannot see staged writes.
+        flags = request.flags | os.O_DIRECT if passed else request.flags
         if request.write_flags & abi.WRITE_CACHE:
             await self._files.write_back(request.unique, inode, offset, data, flags)
         else:
@@ -365,7 +377,8 @@ class FileRequests(Operations):
             try:
                 await self._files.write(request.unique, inode, offset, data, flags, handle)
             except Exception:
-                self._files.forget_pages(inode)  # the kernel has already copied the data into them
+                # The kernel has already copied the rejected data into its cached pages.
+                self._files.forget_pages(inode)
                 raise
         if passed:
             await self._follow(inode)
@@ -416,10 +429,10 @@ class FileRequests(Operations):
         _, offset, whence, _ = abi.LSEEK_IN.unpack_from(body)
         return abi.LSEEK_OUT.pack(await self._files.seek(node, offset, data=whence == os.SEEK_DATA))
 
-    # ---- locks
+    # ---- Locks
 
     def _lock(self, body: memoryview) -> tuple[int, int, Lock]:
-        """The handle, the type, the lock."""
+        """Decode a lock request into the handle, the lock type and the lock."""
         handle, owner, start, last, kind, pid, flags, _ = abi.LK_IN.unpack_from(body)
         whole = bool(flags & abi.LK_FLOCK)
         return handle, kind, Lock(self._locking.session, owner, start, last, kind == fcntl.F_WRLCK, whole, pid)
@@ -437,7 +450,8 @@ class FileRequests(Operations):
             await to_its_end(self._locking.give_up(node, lock))
         else:
             await (self._locking.wait_for if wait else self._locking.take_soon)(node, handle, lock)
-            await to_its_end(self._refresh_after_lock(node))  # EINTR would say that it has no lock
+            # Do not let a signal interrupt this, because EINTR would tell the application that it has no lock.
+            await to_its_end(self._refresh_after_lock(node))
         return b""
 
     async def _refresh_after_lock(self, node: int) -> None:
@@ -494,7 +508,7 @@ def _opened(handle: int, flags: int, *, keep: bool) -> bytes:
 
 
 def _xattr_name(body: memoryview, start: int) -> bytes:
-    """The kernel guards no other names."""
+    """Decode an attribute name. Other namespaces are refused, because the kernel checks no permissions for them."""
     name = bytes(body[start : start + 256]).partition(b"\0")[0]
     if not name.startswith(_NAMESPACES) or name == _LABEL:
         raise _error(errno.EOPNOTSUPP)
@@ -502,6 +516,7 @@ def _xattr_name(body: memoryview, start: int) -> bytes:
 
 
 def _sized(value: bytes, body: memoryview) -> bytes:
+    """Return the value, or only its size if the caller's buffer size is 0, as getxattr(2) specifies."""
     room = abi.XATTR_SIZE.unpack_from(body)[0]
     if not room:
         return abi.XATTR_SIZE.pack(len(value), 0)

@@ -1,4 +1,4 @@
-"""Tracks the names and attributes that the kernel has cached, so that locks can expire them and opens can check them.
+"""Track the names and attributes that the kernel has cached, so that locks can expire them and opens can check them.
 
 Attributes are expired with a notification that never blocks. Names are expired with FUSE_EXPIRE_ONLY (Linux 6.2). The
 other ways to invalidate a name, a plain FUSE_NOTIFY_INVAL_ENTRY and FUSE_NOTIFY_INC_EPOCH, also detach whatever is
@@ -25,13 +25,15 @@ _UNCACHED_AFTER_LOCK: Final = 30.0
 
 @dataclass(frozen=True)
 class Timeouts:
-    """The seconds for which the kernel may cache names and attributes. Neither may exceed `VALID`."""
+    """The seconds for which the kernel may cache names and attributes. Neither may exceed MAX_CACHE_SECONDS."""
 
     entry: float = float(VALID)
     attributes: float = float(VALID)
 
 
 class _Name:
+    """A name that the kernel has cached, with the state of its inode at the time of the lookup."""
+
     def __init__(self, node: int, change: int, ctime: int, expires: float) -> None:
         self.node = node
         self.change = change
@@ -42,8 +44,8 @@ class _Name:
 class KernelCache:
     """Decides the timeouts of replies and remembers what they contained.
 
-    A request reads `epoch` before it asks the metaserver and passes it in as `since`. If a lock was granted in between,
-    the answer may be older than the lock, and the kernel may not cache it.
+    A request reads `epoch` before it queries the metaserver and passes it in as `since`. If a lock was granted in
+    between, the reply may be older than the lock, and the kernel may not cache it.
     """
 
     def __init__(self, filesystem: Filesystem, timeouts: Timeouts, *, inherited: bool) -> None:
@@ -108,7 +110,7 @@ class KernelCache:
             self._add(source, replaced)
 
     def names_of(self, node: int, current: Inode | None = None) -> list[tuple[int, bytes]]:
-        """Return the cached names of a node, except those that were resolved when the inode was already `current`."""
+        """Return the cached names of an inode, except those that were resolved when it was already `current`."""
         now, found = self._now(), []
         for key in sorted(self._names_of.get(node, ())):
             name = self._names[key]
@@ -123,7 +125,8 @@ class KernelCache:
         for node in nodes:
             self._files.kernel.invalidate_attributes(node)
         if can_expire_names:
-            async with self._expiring:  # the names that an earlier call has taken may not have expired yet
+            # Wait for earlier calls, because the names that they have taken may not have expired yet.
+            async with self._expiring:
                 names = list(self._names)
                 self._names.clear()
                 self._names_of.clear()

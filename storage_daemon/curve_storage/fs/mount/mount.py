@@ -1,4 +1,4 @@
-"""One mount in one data process: opened, served, and handed over or finished."""
+"""The lifecycle of one mount in one data process: opening, serving, and handing over or unmounting."""
 
 from __future__ import annotations
 
@@ -38,12 +38,17 @@ from curve_storage.telemetry import logs
 _MDS_TIMEOUT = 5.0
 _RETRY = 0.5
 _GIVE_BACK = 1.0
+"""Seconds that an exiting process spends on releasing its leases."""
 
 _log = logs.get("files")
 
 
 class Mount:
-    """`open` changes nothing that a predecessor still serves; `take_over` does, and comes when that one has stopped."""
+    """Assembles and controls the client components of one mount.
+
+    `open` is safe while an earlier data process still serves the mount. Call `take_over` only after that process has
+    stopped.
+    """
 
     def __init__(self, cluster: Cluster, grant: FileGrant, mount: pb.Mount) -> None:
         self._cluster = cluster
@@ -57,7 +62,11 @@ class Mount:
 
     @classmethod
     async def open(cls, cluster: Cluster, name: str, mount: pb.Mount, generation: int, *, again: bool) -> Mount:
-        """again: it has been served before. Raises CurveError; NotFound when it was released since."""
+        """Register the mount with the MDS and get access to its file system.
+
+        `again` means that an earlier process has already served this mount. Raises CurveError, in particular NotFound
+        if the mount has been released since.
+        """
 
         async def ask(again: bool = True) -> pb.Access:
             request = pb.MountRequest(name=name, mount=mount, again=again)
@@ -74,13 +83,13 @@ class Mount:
 
     @property
     def lost(self) -> CurveError | None:
-        """Why nothing works any more."""
+        """The error that has permanently stopped the mount, or None."""
         return self._partitions.calls.dead
 
     def limit_late_writes(self, limit: float, aside: Aside) -> None:
-        """Sets the seconds of silence after which unsynced writes are refused, and where refused writes are kept.
+        """Set the seconds without contact after which unsynced writes are rejected, and where they are kept.
 
-        Call it before `take_over` or `salvage`.
+        Call it before `take_over` or `recover_after_crash`.
         """
         self._late_limit, self._partitions.aside = limit, aside
 
@@ -88,8 +97,16 @@ class Mount:
         self, folder: Path, caches: Path, device: int, limits: Limits, policy: Policy,
         *, in_step: bool = False, timeouts: Timeouts | None = None,
     ) -> FileRequests:  # fmt: skip
-        """caches: the node's `shelf`. device: the descriptor of the connection. in_step: no write-behind. Raises
-        CurveError, OSError."""
+        """Fence earlier processes, resume from their state, and return the handler for FUSE requests.
+
+        Raises CurveError or OSError.
+
+        Args:
+            directory: The mount's state directory.
+            caches: The node's directory of retained caches.
+            device: The file descriptor of the FUSE connection.
+            in_step: Whether to disable write-behind.
+        """
         owner = Owner(retained.identity(self._grant.filesystem), self._partitions.session)
         retained.take(caches, owner.filesystem, folder / retained.CACHE)
         cache = Cache(folder / retained.CACHE, limits, owner)
@@ -107,6 +124,7 @@ class Mount:
         return FileRequests(filesystem, passthrough, kernel_cache)
 
     def served_by(self, session: Session, on_fenced: Callable[[CurveError], None]) -> None:
+        """Connect the mount to the FUSE session that serves it, and start its background tasks."""
         self._partitions.calls.on_fenced = on_fenced
         filesystem = self._filesystem
         assert filesystem is not None
@@ -115,8 +133,10 @@ class Mount:
         self._chores.start(read_only=self._read_only)
 
     async def finish(self) -> None:
-        """The kernel has ended the connection: what is staged is stored, the locks go, the MDS is told. Waits for the
-        cluster as long as that takes."""
+        """After an unmount, flush all writes, end the session and release the mount at the MDS.
+
+        Retries for as long as the cluster is unavailable.
+        """
         assert self._filesystem is not None
         await self._filesystem.flush_all()
         while True:
@@ -132,23 +152,29 @@ class Mount:
                 await asyncio.sleep(_RETRY)
 
     async def salvage(self, folder: Path) -> None:
-        """In the place of `take_over`, when the connection is lost: journals and staged writes are taken or refused,
-        and the locks go. Waits for the cluster as long as that takes, but not beyond the mount's release. Raises
-        CurveError, OSError; it may be repeated by another process."""
+        """Commit or reject the unsynced writes of a mount whose FUSE connection is lost, then end its session.
+
+        Call it instead of `take_over`. It waits for the cluster indefinitely, unless the mount is released. Raises
+        CurveError or OSError, after which another process may repeat it.
+        """
         partitions, keeping = self._partitions, asyncio.create_task(self._grant.keep())
         try:
             overdue = False
             for first in partitions.firsts:
                 overdue |= (await partitions.change(first, Renew(limit=int(self._late_limit * 1000)))).more
             if overdue:
-                _log.error("a lost mount is back too late: its writes are not applied", limit=self._late_limit)
+                _log.error(
+                    "a lost mount was recovered after the time limit; its unsynced writes are not applied",
+                    limit=self._late_limit,
+                )
                 self._keep_all(folder)
             else:
                 await salvage.save(folder, partitions, self._objects)
             for first in partitions.firsts:
                 await partitions.change(first, Leave())
         except Fenced:
-            self._keep_all(folder)  # it has ended before, or was released
+            # The session had already ended, or the mount was released.
+            self._keep_all(folder)
         finally:
             keeping.cancel()
 
@@ -157,13 +183,13 @@ class Mount:
             self._partitions.aside.keep_all(folder)
 
     async def give_back(self) -> None:
-        """Before this process ends: no other mount has to wait for its successor. Gives up soon."""
+        """Try briefly to release all leases before exiting, so that other mounts need not wait for the next process."""
         with suppress(CurveError, TimeoutError):
             async with asyncio.timeout(_GIVE_BACK):
                 await self._partitions.give_back()
 
     def stop(self) -> None:
-        """Nothing is changed from here on."""
+        """Stop all changes to the cluster and to the mount's state directory."""
         if self._filesystem is not None:
             self._filesystem.stop()
 
@@ -178,7 +204,7 @@ async def _stale(*_: Any) -> Any:
 
 
 class LostMount(Operations):
-    """For a mount that has no file system any more: its users must get errors, not silence."""
+    """Fails requests with ESTALE for a mount whose file system is gone, so that applications do not hang."""
 
     ordinary = (errno.ESTALE,)
     handlers = dict.fromkeys({*HANDLERS, abi.Opcode.FSYNC, abi.Opcode.FALLOCATE}, _stale)

@@ -1,17 +1,17 @@
-"""Which open files the kernel reads from the cache by itself.
+"""Let the kernel read fully cached files directly from the disk cache (FUSE passthrough).
 
-The kernel's rules: while one open of a file is passed through, all are, to the same backing file, and none is while one
-uses the page cache; else open(2) fails with EIO. With DIRECT_IO reads and writes of such an open come here all the
-same, but a mapping is always one of the backing file. Hence:
+The kernel requires that all opens of a file use passthrough to the same backing file, or that none does; otherwise
+open(2) fails with EIO. With FOPEN_DIRECT_IO, reads and writes of a passthrough handle still reach this process, but
+memory mappings always use the backing file. This leads to three rules:
 
-- It begins only with a reader who is alone, and lasts until the last handle has gone.
-- The backing file follows each change: of this mount before that is answered, of others before an open or a lock is
-  answered, and otherwise within seconds.
-- What a program wrote through a mapping would never be seen here, nor would its msync. So an open that could map the
-  file for writing waits for the others to close it, and gets ETXTBSY if they do not. That is why by default only files
-  are passed through that nobody is meant to write.
+- Passthrough starts only when a reader is the file's only user, and lasts until the last handle is released.
+- The backing file is updated for every change: for this mount's changes before they are acknowledged, and for those of
+  other mounts before an open or a lock returns, or otherwise within seconds.
+- This process would see neither writes through a mapping nor msync. An open that could map the file for writing
+  therefore waits for the other handles to close, and fails with ETXTBSY if they do not. For this reason the default
+  policy uses passthrough only for files without write permission.
 
-`passed/<node>` in the mount's folder is a symbolic link that has the backing id, for a successor.
+The symbolic link `passed/<ino>` in the mount's state directory records the backing ID for the next data process.
 """
 
 from __future__ import annotations
@@ -37,12 +37,13 @@ from curve_storage.units import MiB
 
 Policy = Literal["never", "unwritable", "always"]
 LEAST: Final = MiB
-"""Bytes of a file. Smaller ones are read sooner than a backing file is set up."""
+"""The minimum file size in bytes. Reading a smaller file is faster than registering a backing file."""
 BUSY_AFTER: Final = 2.0
-"""Seconds that an open for reading and writing waits."""
+"""Seconds that an O_RDWR open waits for passthrough to end before it fails with ETXTBSY."""
 _PASSTHROUGH: Final = int(abi.Init.PASSTHROUGH)
 _LOOK_EVERY: Final = 2.0
 _NEVER: Final = (errno.EPERM, errno.ELOOP, errno.ENOTTY, errno.EOPNOTSUPP)
+"""The errors which show that passthrough cannot work on this connection at all."""
 _NOT_PLAIN: Final = os.O_ACCMODE | os.O_DIRECT | os.O_APPEND
 
 _log = logs.get("passthrough")
@@ -50,7 +51,13 @@ _log = logs.get("passthrough")
 
 @dataclass
 class _Passed:
-    """mirror: None when somebody has removed its file. waiting: handles whose open is not answered before `ended`."""
+    """A file that is currently in passthrough mode.
+
+    Attributes:
+        backing: The kernel's ID of the backing file.
+        updater: Keeps the backing file current. None if the file has been deleted from the cache directory.
+        waiting: The handles whose open waits for `ended`.
+    """
 
     backing: int
     mirror: Mirror | None
@@ -59,8 +66,11 @@ class _Passed:
 
 
 class Passthrough:
-    """device: the descriptor of the connection. What a predecessor has begun goes on under every policy. Methods raise
-    as those of `Filesystem`."""
+    """Manages the passthrough files of one mount. Methods raise OSError or CurveError.
+
+    `device` is the descriptor of the FUSE connection. Files that an earlier data process has put into passthrough mode
+    stay in it regardless of the policy.
+    """
 
     def __init__(self, filesystem: Filesystem, cache: Cache, folder: Path, device: int, policy: Policy) -> None:
         self._files = filesystem
@@ -80,8 +90,10 @@ class Passthrough:
         return node in self._passed
 
     async def opened(self, node: int, handle: int, flags: int, *, granted: int) -> bytes | None:
-        """The answer to the open whose handle has just been noted; None: it is not passed through. granted: by INIT.
-        When it raises the handle has gone."""
+        """Return the passthrough reply for a newly recorded handle, or None for an ordinary open.
+
+        `granted` holds the flags that FUSE_INIT has negotiated. If this method raises, it has released the handle.
+        """
         try:
             while (passed := self._passed.get(node)) is not None and flags & os.O_ACCMODE == os.O_RDWR:
                 await self._wait_out(node, handle, passed)
@@ -95,7 +107,8 @@ class Passthrough:
             return abi.OPEN_OUT.pack(handle, how, passed.backing)
         except Exception as error:
             failure = error
-        self._files.files[node].kernel_has.pop(handle, None)  # a refused open drops no pages
+        # The kernel drops no pages for a failed open, so this handle says nothing about their version.
+        self._files.files[node].kernel_has.pop(handle, None)
         await self._files.release(node, handle)
         self.released(node)
         raise failure
@@ -117,7 +130,7 @@ class Passthrough:
             self._let_go(node, number)
             if error.errno in _NEVER:
                 self._policy = "never"
-                _log.warning("the kernel passes no reads through to the cache", reason=str(error))
+                _log.warning("the kernel refused FUSE passthrough; disabling it for this mount", reason=str(error))
             return None
         passed = self._passed[node] = _Passed(number, Mirror(self._cache, file))
         return passed
@@ -126,7 +139,8 @@ class Passthrough:
         passed.waiting.add(handle)
         try:
             self.released(node)
-            await eager.in_a_task()  # `wait_for` needs one from Python 3.12 on
+            # `asyncio.wait_for` must run inside a task from Python 3.12 on.
+            await eager.in_a_task()
             with suppress(TimeoutError):
                 await asyncio.wait_for(passed.ended.wait(), BUSY_AFTER)
             if not passed.ended.is_set():
@@ -135,7 +149,7 @@ class Passthrough:
             passed.waiting.discard(handle)
 
     async def follow(self, node: int) -> None:
-        """The kernel reads from here on what this mount knows of the file."""
+        """Update a passthrough file's backing file to the newest version that this mount knows."""
         if (passed := self._passed.get(node)) is not None:
             with self._files.using(node) as file:
                 if passed.mirror is None:
@@ -143,10 +157,11 @@ class Passthrough:
                 await passed.mirror.follow(file.content)
 
     def released(self, node: int) -> None:
-        """After a handle has gone."""
+        """End passthrough for a file if its last active handle has been released."""
         passed = self._passed.get(node)
         if passed is not None and self._files.handles.of.get(node, {}).keys() <= passed.waiting:
-            (self._folder / str(node)).unlink()  # first: an id that is given back may be given out again
+            # Remove the link first, because the kernel may reuse the backing ID once it is unregistered.
+            (self._folder / str(node)).unlink()
             del self._passed[node]
             if passed.mirror is not None:
                 passed.mirror.ended = True
@@ -156,11 +171,12 @@ class Passthrough:
     def _let_go(self, node: int, number: int) -> None:
         self._cache.unpin(node)
         if number:
-            with suppress(OSError):  # unmounted
+            # The file system may already be unmounted.
+            with suppress(OSError):
                 backing.unregister(self._device, number)
 
     async def keep(self) -> None:
-        """Until cancelled: looks for changes of other mounts, since these readers ask nothing."""
+        """Poll for changes by other mounts until cancelled, because passthrough readers send no requests."""
         said = ""
         while True:
             await asyncio.sleep(_LOOK_EVERY)
@@ -171,7 +187,11 @@ class Passthrough:
                         await self.follow(node)
                 except (OSError, CurveError) as error:
                     if node in self._passed and said != (said := str(error)):
-                        _log.warning("readers of a file do not get its changes", node=node, reason=said)
+                        _log.warning(
+                            "failed to refresh a passthrough file; its readers may see stale data",
+                            ino=node,
+                            reason=said,
+                        )
 
 
 def _busy() -> OSError:

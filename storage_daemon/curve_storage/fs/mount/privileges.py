@@ -1,6 +1,7 @@
-"""When setuid and setgid go, which a mount takes over from the kernel (HANDLE_KILLPRIV_V2).
+"""Clear setuid, setgid and file capabilities when a file is modified.
 
-Only then does the kernel not ask for a file's capabilities before each write.
+The mount takes this duty over from the kernel (FUSE_HANDLE_KILLPRIV_V2), because otherwise the kernel would request the
+file's capabilities before every write.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _NO_CHANGE: Final = int(SetAttr.FH | SetAttr.LOCKOWNER | SetAttr.CTIME)
 
 
 async def before_write(filesystem: Filesystem, node: int, *, keeps_setid: bool) -> None:
-    """Or before another change of the content. Raises as `Filesystem`."""
+    """Drop capabilities, and unless `keeps_setid` also setuid and setgid, before a file's content changes."""
     await filesystem.drop_capabilities(node)
     if not keeps_setid:
         await filesystem.drop_privileges(node)

@@ -1,4 +1,4 @@
-"""Inodes and entries in the kernel's structures."""
+"""Encode inodes, directory entries and usage as the structures of the FUSE protocol."""
 
 from __future__ import annotations
 
@@ -48,7 +48,10 @@ def listing(
     plus: bool,
     encode: Callable[[bytes, Inode], bytes],
 ) -> bytes:
-    """As many as fit into `limit` bytes. entries: name, position, node, and its inode but for "." and ".."."""
+    """Encode as many directory entries as fit into `limit` bytes, for READDIR or, with `plus`, READDIRPLUS.
+
+    Each entry is a name, a position, an inode number and an inode. The inode is None for "." and "..".
+    """
     out = bytearray()
     for name, position, node, inode in entries:
         kind = (stat.S_IFDIR if inode is None else inode.mode) >> 12
@@ -62,7 +65,7 @@ def listing(
 
 
 def space(usage: Usage) -> bytes:
-    """Without a quota there is always much room: what the store has left is not known."""
+    """Encode a STATFS reply. Without a quota it shows ample free space, as the object store's is unknown."""
     blocks = (usage.most_bytes or usage.bytes + _UNLIMITED_BYTES) // BLOCK_SIZE
     free = max(0, blocks - -(-usage.bytes // BLOCK_SIZE))
     files = usage.most_files or usage.files + _UNLIMITED_FILES

@@ -1,7 +1,7 @@
-"""The nodes that a listing has just shown to have no extended attribute.
+"""Remember which inodes a recent directory listing has shown to have no extended attributes.
 
-`ls -l`, `cp -a` and `rsync` ask each entry for its ACL and its label. That answer is believed for as long as the kernel
-believes the other attributes of the same listing.
+`ls -l`, `cp -a` and `rsync` request the ACL and security label of every entry. These requests are answered from the
+listing for as long as the kernel caches the listing's other attributes.
 """
 
 from __future__ import annotations
@@ -16,17 +16,19 @@ from curve_storage.fs.protocol.model import Inode
 
 
 class Listed:
+    """A short-lived negative cache for extended attributes."""
+
     def __init__(self, clock: Clock, timeout: float = float(VALID)) -> None:
         self._timeout = timeout
         self._now = clock.monotonic
         self._pages: deque[tuple[float, list[int]]] = deque()
         self._bare: dict[int, float] = {}
-        """By node: when it was asked for."""
+        """For each inode without extended attributes, the time at which its listing was requested."""
         self._changing = 0
         self._changed = float("-inf")
 
     def learn(self, inodes: Iterable[Inode], asked: float) -> None:
-        """asked: monotonic seconds."""
+        """Record the inodes of a listing that was requested at the monotonic time `requested_at`."""
         while self._pages and self._pages[0][0] < asked - VALID:
             time, nodes = self._pages.popleft()
             for node in nodes:
@@ -41,7 +43,11 @@ class Listed:
         self._pages.append((asked, nodes))
 
     def seen(self, inode: Inode) -> None:
-        """A mode that comes with an ACL lets the whole group in without it. Listings on their way may be older."""
+        """Invalidate the entry of an inode that has extended attributes, and distrust listings in flight.
+
+        With an ACL, the group bits of the mode are the ACL's mask. If the kernel got that mode but no ACL, it would
+        grant the owning group too much.
+        """
         if inode.xattr_names:
             self.forget(inode.node)
             self._changed = self._now()
@@ -57,7 +63,7 @@ class Listed:
 
     @contextmanager
     def changing(self, node: int) -> Iterator[None]:
-        """While this mount gives it one. A listing that was asked for before the end may lack that."""
+        """Suspend caching while this mount sets an attribute, because a concurrent listing may not include it."""
         self.forget(node)
         self._changing += 1
         try:

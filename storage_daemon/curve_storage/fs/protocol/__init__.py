@@ -1,5 +1,11 @@
-"""What metaservers and the clients of a file system both know. No I/O.
+"""Types and formats that the metaservers and the file system clients share.
 
-`model` inodes, records, locks, limits · `requests` what is asked and answered · `dump` the `CURVEFS` format ·
-`wal` the founding log records.
+A file system is divided into partitions. Each partition is a range of inode numbers whose metadata is replicated by one
+copyset (a Raft group) of metaservers. File data is stored in an object store, and the metadata refers to it through
+slices. This package does no I/O of its own.
+
+- `model`: inodes, slices, locks, quotas and their limits.
+- `requests`: the commands and queries that clients send to a partition, and their replies.
+- `dump_format`: the `CURVEFS` file format, for metadata dumps and Raft snapshots.
+- `wal_format`: the key-value change records that `curve fs waldump` writes.
 """

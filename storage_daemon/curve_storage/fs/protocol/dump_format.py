@@ -1,9 +1,11 @@
-"""The `CURVEFS` dump: all keys and values of one copyset, as the founding document on metadata persistence has it.
+"""Read and write `CURVEFS` dumps, which contain all metadata keys and values of one copyset.
 
-    "CURVEFS" · version u32 · number of pairs u64 · pairs · 0xFF · checksum of all that, 8 bytes
+The format follows the CurveFS design document on metadata persistence:
+
+    dump: "CURVEFS" · version u32 · number of pairs u64 · pairs · 0xFF · checksum of all preceding bytes, 8 bytes
     pair: key length u32 · key · value length u32 · value
 
-Integers are little-endian. The checksum, which the document leaves open, is BLAKE2b with a digest of 8 bytes.
+Integers are little-endian. The design document does not specify the checksum; it is BLAKE2b with an 8-byte digest.
 """
 
 from __future__ import annotations
@@ -23,37 +25,41 @@ _LENGTH: Final = Struct("<I")
 _END: Final = b"\xff"
 _CHECKSUM: Final = 8
 _LONGEST: Final = 64 * MiB
+"""The largest key or value, in bytes. A larger length indicates corruption."""
 
 Pair = tuple[bytes, bytes]
 
 
 def encode(pairs: Iterable[Pair]) -> bytes:
+    """Encode key-value pairs as they appear in the body of a dump."""
     return b"".join(_LENGTH.pack(len(part)) + part for pair in pairs for part in pair)
 
 
 class Writer:
-    """The dump is what `begin`, `pairs` and `end` return, in this order."""
+    """An incremental dump encoder. Concatenate the results of `begin`, `pairs` and `end`, in that order."""
 
     def __init__(self) -> None:
         self._digest = hashlib.blake2b(digest_size=_CHECKSUM)
 
     def begin(self, count: int) -> bytes:
+        """Return the header of a dump that will contain `count` pairs."""
         return self.encoded(_HEAD.pack(MAGIC, VERSION, count))
 
     def pairs(self, pairs: Iterable[Pair]) -> bytes:
         return self.encoded(encode(pairs))
 
     def end(self) -> bytes:
+        """Return the end marker and the checksum."""
         return self.encoded(_END) + self._digest.digest()
 
     def encoded(self, data: bytes) -> bytes:
-        """In the place of `pairs`: any part of what `encode` has made."""
+        """Add bytes that `encode` has already produced to the checksum, and return them. Use it instead of `pairs`."""
         self._digest.update(data)
         return data
 
 
 class Reader:
-    """Takes a dump in parts of any size. Its pairs must not be trusted before `finish` has returned."""
+    """An incremental dump decoder. Do not trust the pairs until `finish` has verified the checksum."""
 
     def __init__(self, where: str) -> None:
         self._where = where
@@ -62,7 +68,12 @@ class Reader:
         self._left: int | None = None
 
     def feed(self, data: bytes) -> list[Pair]:
-        """The pairs that are whole now. Raises Corruption, NewerVersion."""
+        """Consume the next bytes of the dump and return the pairs that are now complete.
+
+        Raises:
+            Corruption: The data is not a valid dump.
+            NewerVersion: The dump has a newer format version.
+        """
         data, at = self._rest + data, 0
         if self._left is None and len(data) >= _HEAD.size:
             self._left, at = self._head(data), _HEAD.size
@@ -79,18 +90,22 @@ class Reader:
         return found
 
     def finish(self) -> None:
-        """Raises Corruption unless all has come, as it was written."""
+        """Raise Corruption unless the dump is complete and its checksum matches."""
         digest = self._digest.copy()
         digest.update(_END)
         if self._left != 0 or self._rest != _END + digest.digest():
-            raise self._damaged("it is cut short, or its checksum does not match")
+            raise self._damaged("the data is truncated, or its checksum does not match")
 
     def _head(self, data: bytes) -> int:
         magic, version, count = _HEAD.unpack_from(data)
         if magic != MAGIC or version == 0:
-            raise self._damaged("it does not begin as one does")
+            raise self._damaged("the header is invalid")
         if version > VERSION:
-            raise NewerVersion(f"a dump of format {version}", where=self._where, todo="Run a newer version here")
+            raise NewerVersion(
+                f"cannot read a CURVEFS dump of format version {version}",
+                where=self._where,
+                todo="Upgrade Curve on this machine",
+            )
         return int(count)
 
     def _part(self, data: bytes, at: int) -> bytes | None:
@@ -99,8 +114,8 @@ class Reader:
             return None
         (length,) = _LENGTH.unpack_from(data, at)
         if length > _LONGEST:
-            raise self._damaged(f"it has a key or value of {length} bytes")
+            raise self._damaged(f"a key or value has an implausible length of {length} bytes")
         return data[start : start + length] if start + length <= len(data) else None
 
     def _damaged(self, why: str) -> Corruption:
-        return Corruption(f"not an intact CURVEFS dump: {why}", where=self._where, todo="Have it made anew")
+        return Corruption(f"corrupt CURVEFS dump: {why}", where=self._where, todo="Create the dump again")

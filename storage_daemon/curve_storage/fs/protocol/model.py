@@ -1,6 +1,7 @@
-"""What a file system consists of. Sizes and offsets are bytes, times nanoseconds since 1970.
+"""The data model of a file system: inodes, directory entries, slices, locks and quotas.
 
-Structures are stored and sent as MessagePack arrays: new fields go to the end, with a default.
+Sizes and offsets are in bytes, and times are in nanoseconds since the Unix epoch. The structures are stored and sent as
+MessagePack arrays, so a new field must be added at the end and have a default.
 """
 
 from __future__ import annotations
@@ -15,31 +16,35 @@ from curve_storage.units import KiB, MiB
 
 ROOT: Final = 1
 NODE_BITS: Final = 44
-"""A node's number is its partition's, shifted by this, and a count. It is never given again."""
+"""An inode number is the partition number shifted left by this many bits, plus a counter. It is never reused."""
 LARGEST: Final = (1 << 63) - 1
-"""Of a file's size, and of every other number."""
+"""The upper limit for a file's size and for every other number in a request."""
 CHUNK: Final = 64 * MiB
-"""No record reaches across a multiple of this."""
+"""Files are divided into chunks of this many bytes. A slice never crosses a chunk boundary."""
 BLOCK: Final = 4 * MiB
-"""A record's data are cut into objects of this size."""
+"""The data of a slice is split into objects of this many bytes, which are called blocks."""
 PIECE: Final = 64 * KiB
-"""So much has one checksum."""
+"""The number of bytes that one checksum covers."""
 INLINE: Final = 16 * KiB
-"""Data that end before this offset are kept with the metadata."""
+"""Data that ends at or before this file offset is stored in the metadata instead of in the object store."""
 CARRIED: Final = 256 * KiB
-"""Up to so much of other data may be in the records of one command, see `client.files.cargo`."""
+"""The most bytes of object data that one command may contain. See `fs.client.write_behind.small_files`."""
 LONGEST_NAME: Final = 255
 LONGEST_TARGET: Final = 4095
+"""The longest target of a symbolic link, in bytes."""
 LARGEST_XATTR: Final = 64 * KiB
-"""Of one value, and of all names of a node together."""
+"""The size limit, in bytes, of one extended attribute's value and of the list of an inode's attribute names."""
 MAX_XATTR_BYTES: Final = 128 * KiB
 """The limit of `Inode.xattr_bytes`."""
 XATTR_OVERHEAD: Final = 32
 """Bytes that each extended attribute is charged in addition to its name and value."""
 MOST_LINKS: Final = 65000
 FIRST_POSITION: Final = 1 << 62
-"""Entries of a directory count down from here and are listed upwards: a listing never meets what was made after it
-began, so it ends."""
+"""The listing position of a directory's first entry.
+
+Later entries get lower positions, while listings proceed upwards. A listing therefore never reaches entries that were
+created after it started, and always terminates.
+"""
 
 Number = Annotated[int, Meta(ge=0, le=LARGEST)]
 Word = Annotated[int, Meta(ge=0, lt=1 << 32)]
@@ -47,7 +52,7 @@ Time = Annotated[int, Meta(ge=-LARGEST, le=LARGEST)]
 
 
 class Inode(msgspec.Struct, array_like=True):
-    """change: grows with every change of anything here, so that of two copies the newer is known."""
+    """The attributes of a file, directory, symbolic link or special file."""
 
     node: int
     mode: int
@@ -60,35 +65,41 @@ class Inode(msgspec.Struct, array_like=True):
     size: int = 0
     device: int = 0
     change: int = 0
+    """Incremented whenever any field changes, so that the newer of two copies can be identified."""
     version: int = 0
-    """Grows with every change of the content."""
+    """Incremented whenever the file's content changes."""
     cuts: int = 0
-    """Grows when records go that no newer record covers."""
+    """Incremented when slices are removed without being overwritten, as by truncation or hole punching."""
     records: int = 0
-    """How many it ever had: the order of the newest."""
+    """The number of slices ever added, which is also the sequence number of the newest one."""
     stored: int = 0
-    """Bytes of data in its records, hidden ones too."""
+    """The total bytes of data in the file's slices, including overwritten parts."""
     parent: int = 0
-    """Of a directory."""
+    """The inode number of the parent. Only set for directories."""
     entries: int = 0
+    """The number of entries in a directory."""
     position: int = FIRST_POSITION
-    """Of the next entry."""
+    """The listing position that the directory's next entry will get."""
     xattr_names: int = 0
-    """Bytes that a list of them takes."""
+    """The size in bytes of the list of extended attribute names, as listxattr(2) returns it."""
     held: int = 0
-    """Without links: when it was last known to be open, on the partition's clock."""
+    """For an unlinked inode, the time on the partition's clock at which it was last known to be open."""
     target: bytes = b""
+    """The target of a symbolic link."""
     tree: int = 0
-    """The root of the tree that it was made in, and never leaves; 0: none."""
+    """The inode number of the quota directory in which the inode was created and which it never leaves, or 0."""
     lease: int = 0
-    """The last that it was under, see `metadata.leases`. In replies only one that lives."""
+    """The ID of the last lease that covered the inode (see `fs.metadata.ops.leases`). Replies show only a live one."""
     origin: int = 0
-    """The lease under which `version` was given; 0: none. The versions of a journal that is lost are given again, so
-    only the two together name a content."""
+    """The lease under which `version` was assigned, or 0.
+
+    If a journal is lost, its version numbers are assigned again, so only both fields together identify a file's
+    content.
+    """
     xattr_bytes: int = 0
     """The size of all extended attributes, including ACLs: names, values and XATTR_OVERHEAD for each."""
     open_unlinked: bool = False
-    """It has no links but counts towards the quotas, because a mount is known to have it open."""
+    """Whether the inode is unlinked but counts towards the quotas, because a mount is known to have it open."""
     write_error: int = 0
     """The errno with which acknowledged writes were dropped, until an fsync on any mount has reported it."""
 
@@ -102,14 +113,14 @@ class Inode(msgspec.Struct, array_like=True):
 
     @property
     def mode_without_setid(self) -> int:
-        """As a write leaves it: without setuid, and without the setgid of a program. A directory keeps both."""
+        """The mode after a write: without setuid, and without setgid if group-executable. Directories keep both."""
         if self.is_directory:
             return self.mode
         return self.mode & ~stat.S_ISUID & ~(stat.S_ISGID if self.mode & stat.S_IXGRP else 0)
 
     @property
     def used(self) -> int:
-        """Bytes that count for `du` and the quota: holes do not."""
+        """The bytes of data that count for `du` and for quotas. Holes do not count."""
         return min(self.stored, self.size)
 
     @property
@@ -124,13 +135,20 @@ class Inode(msgspec.Struct, array_like=True):
 
 
 class Entry(msgspec.Struct, array_like=True):
+    """A directory entry: the inode that a name refers to, and the entry's position in listings."""
+
     node: int
     position: int
 
 
 class Objects(msgspec.Struct, array_like=True, frozen=True):
-    """Those of one record, which no other record uses. session, number: who wrote them, and its own count.
-    checksums: CRC32C of each PIECE, u32 little-endian."""
+    """Identifies the objects that store the data of one slice. No other slice shares them.
+
+    Attributes:
+        session: The ID of the mount that wrote the objects.
+        number: A counter that is unique within that mount.
+        checksums: The CRC32C of each PIECE_SIZE bytes of the slice, as little-endian u32.
+    """
 
     session: Number
     number: Number
@@ -138,16 +156,19 @@ class Objects(msgspec.Struct, array_like=True, frozen=True):
     compaction: Word = 0
 
     def name(self, node: int, block: int) -> str:
-        """Below the file system's prefix."""
+        """Return the object name of one block, relative to the file system's prefix."""
         return f"{self.session:016x}/{node}_{self.number}_{block}_{self.compaction}"
 
     def names(self, node: int, length: int) -> list[str]:
+        """Return the object names of all blocks of a slice that is `length` bytes long."""
         return [self.name(node, block) for block in range(-(-length // BLOCK))]
 
 
 class Record(msgspec.Struct, array_like=True, frozen=True):
-    """A range of a file within one chunk; where records overlap the newer counts. Its data are in `objects`, or in
-    `data`; with neither they are zeros."""
+    """A written byte range of a file, within one chunk. Where slices overlap, the newest one wins.
+
+    The data is in `objects` or inline in `data`. A slice with neither is a hole and reads as zeros.
+    """
 
     offset: Number
     length: Annotated[int, Meta(gt=0, le=CHUNK)]
@@ -164,8 +185,13 @@ class Record(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Lock(msgspec.Struct, array_like=True, frozen=True):
-    """Of bytes `start` to `last`. owner: the kernel's name for who holds it within the session. whole: by flock(2),
-    which never meets those of fcntl(2)."""
+    """An advisory lock on the bytes from `start` to `last`, inclusive.
+
+    Attributes:
+        session: The ID of the mount that holds the lock.
+        owner: The kernel's lock owner ID, which is unique within that mount.
+        is_flock: Whether the lock is from flock(2). Such locks never conflict with those of fcntl(2).
+    """
 
     session: Number
     owner: Annotated[int, Meta(ge=0)]
@@ -177,7 +203,10 @@ class Lock(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Usage(msgspec.Struct, array_like=True):
-    """Files count while they have a name or are known to be open. Limits of 0: none."""
+    """The usage and limits of a quota. A limit of 0 means unlimited.
+
+    A file counts while it has a name or is known to be open.
+    """
 
     bytes: int = 0
     files: int = 0
@@ -186,7 +215,7 @@ class Usage(msgspec.Struct, array_like=True):
 
 
 class Tree(msgspec.Struct, array_like=True):
-    """A directory directly below the root, with a quota of its own. It counts as one of its files."""
+    """A directory directly below the root that has its own quota. The directory itself counts as one file."""
 
     node: int
     name: bytes

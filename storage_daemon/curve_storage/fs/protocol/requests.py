@@ -1,7 +1,10 @@
-"""What a client asks of a partition: commands, which go through the log, and queries, which do not.
+"""The requests that clients send to a metadata partition, and their replies.
 
-Meta of both: HEAD. Payload: the request, a MessagePack array that begins with its tag. The reply's payload is a
-`Reply`; what POSIX calls an error is its `errno`, not an error frame. Tags are never given another meaning.
+Commands change state and go through the Raft log. Queries only read, and are answered by the leader. In both cases the
+frame's meta section is a packed `RequestHeader`, and its payload is the request as a MessagePack array that starts with
+the request's tag. Tags are never reused with another meaning.
+
+The payload of the response is a `Reply`. POSIX errors are returned in its `errno` field, not as error frames.
 """
 
 from __future__ import annotations
@@ -19,31 +22,39 @@ from curve_storage.wire import frame
 META_OP: Final = 64
 META_READ: Final = 65
 SCOPE: Final = "filesystem"
-"""Of tokens."""
+"""The scope of the access tokens that authorize these requests."""
 MOST_RECORDS: Final = 128
-"""In one command."""
+"""The maximum number of slices in one command."""
 PAGE: Final = 1000
-"""The most items in one request or reply."""
+"""The maximum number of items in one request or reply."""
 SESSION_TTL: Final = 30.0
-"""Seconds of silence after which a session's locks go to whoever wants them."""
+"""Seconds without a command after which other mounts may take over a session's locks."""
 LATE_LIMIT: Final = 3600.0
-"""The default for the seconds of silence after which a mount's unsynced writes are not applied."""
+"""The default for the seconds without contact after which a mount's unsynced writes are no longer applied."""
 LEASE_TTL: Final = 15.0
-"""Seconds of silence after which a lease ends."""
+"""Seconds without renewal after which a lease expires."""
 MOST_CHANGES: Final = 512
-"""Of a journal that are not sent yet: they go in one command, and all others wait for it."""
+"""The maximum number of unsent journal entries. They are applied by one command, which blocks all others."""
 NUMBERS: Final = 4096
-"""Of nodes, given to a mount at a time."""
+"""How many inode numbers are granted to a mount at a time."""
 
 frame.declare(META_OP, payload=MiB)
 frame.declare(META_READ, payload=4 * MiB)
 
 
 class Head(NamedTuple):
-    """session: the mount, 0 for an administrator, whose commands may all be repeated. generation: of its data process.
-    number: of this command among that process's; low: the lowest whose answer may still be needed. unique: the kernel's
-    name for the request that it serves, by which a successor is given the same answer; 0: none. settled: no request
-    that an earlier process has read is still to come."""
+    """Routing and deduplication fields of a request. See `fs.metadata.sessions`.
+
+    Attributes:
+        group: The Raft group ID of the partition's copyset.
+        session: The mount's ID, or 0 for an administrator, whose commands are all idempotent.
+        generation: The generation of the mount's data process, which grows with every restart.
+        number: The sequence number of this command within that process.
+        low: The lowest sequence number whose reply the process may still need.
+        request_id: The ID of the FUSE request that the command serves, or 0. If the kernel resends that request to the
+            next data process, the process gets the same reply.
+        settled: Whether all requests that an earlier data process had received have been dealt with.
+    """
 
     group: int
     filesystem: int
@@ -65,31 +76,39 @@ Nodes = Annotated[list[Number], Meta(max_length=PAGE)]
 
 
 class Request(msgspec.Struct, array_like=True):
+    """The base class of all commands and queries."""
+
     pass
 
 
-# ---- commands of administrators
+# ---- Administrator commands
 
 
 class Format(Request, tag=1):
-    """Makes the partition, with the root. keep: seconds for which objects and files stay after nothing names them."""
+    """Create the partition and its root directory.
+
+    Attributes:
+        retention: Seconds for which inodes and objects are kept after the last reference to them is removed.
+    """
 
     time: Time
     keep: Word
 
 
 class Drop(Request, tag=2):
-    """Removes the partition for good."""
+    """Delete the partition permanently."""
 
 
 class SetQuota(Request, tag=3):
+    """Set the limits of the named quota directory, or of the whole file system. None leaves a limit unchanged."""
+
     most_bytes: Number | None
     most_files: Number | None
     tree: bytes | None = None
 
 
 class MakeTree(Request, tag=18):
-    """One that exists stays as it is. EEXIST: something else has this name."""
+    """Create a quota directory, unless it exists. Fails with EEXIST if something else has that name."""
 
     name: bytes
     mode: Word
@@ -99,7 +118,10 @@ class MakeTree(Request, tag=18):
 
 
 class DeleteTree(Request, tag=19):
-    """It loses its name and its quota; sweeps remove the rest. By number: a late copy meets no later one."""
+    """Remove a quota directory's name and quota. Garbage collection deletes its contents later.
+
+    The directory is identified by its inode number, so that a delayed duplicate cannot delete a newer one of that name.
+    """
 
     node: Number
     time: Time
@@ -112,33 +134,41 @@ class Evict(Request, tag=34):
 
 
 class OpenUnlinked(Request, tag=36):
-    """The mount has this unlinked file open, so it counts towards the quotas."""
+    """Report that the mount has this unlinked file open, so that it counts towards the quotas."""
 
     node: Number
 
 
 class CloseUnlinked(Request, tag=35):
-    """The mount has closed this unlinked file, so it no longer counts towards a quota. See `Inode.open_unlinked`."""
+    """Report that the mount has closed this unlinked file, which frees its quota. See `Inode.open_unlinked`."""
 
     node: Number
 
 
 class Load(Request, tag=20):
-    """In the place of `Format`: keys of a dump, without their prefix. attempt: the same for all pages. EEXIST: the
-    partition is another attempt's."""
+    """Import one page of a dump into a new partition. Used instead of `FormatPartition`.
+
+    Fails with EEXIST if the partition already exists or belongs to another import.
+
+    Attributes:
+        attempt: A random ID that is the same for all pages of one import.
+        pairs: Keys, without their partition prefix, and values.
+    """
 
     attempt: Number
     pairs: list[tuple[bytes, bytes]]
 
 
-# ---- commands of mounts
+# ---- Mount commands
 
 
 class Renew(Request, tag=4):
-    """A sign of life. held: open files that have no name.
+    """Renew the mount's session. The reply says whether the mount is overdue.
 
-    `limit` is the number of milliseconds of silence after which the mount is overdue; 0 leaves it unchanged. `more` in
-    the reply says that it is overdue. With `resume` the mount declares that it has set its staged writes aside.
+    Attributes:
+        open_inos: The unlinked files that the mount still has open.
+        limit: Milliseconds without contact after which the mount is overdue. 0 leaves the limit unchanged.
+        resume: Declares that an overdue mount has set its staged writes aside and may write again.
     """
 
     held: Nodes = []
@@ -147,12 +177,18 @@ class Renew(Request, tag=4):
 
 
 class Leave(Request, tag=5):
-    """The mount has ended."""
+    """End the mount's session, which releases its locks, leases and quota reservations."""
 
 
 class Make(Request, tag=6):
-    """A node of any type. name None: a file without one. or_open: a file of that name will do, where nobody has to be
-    asked whether the caller may read and write it. node: in a journal, the number that the mount has given it."""
+    """Create an inode of any type.
+
+    Attributes:
+        name: The name in `parent`, or None for an unnamed file (O_TMPFILE).
+        or_open: Return an existing regular file instead of EEXIST, if the caller is root, or owns the file and may read
+            and write it. Other cases need the kernel's permission check.
+        ino: In a journal, the inode number that the mount has assigned.
+    """
 
     parent: Number
     name: bytes | None
@@ -168,6 +204,8 @@ class Make(Request, tag=6):
 
 
 class Link(Request, tag=7):
+    """Create a hard link, as link(2) does."""
+
     node: Number
     parent: Number
     name: bytes
@@ -175,6 +213,8 @@ class Link(Request, tag=7):
 
 
 class Remove(Request, tag=8):
+    """Remove a name, as unlink(2) does, or as rmdir(2) does if `directory` is set."""
+
     parent: Number
     name: bytes
     directory: bool
@@ -182,6 +222,8 @@ class Remove(Request, tag=8):
 
 
 class Rename(Request, tag=9):
+    """Move or exchange a name, as renameat2(2) does."""
+
     parent: Number
     name: bytes
     new_parent: Number
@@ -192,8 +234,11 @@ class Rename(Request, tag=9):
 
 
 class SetAttributes(Request, tag=10):
-    """None: stays as it is. drop_setid: setuid and setgid go, see `Inode.mode_without_setid`. EINPROGRESS: a large
-    file is cut in steps, repeat it."""
+    """Change an inode's attributes. A field that is None is left unchanged.
+
+    A large file is truncated in several steps: repeat the command while it returns EINPROGRESS. `drop_setid` clears
+    setuid and setgid as described in `Inode.mode_without_setid`.
+    """
 
     node: Number
     time: Time
@@ -207,8 +252,10 @@ class SetAttributes(Request, tag=10):
 
 
 class SetXattr(Request, tag=11):
-    """value None: it is removed. flags: of setxattr(2). drop_setgid: an ACL set by somebody outside the file's
-    group."""
+    """Set an extended attribute, or remove it if `value` is None.
+
+    `flags` are those of setxattr(2). `drop_setgid` is set when a user outside the file's group sets an ACL.
+    """
 
     node: Number
     name: bytes
@@ -219,7 +266,10 @@ class SetXattr(Request, tag=11):
 
 
 class Write(Request, tag=12):
-    """The objects are in the store. time: of the last write. reserved: it uses the mount's quota reservation."""
+    """Add slices, whose objects have already been uploaded, to a file.
+
+    `time` is the time of the last write. If `reserved` is set, the command uses the mount's quota reservation.
+    """
 
     node: Number
     records: Annotated[list[Record], Meta(max_length=MOST_RECORDS)]
@@ -228,8 +278,11 @@ class Write(Request, tag=12):
 
 
 class LateWrite(Request, tag=25):
-    """A `Write` of a mount whose programs are gone, for a file of this version, origin, mode and owner only, and
-    without capabilities, which the kernel takes before a write: else ESTALE. EBUSY: another mount has a lock of it."""
+    """Apply a `Write` that was recovered from a crashed mount, if the file has not changed since.
+
+    Fails with ESTALE unless the version, mode and owner match and the file has no capabilities, which the kernel would
+    have removed before a write. Fails with EBUSY if another mount holds a lock on the file.
+    """
 
     write: Write
     version: Number
@@ -240,8 +293,11 @@ class LateWrite(Request, tag=25):
 
 
 class Append(Request, tag=13):
-    """The records go to where the file ends, one behind the other, whatever their offsets say. ERANGE: they do not fit
-    there, for one is inline or would reach into the next chunk; the reply's inode says where that is."""
+    """Add slices consecutively at the end of the file, ignoring their offsets.
+
+    Fails with ERANGE if a slice would cross a chunk boundary there, or is inline and would end beyond INLINE_LIMIT. The
+    reply then contains the inode with the current size.
+    """
 
     node: Number
     records: Annotated[list[Record], Meta(min_length=1, max_length=2)]
@@ -249,7 +305,7 @@ class Append(Request, tag=13):
 
 
 class Allocate(Request, tag=14):
-    """fallocate(2); no space is set aside. EINPROGRESS: repeat it."""
+    """Perform fallocate(2), without reserving space. Repeat the command while it returns EINPROGRESS."""
 
     node: Number
     offset: Number
@@ -260,7 +316,7 @@ class Allocate(Request, tag=14):
 
 
 class SetLock(Request, tag=15):
-    """EAGAIN: somebody else has it. release: the range is given up."""
+    """Acquire a lock, or unlock its range if `release` is set. Fails with EAGAIN if another owner holds it."""
 
     node: Number
     lock: Lock
@@ -268,7 +324,7 @@ class SetLock(Request, tag=15):
 
 
 class CloseLocks(Request, tag=16):
-    """All locks of these owners go. last: the file is not open in this mount any more."""
+    """Release all locks of these owners on a file. `last` means that the mount no longer has the file open."""
 
     node: Number
     owners: list[int]
@@ -276,19 +332,24 @@ class CloseLocks(Request, tag=16):
 
 
 class Sweep(Request, tag=17):
-    """A step of removing what nobody needs. deleted: keys of garbage whose objects are gone. postponed: keys of
-    garbage whose objects the store refuses to delete. Also for administrators."""
+    """Run one step of garbage collection. Administrators may send this command too.
+
+    Attributes:
+        deleted: The keys of garbage slices whose objects have been deleted.
+        postponed: The keys of garbage slices whose objects the object store refused to delete.
+    """
 
     deleted: Annotated[list[bytes], Meta(max_length=PAGE)] = []
     postponed: Annotated[list[bytes], Meta(max_length=PAGE)] = []
 
 
 class Reserve(Request, tag=26):
-    """Replace the mount's quota reservation in a tree (0: outside all trees). See `metadata.reservations`.
+    """Replace the mount's quota reservation in a quota directory. See `fs.metadata.ops.reservations`.
 
-    `staged` is the number of bytes that the mount's staged writes need, and `wanted` what it needs in addition. The
-    reply's `number` is the new size of the reservation, or LARGEST if there is no quota. `more` means that the
-    reservation was recalled.
+    Attributes:
+        quota_dir: The inode number of the quota directory, or 0 for files outside all quota directories.
+        staged: The bytes that the mount's staged writes need.
+        wanted: The bytes that the mount needs in addition.
     """
 
     tree: Number
@@ -297,7 +358,7 @@ class Reserve(Request, tag=26):
 
 
 class RecallReservations(Request, tag=27):
-    """Ask all mounts to release their reservations in a tree (0: in the whole file system)."""
+    """Ask all mounts to release their reservations in a quota directory, or with 0 in the whole file system."""
 
     tree: Number
 
@@ -309,18 +370,18 @@ class SetWriteError(Request, tag=28):
     errno: Word
 
 
-# ---- leases
+# ---- Lease commands
 
 
 class Acquire(Request, tag=40):
-    """The node comes under the mount's lease in its tree. numbers: it needs some for new nodes."""
+    """Add an inode to the mount's lease for its quota directory. `need_inos` also requests new inode numbers."""
 
     node: Number
     numbers: bool = False
 
 
 class Yield(Request, tag=41):
-    """In a journal: the node is not under its lease any more."""
+    """Remove an inode from the lease. This request occurs only in journals."""
 
     node: Number
 
@@ -329,8 +390,10 @@ Journaled = Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | A
 
 
 class Replay(Request, tag=42):
-    """The changes of a journal from its line `first` on. last: the lease is given back. The reply's number: so many
-    lines were applied in all; more: it was not given back; grant: it lives."""
+    """Apply the journal entries of a lease, starting at index `first`, and renew the lease.
+
+    `last` releases the lease afterwards. `need_inos` requests a new range of inode numbers.
+    """
 
     lease: Number
     first: Number
@@ -340,29 +403,33 @@ class Replay(Request, tag=42):
 
 
 class Disown(Request, tag=43):
-    """The mount's changes of these nodes were refused."""
+    """Advance the version counters of inodes whose journaled changes were rejected, to invalidate cached copies."""
 
     nodes: Nodes
 
 
 class GiveBack(Request, tag=44):
-    """All leases of the mount."""
+    """Release all leases of the mount."""
 
 
-# ---- queries
+# ---- Queries
 
 
 class Lookup(Request, tag=64):
+    """Return the inode that a name in a directory refers to."""
+
     parent: Number
     name: bytes
 
 
 class GetInode(Request, tag=65):
+    """Return an inode by its number."""
+
     node: Number
 
 
 class List(Request, tag=66):
-    """Entries behind the position `after`."""
+    """Return up to `limit` directory entries whose position is greater than `after`, with their inodes."""
 
     node: Number
     after: Number
@@ -370,14 +437,14 @@ class List(Request, tag=66):
 
 
 class GetXattr(Request, tag=67):
-    """name None: all names, each ended by a zero byte."""
+    """Return an extended attribute's value or, if `name` is None, all names, each terminated by a zero byte."""
 
     node: Number
     name: bytes | None
 
 
 class GetRecords(Request, tag=68):
-    """Those of a chunk, the oldest first, from behind the order `after`; `more` when they are not all."""
+    """Return one page of a chunk's slices with sequence numbers greater than `after`, oldest first."""
 
     node: Number
     chunk: Number
@@ -385,14 +452,14 @@ class GetRecords(Request, tag=68):
 
 
 class NextChunk(Request, tag=69):
-    """The first with records from this one on, as `number`; ENXIO without one."""
+    """Return the first chunk at or after `chunk` that has slices. Fails with ENXIO if there is none."""
 
     node: Number
     chunk: Number
 
 
 class GetLock(Request, tag=70):
-    """One that is in the way of this one."""
+    """Return a lock that conflicts with the given one, if there is any."""
 
     node: Number
     lock: Lock
@@ -405,68 +472,77 @@ class ListLocks(Request, tag=80):
 
 
 class GetUsage(Request, tag=71):
-    """Of the file system, or what there is room for at `node`."""
+    """Return the usage of the file system or, if `ino` is set, the usage and effective limits for that inode."""
 
     node: Number = 0
 
 
 class GetChores(Request, tag=72):
-    """nodes: those of `held` that have no name; garbage: what may be deleted now; more: a `Sweep` has work;
-    number: milliseconds for which a file without a name stays. With `backlog`, the reply has only that."""
+    """Return the pending garbage collection work, and which of the files in `open_inos` are unlinked."""
 
     held: Nodes = []
     backlog: bool = False
 
 
 class GetTree(Request, tag=73):
+    """Return a quota directory by its name."""
+
     name: bytes
 
 
 class ListTrees(Request, tag=74):
-    """Those with a higher number than `after`."""
+    """Return one page of the quota directories whose inode number is greater than `after`."""
 
     after: Number = 0
 
 
 class Export(Request, tag=75):
-    """For administrators: keys behind `after`, without their prefix, as they were when this view was first asked for;
-    none at the end. after None: the view is not needed any more. ESTALE: it has ended. EBUSY: there are too many."""
+    """Return the next page of a point-in-time view of the partition's keys. For administrators only.
+
+    The first request with a new `view` ID creates the view. Keys are returned without their partition prefix, starting
+    after `after`, and an empty page marks the end. `after=None` closes the view. Fails with ESTALE if the view has
+    expired, and with EBUSY if too many views are open.
+    """
 
     view: Number
     after: bytes | None = b""
 
 
 class GetEntry(Request, tag=90):
-    """nodes: its node, if there is one; number: its position."""
+    """Return the directory entry for a name, without reading its inode."""
 
     parent: Number
     name: bytes
 
 
 class GetEntries(Request, tag=93):
-    """pairs: a page of names after this one in the order of their bytes, each with its encoded `Entry`. more: there may
-    be further ones."""
+    """Return one page of a directory's encoded entries, in byte order of the names, starting after `after`."""
 
     parent: Number
     after: bytes = b""
 
 
 class Recall(Request, tag=91):
-    """Its holder is told that it is wanted for this node. more: it still lives."""
+    """Ask the holder of a lease to release it because `ino` is needed. The reply says whether it is still held."""
 
     lease: Number
     node: Number
 
 
 class Watch(Request, tag=92):
-    """By the holder; answered late. more: it is wanted, for the node `number`."""
+    """Wait briefly for a recall of a lease. The holder sends this long poll repeatedly."""
 
     lease: Number
 
 
 class Grant(msgspec.Struct, array_like=True):
-    """bytes, files: by so much all changes under the lease together may let its tree grow. numbers: the first of
-    NUMBERS for new nodes; 0: none."""
+    """The allowances that come with a lease.
+
+    Attributes:
+        bytes: How many bytes all changes under the lease together may add to the quota usage.
+        files: The same allowance for the number of files.
+        first_ino: The first of INO_RANGE_SIZE inode numbers that the mount may assign, or 0 if none were granted.
+    """
 
     lease: int
     bytes: int = 0
@@ -475,9 +551,10 @@ class Grant(msgspec.Struct, array_like=True):
 
 
 class Leased(msgspec.Struct, array_like=True):
-    """Nothing was done: ask again when this lease is over. node 0: it has a share of the quota.
+    """Describes the lease that blocked a request. Nothing was changed; retry when the lease has ended.
 
-    Lease 0 means that quota reservations are in the way. `node` then names their tree, see `RecallReservations`.
+    `ino` is the leased inode, or 0 if the request needs the lease's share of a quota. If `lease` is 0, quota
+    reservations blocked the request, and `ino` is their quota directory. See `RecallReservations`.
     """
 
     lease: int
@@ -486,19 +563,23 @@ class Leased(msgspec.Struct, array_like=True):
 
 
 class Listed(msgspec.Struct, array_like=True):
+    """One entry of a directory listing, with its inode."""
+
     name: bytes
     position: int
     inode: Inode
 
 
 class Garbage(msgspec.Struct, array_like=True):
+    """A removed slice whose objects are due for deletion, with the metadata key that records it."""
+
     key: bytes
     node: int
     record: Record
 
 
 class Backlog(msgspec.Struct, frozen=True):
-    """The garbage that the store has refused to delete. The age is the time since the earliest refusal."""
+    """The garbage that the object store has refused to delete. The age is the time since the earliest refusal."""
 
     objects: int = 0
     size: int = 0

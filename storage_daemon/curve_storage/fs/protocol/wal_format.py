@@ -1,9 +1,12 @@
-"""Log records as the founding document on metadata persistence has them: what a command did to one key.
+"""Read and write change records, each of which describes what a command did to one metadata key.
 
-    SET: 0x01 · key length u32 · key · value length u32 · value · checksum of all that, 8 bytes
+The format follows the CurveFS design document on metadata persistence:
+
+    SET: 0x01 · key length u32 · key · value length u32 · value · checksum of all preceding bytes, 8 bytes
     DEL: 0x02 · key length u32 · key · checksum
 
-Integers and checksum are those of `dump`. The raft log holds commands; `metaserver.replay` makes these from them.
+Integers and checksums are as in `dump_format`. The Raft log stores commands, not these records;
+`fs.metaserver.wal_decoder` derives the changes from it.
 """
 
 from __future__ import annotations
@@ -21,16 +24,17 @@ _CHECKSUM: Final = 8
 _LONGEST: Final = 64 * MiB
 
 Change = tuple[bytes, bytes | None]
-"""A key and its value; None: it is deleted."""
+"""A key and its new value, or None if the key was deleted."""
 
 
 def encode(key: bytes, value: bytes | None) -> bytes:
+    """Return a SET record, or a DEL record if `value` is None."""
     record = _DEL + _counted(key) if value is None else _SET + _counted(key) + _counted(value)
     return record + hashlib.blake2b(record, digest_size=_CHECKSUM).digest()
 
 
 def read(file: BinaryIO, where: str) -> Iterator[Change]:
-    """Raises Corruption at the first record that is not intact."""
+    """Yield the changes in a file of records. Raises Corruption at the first invalid record."""
     offset = 0
     while kind := file.read(1):
         key = _part(file)
@@ -38,9 +42,9 @@ def read(file: BinaryIO, where: str) -> Iterator[Change]:
         record = encode(key, value)
         if record[:1] != kind or file.read(_CHECKSUM) != record[-_CHECKSUM:]:
             raise Corruption(
-                "a log record is cut short, or its checksum does not match",
+                "a log record is truncated, or its checksum does not match",
                 where=f"{where} offset {offset}",
-                todo="Have it made anew",
+                todo="Create the file again with `curve fs waldump`",
             )
         offset += len(record)
         yield key, value

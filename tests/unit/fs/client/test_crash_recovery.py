@@ -45,7 +45,7 @@ async def save(world: Any, mount: Any = None) -> list[str]:
     with capture_logs() as said:
         await crash_recovery.staged_writes(staged(world), files.partitions, files.objects)
     assert not os.listdir(staged(world))
-    return [each["reason"] for each in said if "refused" in each["event"]]
+    return [each["reason"] for each in said if "rejected the staged writes" in each["event"]]
 
 
 async def content(world: Any) -> bytes:
@@ -127,7 +127,9 @@ async def test_stages_of_another_mount_do_not_count(world: Any) -> None:
     assert len(await save(world, world.mount(2))) == 3 and await content(world) == part(0)
 
 
-@pytest.mark.parametrize(("mine", "given_up", "reason"), [(True, True, "lost its lock"), (False, False, "has a lock")])
+@pytest.mark.parametrize(
+    ("mine", "given_up", "reason"), [(True, True, "lost its lock"), (False, False, "holds a lock")]
+)
 async def test_nothing_lands_under_a_lock_that_was_lost_or_is_anothers(
     world: Any, mine: bool, given_up: bool, reason: str
 ) -> None:
@@ -339,7 +341,7 @@ async def test_a_bad_sector_costs_only_what_lies_behind_it_in_its_file(
     bad_sector(monkeypatch, path, {"first": 0, "later": later, "inode": None}[sector])
     with capture_logs() as said:
         await crash_recovery.save(staged(world).parent, (await mount(1, 2, recovered=False)).behind, files.objects)
-    assert [each["path"] for each in said if "cannot read" in each["event"]] == [str(path)]
+    assert [each["path"] for each in said if "disk error while reading" in each["event"]] == [str(path)]
     kept = {"journals": 2, "staged": 2, part_of: int(sector == "later")}
     assert await (await mount(2)).names(work) == [b"first", b"second"][: kept["journals"]]
     assert await content(world) == WHOLE[: kept["staged"] * PART]

@@ -60,7 +60,7 @@ def test_no_flipped_bit_of_a_staged_write_gets_to_the_store(tmp_path: Path) -> N
         (tmp_path / "7.1").write_bytes(whole[:at] + bytes((whole[at] ^ 4,)) + whole[at + 1 :])
         successor = staging.Stage(tmp_path, 7, 1)
         for each in (stage, successor):
-            with pytest.raises(OSError, match="damaged"):
+            with pytest.raises(OSError, match="corrupt"):
                 sum(each.check())
         successor.close()
     stage.close()

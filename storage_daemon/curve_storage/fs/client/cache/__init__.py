@@ -1,1 +1,8 @@
-"""The cache package."""
+"""The read cache for file content on the node's disk.
+
+The cache holds only committed data, identified by its version, so it can be discarded at any time.
+
+- `disk_cache`: lookup, filling and eviction. `cached_file` is the format of one file.
+- `passthrough_refresh`: updates a cached file in place while the kernel reads it directly.
+- `retained`: keeps the cache of an ended mount for the next mount on the node.
+"""

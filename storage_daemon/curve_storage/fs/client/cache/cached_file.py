@@ -1,12 +1,14 @@
-"""One file's content on the node's disk, or pieces of it.
+"""The on-disk format of one cached file, which may be complete or partial.
 
-`<node>` is a sparse file with the bytes at their own offsets, so that the kernel can read it by itself. `<node>.sums`
-has a head (u64 each: the `Stamp`, the seal, the mount, checked), and for each PIECE its CRC32C (u32, little-endian;
-filled up with zeros; 0: it is not there). Data are written before their sums, and those before the head. So where a
-process was killed, the stamp is that of a version that the file has left behind, and which its mount never asks for.
+`<ino>` is a sparse file with the data at its real offsets, so that the kernel can read it directly. `<ino>.sums` starts
+with a header of u64 values: the `ContentStamp`, the seal, the mount ID and the verified flag. The CRC32C of each
+zero-padded piece follows as a little-endian u32, where 0 means that the piece is absent.
 
-Nothing is synced: a later mount may find any mixture of old and new pages. It believes the stamp only if the seal, a
-digest of stamp and sums, shows them to be of one moment, and the data only as far as they have these sums.
+Data is written before its checksums, and checksums before the header. If the process is killed, the stamp is therefore
+that of an outdated version, which this mount never requests again.
+
+Nothing is synced, so after a power loss a later mount may find any mixture of old and new pages. It trusts the stamp
+only if the seal, a digest of the stamp and all checksums, matches. It trusts data only where the checksums match.
 """
 
 from __future__ import annotations
@@ -28,17 +30,17 @@ from curve_storage.units import MiB
 SUMS: Final = ".sums"
 _HEAD: Final = struct.Struct("<8Q")
 _PAGE: Final = 4096
-"""Bytes of sums that have one digest: a change costs no more in a large file."""
+"""The bytes of checksums that share one digest, so that updating the seal costs no more for a large file."""
 _ZEROS: Final = memoryview(bytes(PIECE))
 _MOST_MERGED: Final = 16
-"""Of more ranges at once, pieces that are written in part are forgotten, not read and written again."""
+"""If a write has more ranges than this, partly written pieces are invalidated instead of being merged."""
 
 Read = Callable[[int, int], bytes]
-"""The bytes at an offset of the file, so many."""
+"""A function that takes a file offset and a length, and returns those bytes."""
 
 
 class Stamp(NamedTuple):
-    """Which content: as in `Inode`."""
+    """Identifies one version of a file's content. The fields are those of `Inode`."""
 
     version: int
     records: int
@@ -52,24 +54,31 @@ class Stamp(NamedTuple):
 
 
 class Owner(NamedTuple):
-    """Of a cache. filesystem: see `shelf.identity`."""
+    """The file system (see `retained.filesystem_identity`) and the mount that a cache belongs to."""
 
     filesystem: str = ""
     mount: int = 0
 
 
 def down(offset: int) -> int:
+    """Round an offset down to a multiple of PIECE_SIZE."""
     return offset - offset % PIECE
 
 
 def up(offset: int) -> int:
+    """Round an offset up to a multiple of PIECE_SIZE."""
     return offset + -offset % PIECE
 
 
 class CachedFile:
-    """One thread changes it while others read; it is closed when none of them has it. foreign: an earlier mount has
-    left it, and nothing of it counts before `adopt`. checked: its data are known to be as their sums say. Methods raise
-    OSError."""
+    """A cached file and its checksums. Methods raise OSError.
+
+    One thread modifies the file while others read it. It is closed when the last reference is dropped.
+
+    Attributes:
+        foreign: Whether an earlier mount left the file. It must not be used before `adopt` succeeds.
+        verified: Whether all data is known to match the checksums.
+    """
 
     descriptor = _sums = -1
 
@@ -84,7 +93,7 @@ class CachedFile:
         self._mount = owner.mount
         self._name = f"{owner.filesystem} {path.name}"
         self._digests: dict[int, int] | None = None
-        """By page of the sums; None: not read yet."""
+        """The digest of each page of checksums, or None if they have not been computed yet."""
         self._changed: set[int] = set()
         self._total = 0
 
@@ -95,7 +104,7 @@ class CachedFile:
 
     @property
     def used(self) -> int:
-        """Bytes of the disk."""
+        """The bytes that the data and the checksums occupy on the disk."""
         return 512 * (os.fstat(self.descriptor).st_blocks + os.fstat(self._sums).st_blocks)
 
     @property
@@ -104,6 +113,7 @@ class CachedFile:
         return self.has(0, size) and os.fstat(self.descriptor).st_size == size
 
     def has(self, start: int, end: int) -> bool:
+        """Return whether all pieces that overlap this range are present."""
         step = 16384 * PIECE
         return all(0 not in self._noted(at, min(at + step, end)) for at in range(down(start), end, step))
 
@@ -112,7 +122,7 @@ class CachedFile:
         return array("I", os.pread(self._sums, length, _place(start)).ljust(length, b"\0"))
 
     def read(self, start: int, end: int) -> bytes | None:
-        """None where a piece is missing, or not as it was written."""
+        """Return a range of the file, or None if a piece is missing or corrupt."""
         first = down(start)
         data = os.pread(self.descriptor, up(end) - first, first)
         if len(data) < end - first or _sums(data) != self._noted(first, end):
@@ -120,7 +130,7 @@ class CachedFile:
         return data[start - first : end - first]
 
     def put(self, offset: int, data: bytes | bytearray | memoryview) -> None:
-        """Whole pieces; one in which the file ends may be short."""
+        """Write whole pieces and their checksums. Only the file's last piece may be short."""
         _write(self.descriptor, data, offset)
         self._note(offset, _sums(data).tobytes())
 
@@ -130,19 +140,22 @@ class CachedFile:
         _write(self._sums, sums, _place(offset))
 
     def cut(self, size: int) -> None:
-        """The piece in which it ends now has to be put again."""
+        """Shrink the file to `size`. The caller must rewrite the piece in which the file now ends."""
         if size < os.fstat(self.descriptor).st_size:
             os.ftruncate(self.descriptor, size)
             self._digests = None
             os.ftruncate(self._sums, _place(up(size)))
 
     def become(self, stamp: Stamp, *, exactly: bool = True) -> None:
-        """Every piece that it has is as in that content. Not exactly: or as in a later one."""
+        """Declare that all present pieces belong to this version.
+
+        With `exactly=False` some may belong to a later version, so the file is left unsealed.
+        """
         os.ftruncate(self.descriptor, stamp.size)
         self._write_head(stamp, self._seal_of(stamp) if exactly else 0)
 
     def seal(self) -> None:
-        """After pieces of its own content were put."""
+        """Update the seal after pieces of the current version have been added."""
         self._write_head(self.stamp, self._seal_of(self.stamp))
 
     def _write_head(self, stamp: Stamp, seal: int) -> None:
@@ -163,15 +176,15 @@ class CachedFile:
         return _digest(f"{self._name} {tuple(stamp)} {self._total}".encode())
 
     def adopt(self, stamp: Stamp) -> bool:
-        """Of a foreign one: whether it is of this content, and this mount's from here on."""
+        """Take over an earlier mount's file if it is sealed with this stamp, and return whether it is usable."""
         if stamp == self.stamp and self._seal == self._seal_of(stamp):
-            self.become(stamp)  # behind its end there may be data of a later version
+            # Setting the stamp truncates the file, which may have data of a later version beyond its end.
+            self.become(stamp)
             self.foreign = False
         return not self.foreign
 
     def check(self, start: int, end: int) -> None:
-        """Forgets the pieces that are not as they were written. It is `checked` when that has been done from its
-        beginning to its end."""
+        """Invalidate the corrupt pieces in a range. Call it for consecutive ranges; the last one sets `verified`."""
         for at in range(start, min(end, self.stamp.size), PIECE):
             if self.read(at, min(at + PIECE, self.stamp.size)) is None:
                 self._note(at, bytes(4))
@@ -180,7 +193,7 @@ class CachedFile:
             self._write_head(self.stamp, self._seal and self._seal_of(self.stamp))
 
     def advance(self, stamp: Stamp, ranges: Sequence[tuple[int, int]], read: Read) -> None:
-        """To the next version, in which these ranges were written."""
+        """Update the file to the next version, which differs from the current one in these ranges."""
         for start, end in ranges:
             low, high = min(up(start), end), max(start, end if end == stamp.size else down(end))
             for at in range(low, high, MiB):
@@ -191,7 +204,7 @@ class CachedFile:
         self.become(stamp)
 
     def _merge(self, offset: int, data: bytes, size: int, worth_it: bool) -> None:
-        """Into one piece."""
+        """Write data into part of one piece, or invalidate the piece if it cannot or should not be merged."""
         first = down(offset)
         if worth_it:
             length, (noted,) = min(PIECE, size - first), self._noted(first, first + 1)
@@ -202,7 +215,7 @@ class CachedFile:
         return self._note(first, bytes(4))
 
     def extents(self) -> list[tuple[int, int]]:
-        """(start, end) of all that may be other than zeros."""
+        """Return the (start, end) ranges of the sparse file that are not holes."""
         found: list[tuple[int, int]] = []
         at = 0
         while True:

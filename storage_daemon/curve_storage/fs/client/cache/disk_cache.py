@@ -1,8 +1,8 @@
-"""Contents of files on the node's disk, of each the version last seen; those longest unused make room.
+"""A least-recently-used cache of file content on the node's disk.
 
-It only has what the store has, so that whatever goes wrong with it is a miss. One thread makes all changes, in the
-order in which they were asked for. A file that an earlier mount has left is adopted when exactly its content is asked
-for, and dropped when another is.
+The cache holds the last seen version of each file. It contains only committed data, so any failure can be treated as a
+cache miss. A single thread makes all changes, in the order in which they were submitted. A file that an earlier mount
+has left is adopted when exactly its version is requested, and dropped when another version is.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ from curve_storage.units import MiB
 T = TypeVar("T")
 MOST_FILES: Final = 50_000
 _KEPT_OPEN: Final = 32
+"""How many recently opened cache files are kept open."""
 _BACKLOG: Final = 16 * MiB
-"""Of what was read and waits to be written here. A disk that is slower than the store misses the rest."""
+"""The most bytes that may wait to be written to the cache. If the disk is slower, further data is not cached."""
 _SCANNED_AT_ONCE: Final = 500
 _CHECKED_AT_ONCE: Final = 4 * MiB
 
@@ -40,14 +41,23 @@ _log = logs.get("cache")
 
 @dataclass(frozen=True)
 class Limits:
-    """size: bytes; 0: nothing is cached. free: the share of the disk that it leaves free, in bytes and in inodes."""
+    """The space limits of a cache.
+
+    Attributes:
+        size: The maximum size in bytes. 0 disables the cache.
+        free: The fraction of the disk's bytes and inodes that the cache leaves free.
+    """
 
     size: int
     free: float
 
 
 class Cache:
-    """folder: of one mount; what earlier processes and mounts have left there counts. used: bytes."""
+    """The disk cache of one mount, including the files that earlier processes and mounts left in its directory.
+
+    Attributes:
+        used: The bytes that the cache occupies on the disk.
+    """
 
     def __init__(self, folder: Path, limits: Limits, owner: Owner) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -57,7 +67,7 @@ class Cache:
         self._owner = owner
         self._checks: dict[int, asyncio.Task[None]] = {}
         self._sizes: OrderedDict[int, int] = OrderedDict()
-        """By node; the longest unused first."""
+        """The bytes on disk for each inode number, least recently used first."""
         self._open: WeakValueDictionary[int, CachedFile] = WeakValueDictionary()
         self._recent: deque[CachedFile] = deque(maxlen=_KEPT_OPEN)
         self._pinned: set[int] = set()
@@ -68,11 +78,11 @@ class Cache:
         self._said = ""
 
     def takes(self, inode: Inode) -> bool:
-        """What comes with the metadata is not worth two files."""
+        """Return whether a file is worth caching. A file that fits inline arrives with its metadata anyway."""
         return inode.size > INLINE and self._limits.size > 0
 
     async def read(self, inode: Inode, start: int, end: int) -> bytes | None:
-        """Of exactly this content; None: a miss."""
+        """Return a range of exactly this version of the file, or None on a cache miss."""
         stamp = Stamp.of(inode)
         with suppress(OSError):
             if (file := self.find(inode.node)) is not None and file.stamp == stamp and file.has(start, end):
@@ -83,7 +93,10 @@ class Cache:
         return None
 
     def fill(self, inode: Inode, offset: int, data: bytes | bytearray) -> None:
-        """Soon, if there is room. data: whole pieces of this content, which nobody changes any more."""
+        """Cache data in the background, if there is space.
+
+        `data` must consist of whole pieces of this version of the file, and must not be modified afterwards.
+        """
         node, stamp, size = inode.node, Stamp.of(inode), len(data)
 
         def put() -> None:
@@ -107,12 +120,15 @@ class Cache:
             self._beside(lambda: self._attempt(node, work)).add_done_callback(done)
 
     async def written(self, before: Inode | None, after: Inode, ranges: Sequence[tuple[int, int]], read: Read) -> None:
-        """One command has written these ranges. before: as it was known when that was sent."""
+        """Update the cache after one command has written these ranges.
+
+        `before` is the inode as it was known when the command was sent, and `after` is the inode in its reply.
+        """
         if self.takes(after) and not self._stopped:
             await self._beside(lambda: self._attempt(after.node, lambda: self._advance(before, after, ranges, read)))
 
     def carried(self, before: Inode | None, after: Inode, records: Sequence[Record]) -> None:
-        """The same soon, of records that have their data."""
+        """Like `on_written`, but in the background and for journaled slices that contain their data."""
 
         def read(offset: int, size: int) -> bytes:
             record = next(each for each in records if each.offset <= offset < each.end)
@@ -124,11 +140,11 @@ class Cache:
             self._soon(after.node, size, lambda: self._advance(before, after, ranges, read))
 
     async def clear(self) -> None:
-        """The disk is full, and needed for what cannot be fetched again."""
+        """Evict all unpinned files, to free the disk for data that cannot be fetched again."""
         await self._beside(lambda: self._evict(self.used, len(self._sizes), 0))
 
     async def keep(self) -> None:
-        """Until cancelled: learns what is there already, then gives way when others fill the disk."""
+        """Index the existing files, then evict whenever the disk runs short of space. Runs until cancelled."""
         with suppress(OSError), os.scandir(self._folder) as entries:
             while await self._beside(lambda: self._scan(entries)):
                 pass
@@ -139,15 +155,18 @@ class Cache:
             await asyncio.sleep(1.0)
 
     def stop(self) -> None:
-        """When it returns the folder is not changed any more: it is a successor's."""
+        """Stop all changes to the cache directory, so that the next data process can take it over."""
         self._stopped = True
         self._worker.shutdown(cancel_futures=True)
 
-    # ---- for files that the kernel reads by itself
+    # ---- Files that the kernel reads directly (FUSE passthrough)
 
     def pin(self, node: int, stamp: Stamp | None) -> CachedFile | None:
-        """If it is there whole as this content; without a stamp, however it is. It stays, and only `change` changes
-        it. One that an earlier mount has written is read once before: that begins now."""
+        """Protect a cached file from eviction and return it, or return None if it is not usable.
+
+        With a stamp, the file must be complete and have that version. A pinned file is changed only by `modify_pinned`.
+        A file that an earlier mount wrote must be verified first; this call starts that in the background.
+        """
         with self._lock, suppress(OSError):
             file = self.find(node)
             if file is not None and (stamp is None or (file.stamp == stamp and file.whole)):
@@ -173,8 +192,10 @@ class Cache:
             self._pinned.discard(node)
 
     async def change(self, node: int, file: CachedFile, size: int, work: Callable[[], T]) -> T:
-        """Of one that is pinned, which grows by `size` at most: beyond the limit, and into half of what is left free.
-        Raises OSError."""
+        """Run `work`, which grows a pinned file by at most `size` bytes, in the cache's thread.
+
+        The file may exceed the cache's size limit and use half of the space that is normally left free. Raises OSError.
+        """
 
         def change() -> T:
             if size and not self._make_room(size, node) and self._lacking(size, self._limits.free / 2)[0] > 0:
@@ -187,7 +208,7 @@ class Cache:
         return await self._beside(change)
 
     def find(self, node: int) -> CachedFile | None:
-        """That counts as a use. Raises OSError."""
+        """Return the cached file of an inode, or None, and mark it as recently used. Raises OSError."""
         with self._lock:
             file = self._open.get(node)
             if file is None:
@@ -202,10 +223,11 @@ class Cache:
 
     def _beside(self, work: Callable[[], T]) -> asyncio.Future[T]:
         if self._stopped:
-            raise asyncio.CancelledError  # the request is the successor's
+            # The cache has stopped, so the next data process will serve this request.
+            raise asyncio.CancelledError
         return asyncio.get_running_loop().run_in_executor(self._worker, work)
 
-    # ---- in the thread
+    # ---- Methods that run in the cache's thread
 
     def _attempt(self, node: int, work: Callable[[], object]) -> None:
         try:
@@ -214,12 +236,20 @@ class Cache:
         except OSError as error:
             if self._said != (said := error.strerror or ""):
                 self._said = said
-                _log.warning("a file cannot be cached", node=node, folder=str(self._folder), reason=said)
+                _log.warning(
+                    "failed to write a file to the disk cache; reads will use the object store",
+                    ino=node,
+                    folder=str(self._folder),
+                    reason=said,
+                )
             with suppress(OSError):
                 self._drop(node)
 
     def _own(self, node: int, stamp: Stamp | None) -> CachedFile | None:
-        """stamp: one that the metaservers or this mount's journal have given."""
+        """Return the cached file, after adopting or dropping it if an earlier mount has left it.
+
+        `stamp` must come from the metaservers or from this mount's journal.
+        """
         file = self.find(node)
         if file is not None and file.foreign and (stamp is None or not file.adopt(stamp)):
             self._drop(node)
@@ -231,10 +261,11 @@ class Cache:
         known = None if before is None else Stamp.of(before)
         file = self._own(node, known)
         if file is not None and file.stamp != known and file.stamp.origin not in (0, stamp.origin):
-            file = None  # it may be of a journal that was lost
+            # The cached content may come from a journal that was lost.
+            file = None
         if file is not None and file.stamp.version >= stamp.version:
             return
-        # One long stream of writes is not to push out everything else.
+        # Do not let one large stream of writes evict everything else.
         if after.used > self._limits.size // 2 or not self._make_room(sum(b - a for a, b in ranges), node):
             self._drop(node)
             return
@@ -246,7 +277,7 @@ class Cache:
             self._count(node, file)
 
     def _new(self, node: int, stamp: Stamp) -> CachedFile | None:
-        """Never the old file again: a program may still have that mapped."""
+        """Replace an inode's cached file with an empty one. The old file is not reused, because it may be mapped."""
         if not self._drop(node):
             return None
         file = CachedFile(self._folder / str(node), self._owner, new=True)
@@ -257,7 +288,7 @@ class Cache:
         return file
 
     def _drop(self, node: int) -> bool:
-        """False: it is pinned."""
+        """Delete a cached file. Return False if it is pinned."""
         path, held = self._folder / str(node), -1
         try:
             with self._lock:
@@ -268,7 +299,9 @@ class Cache:
                     self._recent.remove(file)
                 Path(f"{path}{SUMS}").unlink(missing_ok=True)
                 with suppress(FileNotFoundError):
-                    held = os.open(path, os.O_PATH)  # freeing its blocks takes long, and the loop may want the lock
+                    # Keep the file open until the lock is released. Freeing its blocks is slow, and the event loop may
+                    # need the lock.
+                    held = os.open(path, os.O_PATH)
                     path.unlink()
         finally:
             if held >= 0:
@@ -282,7 +315,7 @@ class Cache:
             self._sizes[node] = used
 
     def _lacking(self, size: int, share: float) -> tuple[int, int]:
-        """Bytes and files that the disk would be short of, were `size` more taken."""
+        """Return by how many bytes and files the disk would miss the free fraction `share` after using `size` more."""
         disk = os.statvfs(self._folder)
         blocks, inodes = disk.f_blocks * share - disk.f_bavail, disk.f_files * share - disk.f_favail
         return int(blocks * disk.f_frsize) + size, int(inodes / 2)
@@ -293,6 +326,7 @@ class Cache:
         return self._evict(max(short, self.used + size - self._limits.size), files, node)
 
     def _evict(self, size: int, files: int, but: int) -> bool:
+        """Evict files other than `exclude` until `size` bytes and `files` files are freed. Return whether they are."""
         while size > 0 or files > 0:
             with self._lock:
                 oldest = next((node for node in self._sizes if node != but and node not in self._pinned), None)
@@ -304,7 +338,7 @@ class Cache:
         return True
 
     def _scan(self, entries: Iterator[os.DirEntry[str]]) -> bool:
-        """False: that was all."""
+        """Index the next batch of existing cache files. Return False when there are no more."""
         some = list(itertools.islice(entries, _SCANNED_AT_ONCE))
         for entry in some:
             if entry.name.isdigit() and (node := int(entry.name)) not in self._sizes:

@@ -1,4 +1,7 @@
-"""A cached file that the kernel reads by itself cannot be exchanged for another: it is changed in place instead."""
+"""Keep a cached file up to date while the kernel reads it directly through FUSE passthrough.
+
+The kernel cannot switch to another backing file, so the file is updated in place.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from curve_storage.fs.protocol.model import BLOCK
 
 
 class Mirror:
-    """file: pinned in the cache. ended: not any more; it is the cache's own again, and left as it is."""
+    """Updates one pinned cache file. Once `ended` is set, the file belongs to the cache again and is left alone."""
 
     def __init__(self, cache: Cache, file: CachedFile) -> None:
         self.ended = False
@@ -23,8 +26,10 @@ class Mirror:
         self._following = asyncio.Lock()
 
     async def follow(self, content: Content) -> None:
-        """When it returns the file is no older than what `content` knew. Raises OSError, CurveError; it may have parts
-        of newer versions then, and the next call goes on."""
+        """Update the file until it is at least as new as the inode that `content` knows.
+
+        Raises OSError or CurveError. The file may then contain parts of newer versions, and the next call continues.
+        """
         wanted = (await content.known()).version
         if self._file.stamp.version < wanted:
             async with self._following:
@@ -32,7 +37,7 @@ class Mirror:
                     await self._copy(content, Stamp.of(content.learn(None)))
 
     async def _copy(self, content: Content, stamp: Stamp) -> None:
-        """In rising order, so that who reads at the end never sees zeros in the place of what is still to come."""
+        """Copy the changed ranges in ascending order, so that a reader at the end never sees a gap of zeros."""
         file = self._file
 
         async def change(size: int, work: Callable[[], object]) -> None:
@@ -52,6 +57,7 @@ class Mirror:
                 size = min(BLOCK, end - at, stamp.size - at)
                 data = await content.read(at, size)
                 if len(data) < size or self.ended:
-                    return  # fewer: it was cut meanwhile, and there is a newer version to go for
+                    # A short read means that the file was truncated meanwhile, so there is a newer version to copy.
+                    return
                 await change(size, partial(file.put, at, data))
         await change(0, partial(file.become, stamp, exactly=content.learn(None).version == stamp.version))

@@ -1,7 +1,8 @@
-"""The caches of mounts that have ended wait on their node for the next mount of the same file system.
+"""Retain the disk cache of an ended mount for the next mount of the same file system on this node.
 
-`<seconds since 1970>-<mount>` on the shelf is such a folder, with an empty file that is named by its file system. It
-moves by one rename, so at any time one mount at most has it. Whatever goes wrong, a mount begins with an empty cache.
+A retained cache is a directory named `<Unix time>-<mount ID>`. It contains an empty marker file that is named after its
+file system. It is moved by a single rename, so at most one mount has it at any time. If anything fails, the mount
+starts with an empty cache.
 """
 
 from __future__ import annotations
@@ -14,19 +15,22 @@ from typing import Final
 from curve_storage.proto import filesystems_pb2 as pb
 
 CACHE: Final = "cache"
-"""Its name in a mount's folder."""
+"""The name of the cache directory inside a mount's state directory."""
 MARK: Final = ".filesystem"
 
 
 def identity(filesystem: pb.Filesystem) -> str:
-    """Neither its name nor its id will do: others get them, here or in another cluster. Its prefix is drawn at
-    random."""
+    """Return a string that identifies a file system across clusters and over time.
+
+    Names and IDs can be reused, in this cluster or in another one, so the creation time and the random object prefix
+    are included.
+    """
     facts = f"{filesystem.id} {filesystem.created_ms} {filesystem.prefix}"
     return hashlib.blake2b(facts.encode(), digest_size=16).hexdigest()
 
 
 def caches(shelf: Path) -> list[tuple[int, Path]]:
-    """Each with the time at which it came, the oldest first."""
+    """Return the retained caches with the Unix time at which each was retained, oldest first."""
     with suppress(OSError):
         found = [(each.name.partition("-")[0], each) for each in shelf.iterdir()]
         return sorted((int(time), each) for time, each in found if time.isdecimal())
@@ -34,15 +38,16 @@ def caches(shelf: Path) -> list[tuple[int, Path]]:
 
 
 def put(shelf: Path, cache: Path, mount: int, wall: float) -> None:
-    """When no process of that mount lives. wall: seconds since 1970."""
+    """Retain the cache of a mount whose processes have all exited. `wall` is the current Unix time."""
     with suppress(OSError):
-        if any(each.name.isdecimal() for each in cache.iterdir()):  # an empty one would be taken before a good one
+        # Do not retain an empty cache, because as the newest it would be preferred to a useful one.
+        if any(each.name.isdecimal() for each in cache.iterdir()):
             shelf.mkdir(mode=0o700, exist_ok=True)
             cache.rename(shelf / f"{max(0, int(wall))}-{mount:016x}")
 
 
 def take(shelf: Path, filesystem: str, cache: Path) -> None:
-    """The newest of that file system becomes `cache`, unless there is one."""
+    """Move the newest retained cache of a file system to `cache`, unless that exists, or create an empty one."""
     mark = filesystem + MARK
     for _, each in [] if cache.exists() else reversed(caches(shelf)):
         with suppress(OSError):

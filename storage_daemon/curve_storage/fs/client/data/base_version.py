@@ -1,4 +1,8 @@
-"""What a stage's writes go on top of. Only by that can they be stored when their mount is lost, see `salvage`."""
+"""Record which version of a file a staging file's writes are based on.
+
+After a mount has crashed, its staged writes are applied only if the file still has that version. See
+`fs.client.crash_recovery`.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +17,14 @@ _UNKNOWN: Final = -1
 
 
 class Basis(NamedTuple):
-    """session, node, number, time (of its first write): which stage. version, origin, mode, uid, gid: of the file
-    before it, as in `Inode`, when that is known. follows: the `tag` of the stage that was before it when it began; 0:
-    none."""
+    """The identity of a staging file, and the state of the target file before its writes.
+
+    Attributes:
+        session, ino, number: Identify the staging file.
+        time: The time of its first write.
+        version, version_lease, mode, uid, gid: The fields of the `Inode` before the writes, if they are known.
+        follows: The `tag` of the staging file that preceded this one when it was created, or 0.
+    """
 
     session: int
     node: int
@@ -33,16 +42,17 @@ class Basis(NamedTuple):
         return self.version != _UNKNOWN
 
     def on(self, inode: Inode | None) -> Basis:
+        """Return a copy that is based on this inode, or an unchanged one if the inode is None."""
         if inode is None:
             return self
         return self._replace(version=inode.version, origin=inode.origin, mode=inode.mode, uid=inode.uid, gid=inode.gid)
 
     def gives(self, inode: Inode, commands: int) -> bool:
-        """Whether that content is this one after so many commands of the mount, with nobody else's between."""
+        """Return whether `inode` results from this version by exactly `commands` content changes and no others."""
         return self.known and inode.version == self.version + commands
 
     def tag(self, written: int) -> int:
-        """Of its stage, when that has so many bytes of data."""
+        """Return a hash that identifies the staging file at the moment when it holds `written` bytes of data."""
         return int.from_bytes(hashlib.blake2b(f"{self.number} {self.time} {written}".encode(), digest_size=8).digest())
 
     def pack(self) -> bytes:

@@ -1,4 +1,4 @@
-"""Ranges of a file that lie over one another: the one that came last shows."""
+"""A map of byte ranges in which a later range hides the parts of earlier ranges that it overlaps."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ _START, _END = itemgetter(0), itemgetter(1)
 
 
 class Extents(Generic[T]):
-    """Of (start, end, what), in order and apart."""
+    """A sorted list of disjoint (start, end, value) ranges."""
 
     def __init__(self) -> None:
         self._parts: list[tuple[int, int, T]] = []
 
     def cover(self, start: int, end: int, what: T) -> None:
+        """Map a range to `value`, trimming or removing the ranges that it overlaps."""
         parts = self._parts
         first, behind = bisect_right(parts, start, key=_END), bisect_left(parts, end, key=_START)
         new = [(start, end, what)]
@@ -30,20 +31,20 @@ class Extents(Generic[T]):
         parts[first:behind] = new
 
     def forget(self, end: int) -> None:
-        """All before this offset."""
+        """Remove everything before the offset `end`."""
         parts = self._parts
         del parts[: bisect_right(parts, end, key=_END)]
         if parts and parts[0][0] < end:
             parts[0] = (end, *parts[0][1:])
 
     def within(self, start: int, end: int) -> list[tuple[int, int, T]]:
-        """What shows there, cut to that range."""
+        """Return the ranges that overlap the given one, clipped to it."""
         parts = self._parts
         found = parts[bisect_right(parts, start, key=_END) : bisect_left(parts, end, key=_START)]
         return [(max(low, start), min(high, end), what) for low, high, what in found] if start < end else []
 
     def runs(self) -> Iterator[tuple[int, int]]:
-        """(start, end) of what is covered without a gap."""
+        """Yield the (start, end) of each maximal range that is covered without a gap."""
         start = end = 0
         for low, high, _ in self._parts:
             if low != end:

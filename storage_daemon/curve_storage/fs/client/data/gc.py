@@ -17,10 +17,10 @@ MAX_CONCURRENT_DELETIONS: Final = 8
 async def delete_batch(
     store: ObjectStore, partitions: Partitions, first: int, batch: list[Garbage]
 ) -> CurveError | None:
-    """Delete the objects of a batch, and report the result to the partition whose first inode is `first`.
+    """Delete the objects of a batch, and report the result to the partition that contains `partition_ino`.
 
-    Records whose objects the store refuses to delete are postponed, so that they do not block the others. Returns
-    the error of one such record, or None. Raises CurveError if the store or the metaservers are unavailable.
+    Slices whose objects the store refuses to delete are postponed, so that they do not block the others. Returns the
+    error of one such slice, or None. Raises CurveError if the store or the metaservers are unavailable.
     """
     failures: dict[bytes, CurveError] = {}
     remaining = iter(batch)

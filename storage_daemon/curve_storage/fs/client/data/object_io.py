@@ -1,4 +1,4 @@
-"""The data of records in the store: written with checksums, read against them, waited for while it is away."""
+"""Write and read the objects of slices, with checksums, read-ahead and retries while the store is unavailable."""
 
 from __future__ import annotations
 
@@ -26,16 +26,17 @@ from curve_storage.units import MiB
 T = TypeVar("T")
 _UPLOADS: Final = 6
 _READ_AHEAD: Final = 8
-"""Blocks kept for programs that read on."""
+"""The maximum number of blocks that are kept in memory for sequential readers."""
 _COUNT_BITS: Final = 36
+"""The low bits of an object number are a counter; the bits above them are the process generation."""
 _STEP: Final = MiB
-"""Larger objects are gathered and summed up in a thread, so much at a time."""
+"""Objects larger than this are read and checksummed in a thread, this many bytes at a time."""
 _BUFFERS_KEPT: Final = 1.0
-"""Seconds after the last upload."""
+"""Seconds after the last upload at which the upload buffers are freed."""
 
 
 async def together(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Their results; the first error is raised when the others have been ended."""
+    """Run coroutines concurrently and return their results. On the first error, cancel the others and raise it."""
     tasks = [asyncio.ensure_future(work) for work in works]
     try:
         return await asyncio.gather(*tasks)
@@ -47,7 +48,7 @@ async def together(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 
 
 async def all_or_undone(works: Iterable[Coroutine[Any, Any, T]], undo: Callable[[list[T]], Awaitable[None]]) -> list[T]:
-    """Their results. When all have ended and one has failed, `undo` gets those of the others, and that is raised."""
+    """Run all coroutines to completion. If one fails, pass the others' results to `undo` and raise its error."""
     ends = await asyncio.gather(*works, return_exceptions=True)
     results = [end for end in ends if not isinstance(end, BaseException)]
     for end in ends:
@@ -59,13 +60,18 @@ async def all_or_undone(works: Iterable[Coroutine[Any, Any, T]], undo: Callable[
 
 
 def names_of(records: Iterable[tuple[int, Record]]) -> list[str]:
-    """Of their objects. Each with its node."""
+    """Return the names of all objects of these (inode number, slice) pairs."""
     return [name for node, one in records if one.objects for name in one.objects.names(node, one.length)]
 
 
 class RecordObjects:
-    """Of one data process, whose generation keeps its names apart from those of its predecessors. works: the store
-    has taken the last object that it was given."""
+    """The object store client of one data process.
+
+    Object names include the process generation, so they never collide with those of earlier processes.
+
+    Attributes:
+        healthy: Whether the most recent upload succeeded.
+    """
 
     def __init__(self, store: ObjectStore, partitions: Partitions, stall: StallMonitor, generation: int) -> None:
         self.store = store
@@ -81,10 +87,14 @@ class RecordObjects:
         self._fetching: dict[asyncio.Task[bytes], int] = {}
         """The inode of each read-ahead task that is still running."""
         self._spent: set[str] = set()
-        """Those of them that were read to their end."""
+        """The read-ahead blocks that have been read to their end."""
 
     async def write(self, node: int, offset: int, length: int, read: Callable[[int, int], bytes]) -> Record:
-        """read: the bytes at an offset of the file; called in any thread. Raises NoSpace, what `read` raises."""
+        """Upload a range of a file and return the slice that refers to it.
+
+        `read` returns the file's bytes at an offset and may be called from any thread. Its errors are propagated, as is
+        NoSpace.
+        """
         self._count += 1
         objects = Objects(self._session, self._count)
 
@@ -102,7 +112,7 @@ class RecordObjects:
         return Record(offset, length, Objects(objects.session, objects.number, b"".join(checksums)))
 
     async def store_data(self, node: int, record: Record) -> Record:
-        """The same with an object in the place of its data. Raises NoSpace."""
+        """Upload a slice's inline data and return an equivalent slice that refers to the object. Raises NoSpace."""
         self._count += 1
         objects = Objects(self._session, self._count, checksums_of(record.data))
         async with self._uploads:
@@ -121,7 +131,10 @@ class RecordObjects:
         self.works = True
 
     async def _put_large(self, name: str, offset: int, size: int, read: Callable[[int, int], bytes]) -> bytes:
-        """Its checksums. Buffers are used again while uploads go on: fresh memory costs more than the copy into it."""
+        """Upload a large block and return its checksums.
+
+        Buffers are reused, because allocating costs more than copying.
+        """
         buffer = self._buffers.pop() if self._buffers else memoryview(mmap.mmap(-1, BLOCK, mmap.MAP_PRIVATE))
         data, attempts = buffer[:size], 0
 
@@ -139,7 +152,8 @@ class RecordObjects:
 
         sums = await asyncio.to_thread(load)
         await self._patiently(attempt)
-        if attempts == 1:  # one that was given up may still be reading it
+        # Reuse the buffer only if there was no retry, because an abandoned attempt may still be reading it.
+        if attempts == 1:
             self._buffers.append(buffer)
             if self._idle is not None:
                 self._idle.cancel()
@@ -147,13 +161,13 @@ class RecordObjects:
         return sums
 
     async def delete(self, records: Iterable[tuple[int, Record]]) -> None:
-        """Each with its node. Once: raises Unavailable."""
+        """Delete the objects of these (inode number, slice) pairs, without retrying. Raises Unavailable."""
         if names := names_of(records):
             await eager.in_a_task()
             await self.store.delete(names)
 
     async def read(self, node: int, record: Record, start: int, end: int) -> bytes:
-        """Bytes of the file in this record. Raises NotFound, Corruption."""
+        """Return the bytes of a slice between two file offsets. Raises NotFound or Corruption."""
         start, end = start - record.offset, end - record.offset
         if record.objects is None:
             return record.data[start:end] or bytes(end - start)
@@ -171,8 +185,11 @@ class RecordObjects:
         return b"".join(parts)
 
     def fetch_ahead(self, node: int, record: Record, start: int, end: int, *, needed: bool) -> None:
-        """Begins to fetch the blocks with these bytes of the file. needed: the first one now; only that may take the
-        place of a block that has not been read yet, or else many readers would take turns in fetching in vain."""
+        """Start to fetch the blocks that contain this range of the file.
+
+        `needed` means that a reader is waiting for the first block. Only such a block may evict one that has not been
+        read yet; otherwise concurrent readers would keep evicting each other's blocks.
+        """
         if record.objects is None:
             return
         for block in range((start - record.offset) // BLOCK, (end - 1 - record.offset) // BLOCK + 1):
@@ -206,17 +223,20 @@ class RecordObjects:
         self._spent.discard(name)
 
     async def _get(self, node: int, record: Record, start: int, end: int) -> bytes:
-        """Whole pieces of one block, from `start` of the record to `end` at least."""
+        """Fetch and verify whole pieces of one block, from offset `start` in the slice to at least `end`."""
         assert record.objects is not None
         end, name = min(-(-end // PIECE) * PIECE, record.length), record.objects.name(node, start // BLOCK)
         data = await self._patiently(lambda: self.store.get(name, start % BLOCK, end - start))
         if len(data) != end - start or not record.objects.checksums.startswith(checksums_of(data), start // PIECE * 4):
             raise Corruption(
-                "an object is not as it was written", where=f"{self.store.where}/{name}", todo="Restore it in the store"
+                "an object in the object store is corrupt: its length or checksum does not match",
+                where=f"{self.store.where}/{name}",
+                todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
             )
         return data
 
     async def _patiently(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Retry an operation with backoff while the object store is unavailable, until the mount ends."""
         await eager.in_a_task()
         key, backoff = self._calls.next_key(), Backoff(0.05, 2.0)
         try:
@@ -236,6 +256,7 @@ class RecordObjects:
 
 
 def checksums_of(data: bytes) -> bytes:
+    """Return the CRC32C of each piece of the data, as little-endian u32 values."""
     view = memoryview(data)
     sums = [crc32c(view[at : at + PIECE]) for at in range(0, len(data), PIECE)]
     return struct.pack(f"<{len(sums)}I", *sums)

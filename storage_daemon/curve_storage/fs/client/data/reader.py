@@ -1,4 +1,4 @@
-"""What metaservers and store have of one file: its records, chunk by chunk, and the bytes that they give."""
+"""Read the committed content of a file, using slices from the metaserver and data from the object store."""
 
 from __future__ import annotations
 
@@ -15,15 +15,18 @@ from curve_storage.fs.protocol.model import BLOCK, CHUNK, LARGEST, Inode, Record
 from curve_storage.fs.protocol.requests import GetInode, GetRecords, NextChunk
 
 _CHUNKS: Final = 256
-"""So many are remembered of one file."""
+"""The maximum number of chunks whose slices are cached for one file."""
 _AT_ONCE: Final = 16
-"""Records that one read fetches at a time."""
+"""The maximum number of slices that one read fetches concurrently."""
 _AHEAD: Final = 4 * BLOCK
-"""The most that is fetched beyond a read. Up to there it is four times what has been read in a row."""
+"""The read-ahead limit in bytes. Below it, the window is four times what has been read sequentially."""
 
 
 class _Chunk:
-    """Its records up to the order `after`; all of them at `version`, unless the file's `cuts` have grown since."""
+    """The cached slices of one chunk, up to the sequence number `after`.
+
+    They are complete as of `version`, and become invalid when the inode's `truncations` counter changes.
+    """
 
     def __init__(self) -> None:
         self.extents: Extents[Record] = Extents()
@@ -33,7 +36,11 @@ class _Chunk:
 
 
 class Content:
-    """inode: the newest that is known; no read gives anything older."""
+    """Reads the committed content of one file.
+
+    Attributes:
+        inode: The newest known inode. No read returns content older than this.
+    """
 
     def __init__(self, node: int, partitions: Partitions, objects: RecordObjects) -> None:
         self.node = node
@@ -44,32 +51,38 @@ class Content:
         self._next = self._in_a_row = 0
 
     def learn(self, inode: Inode | None) -> Inode:
-        """The newer of the two."""
+        """Adopt `inode` if it is newer than the known one, and return the newest."""
         if inode is not None and (self.inode is None or inode.change > self.inode.change):
             self.inode = inode
         assert self.inode is not None
         return self.inode
 
     async def refresh(self) -> Inode:
+        """Fetch the inode from the metadata client and return the newest known copy."""
         return self.learn((await self._partitions.ask(self.node, GetInode(self.node))).inode)
 
     async def known(self) -> Inode:
+        """Return the known inode, fetching it if there is none yet."""
         return self.inode or await self.refresh()
 
     async def read(self, offset: int, size: int) -> bytearray:
-        """Fewer at the end of the file. Raises Corruption when an object is damaged or missing."""
-        goes_on = abs(offset - self._next) <= size  # the kernel's requests may overtake one another
+        """Read up to `size` bytes, fewer at the end of the file. Raises Corruption for a corrupt or missing object."""
+        # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
+        goes_on = abs(offset - self._next) <= size
         self._next, self._in_a_row = offset + size, self._in_a_row + size if goes_on else size
         ahead = min(_AHEAD, 4 * self._in_a_row) if self._in_a_row > size else 0
         while True:
             before = await self.known()
             try:
                 return await self._read(offset, min(offset + size, before.size), ahead)
-            except NotFound as error:  # replaced long ago, perhaps, and deleted since
+            # The cached slice may have been overwritten and its object garbage collected since.
+            except NotFound as error:
                 missing = error
             if (await self.refresh()).version == before.version:
                 raise Corruption(
-                    "an object of a file is missing", where=missing.where, todo="Restore it in the store"
+                    "cannot read a file because one of its objects is missing from the object store",
+                    where=missing.where,
+                    todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
                 ) from missing
 
     async def _read(self, start: int, end: int, ahead: int) -> bytearray:
@@ -78,7 +91,8 @@ class Content:
         parts = []
         for number in range(start // CHUNK, (end - 1) // CHUNK + 1):
             parts += [part for part in (await self._chunk(number)).within(start, end) if not part[2].is_hole]
-        data = bytearray(max(0, min(end, self.learn(None).size) - start))  # it may have been cut meanwhile
+        # The file may have been truncated while its slices were loading.
+        data = bytearray(max(0, min(end, self.learn(None).size) - start))
 
         async def fetch(low: int, high: int, record: Record) -> None:
             if low < (high := min(high, start + len(data))):
@@ -97,6 +111,7 @@ class Content:
         return data
 
     async def _chunk(self, number: int) -> Extents[Record]:
+        """Return the visible slices of a chunk, loading those that were added since the last call."""
         wanted = self.learn(None).version
         chunk = self._chunks[number] = self._chunks.get(number) or _Chunk()
         self._chunks.move_to_end(number)
@@ -120,7 +135,7 @@ class Content:
             return chunk.extents
 
     async def written_after(self, order: int) -> list[tuple[int, int]]:
-        """(start, end) of the records that are newer than this one."""
+        """Return the (start, end) ranges of all slices whose sequence number is greater than `seq`."""
         found: list[tuple[int, int]] = []
         number = 0
         while True:
@@ -136,7 +151,7 @@ class Content:
             number += 1
 
     async def next_data(self, offset: int) -> int:
-        """The first offset from this one on that is in no hole; LARGEST when there is none."""
+        """Return the first offset at or after `offset` that is not in a hole, or MAX_INT64 if there is none."""
         while True:
             number = offset // CHUNK
             for start, _, record in (await self._chunk(number)).within(offset, LARGEST):
@@ -148,6 +163,7 @@ class Content:
             offset = reply.number * CHUNK
 
     async def next_hole(self, offset: int) -> int:
+        """Return the first offset at or after `offset` that has no data."""
         while True:
             number = offset // CHUNK
             for start, end, record in (await self._chunk(number)).within(offset, LARGEST):

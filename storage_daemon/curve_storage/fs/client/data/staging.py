@@ -1,11 +1,14 @@
-"""Writes that the store does not have yet, in files of the mount's folder: there they outlive their data process.
+"""Staging files, which hold uncommitted writes on the node's disk so that they survive a process crash.
 
-`<node>.<number>` is a sequence of writes: offset u64, length u32, time i64, CRC32C of the data, CRC32C of all that
-(little-endian), the data. The second checksum begins with the place and the first record's, so that no write counts
-anywhere else. Nothing is synced: close and fsync go through to the store. For a machine that has stopped see `salvage`.
+A file named `<ino>.<number>` is a sequence of records. Each has an offset (u64), a length (u32), a time (i64), the
+CRC32C of the data and the CRC32C of these fields, all little-endian, followed by the data. The second checksum is
+seeded with the record's position and the first record's checksum, so stale data from another file or position is never
+accepted. The files are never synced; close and fsync commit the data instead. For power failures, see
+`fs.client.crash_recovery`.
 
-Two offsets stand for notes to a successor. `_STORED`: the writes so far are in the store below the offset (u64) in
-its data. `_BASIS`: a `Basis`; that is the first record, and the last such counts.
+Two reserved offsets mark records for the next data process. A `_COMMITTED_MARKER` record holds a file offset (u64)
+below which all earlier writes have been committed. A `_BASE_VERSION_MARKER` record holds a `BaseVersion`. It is the
+first record of the file, and a later one replaces it.
 """
 
 from __future__ import annotations
@@ -31,13 +34,23 @@ _BASIS: Final = _STORED - 1
 
 
 class Stage:
-    """extents: of the file, each with what has to be added to an offset in it to find its data here. size: bytes of
-    this, written: of its data; time: of the last write; answered: it was committed or dropped.
-    stored_in_part: see `note_stored`. basis: set before the first write.
-    All methods raise OSError."""
+    """An append-only file of uncommitted writes to one inode. All methods raise OSError.
+
+    Attributes:
+        extents: The written ranges. Adding a range's value to a file offset gives the position of its data here.
+        size: The size of the staging file in bytes.
+        written: The bytes of data that it contains.
+        time: The time of the last write.
+        resolved: Whether the writes have been committed or dropped.
+        base_version: The version on which the writes are based. Set it before the first write.
+        partly_committed: Whether `mark_committed` has been called.
+    """
 
     def __init__(self, folder: Path, node: int, number: int) -> None:
-        """What is there already is read; a write that was cut short was never answered, and goes."""
+        """Open or create a staging file and index its records.
+
+        A torn last write was never acknowledged and is removed.
+        """
         self.number = number
         self.extents: Extents[int] = Extents()
         self.size = self.written = self.time = 0
@@ -53,7 +66,8 @@ class Stage:
             if fields is not None and not self.size:
                 self._seed = fields[3]
             if fields is None:
-                self.size = there  # `check` meets it, too
+                # Keep the corrupt record in the file, so that `verify` reports it.
+                self.size = there
             elif self.size + _HEAD + fields[1] > there:
                 break
             elif fields[0] >= _BASIS:
@@ -69,7 +83,7 @@ class Stage:
         return self._path
 
     def _fields(self, at: int) -> tuple[int, ...] | None:
-        """None: damaged."""
+        """Return the fields of the record header at a position, or None if it is corrupt."""
         return self._unsealed(os.pread(self._file, _HEAD, at), at)
 
     def _unsealed(self, head: bytes, at: int) -> tuple[int, ...] | None:
@@ -80,17 +94,17 @@ class Stage:
         return fields + int(crc32c(fields, at and (self._seed + at) & 0xFFFFFFFF)).to_bytes(4, "little")
 
     def check(self) -> Iterator[int]:
-        """Compares one write after the other with its checksums: how many bytes that was. EIO for a damaged one."""
+        """Verify the records one by one, yielding the size of each. Raises EIO at a corrupt record."""
         at = 0
         while at < self.size:
             fields = self._fields(at)
             if fields is None or crc32c(os.pread(self._file, fields[1], at + _HEAD)) != fields[3]:
-                raise OSError(errno.EIO, "staged data are damaged", str(self._path))
+                raise OSError(errno.EIO, "the staging file is corrupt", str(self._path))
             at += _HEAD + fields[1]
             yield _HEAD + fields[1]
 
     def gather(self, ranges: list[tuple[int, int]]) -> list[bytes]:
-        """`check`, and `read` of each (start, end), with one system call: for a small one."""
+        """Verify a small staging file and return the data of each (start, end) range, with a single system call."""
         whole, at = os.pread(self._file, self.size, 0), 0
         view = memoryview(whole)
         while at < self.size:
@@ -100,7 +114,7 @@ class Stage:
                 or len(whole) < self.size
                 or crc32c(view[at + _HEAD : at + _HEAD + fields[1]]) != fields[3]
             ):
-                raise OSError(errno.EIO, "staged data are damaged", str(self._path))
+                raise OSError(errno.EIO, "the staging file is corrupt", str(self._path))
             at += _HEAD + fields[1]
         return [
             b"".join([view[low + shift : high + shift] for low, high, shift in self.extents.within(start, end)])
@@ -108,7 +122,7 @@ class Stage:
         ]
 
     def write(self, offset: int, data: memoryview, time: int) -> None:
-        """All of it or nothing."""
+        """Append a write, completely or not at all."""
         if not self.size and self.basis is not None:
             self._append(_BASIS, memoryview(note := self.basis.pack()), 0)
             self.size += _HEAD + len(note)
@@ -126,12 +140,12 @@ class Stage:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
 
     def note_stored(self, end: int) -> None:
-        """What was written before this offset is not stored again. Only this process knows that if the disk is full."""
+        """Record that all writes below the offset `end` are committed. On a full disk only this process knows it."""
         self.extents.forget(end)
         self._leave_note(_STORED, end.to_bytes(8, "little"))
 
     def note_basis(self, basis: Basis) -> None:
-        """When the stage before it is stored."""
+        """Record a new base version, after the preceding staging file has been committed."""
         self._leave_note(_BASIS, basis.pack())
 
     def _leave_note(self, kind: int, data: bytes) -> None:
@@ -139,7 +153,8 @@ class Stage:
         with suppress(OSError):
             self._append(kind, memoryview(data), 0)
             self._take_note(kind, data)
-        os.utime(self._file, ns=(time, time))  # it keeps its names
+        # Restore the modification time, because `request_id` depends on it.
+        os.utime(self._file, ns=(time, time))
 
     def _take_note(self, kind: int, data: bytes) -> None:
         number = int.from_bytes(data[:8], "little")
@@ -157,27 +172,32 @@ class Stage:
         self.time = time
 
     def parts(self, start: int, end: int) -> list[tuple[int, bytes]]:
-        """What was written in this range of the file, each with its offset."""
+        """Return the staged data within a range of the file, as (offset, data) pairs."""
         found = []
         for low, high, shift in self.extents.within(start, end):
             found.append((low, os.pread(self._file, high - low, low + shift)))
             if len(found[-1][1]) != high - low:
-                raise OSError(errno.EIO, "staged data were cut short", str(self._path))
+                raise OSError(errno.EIO, "the staging file is truncated", str(self._path))
         return found
 
     def read(self, offset: int, length: int) -> bytes:
-        """Of a range without gaps."""
+        """Return the data of a range that has been written without gaps."""
         found = self.extents.within(offset, offset + length)
         places = [(low + shift, high + shift) for low, high, shift in found]
         first, last = min(low for low, _ in places), max(high for _, high in places)
-        if len(found) > 1 and last - first <= 2 * length:  # written in a row: one system call does
+        # The writes lie close together in the staging file, so one system call can read them all.
+        if len(found) > 1 and last - first <= 2 * length:
             data = memoryview(os.pread(self._file, last - first, first))
             if len(data) == last - first:
                 return b"".join(data[low - first : high - first] for low, high in places)
         return b"".join(data for _, data in self.parts(offset, offset + length))
 
     def name(self, ranges: list[tuple[int, int]]) -> int:
-        """For the command that commits this part of it: the same in a successor, and far above the kernel's names."""
+        """Return the request ID for the command that commits these ranges.
+
+        The next data process computes the same ID, so the commit is applied only once. It is far above the kernel's
+        IDs.
+        """
         facts = f"{self._path.name} {self.time} {self.written} {os.fstat(self._file).st_mtime_ns} {ranges}"
         return 1 << 62 | int.from_bytes(hashlib.blake2b(facts.encode(), digest_size=8).digest()) >> 2
 
@@ -193,7 +213,7 @@ class Stage:
 
 
 def forget_for_good(folder: Path) -> None:
-    """After stages were removed that must never be stored: no loss of power brings them back."""
+    """Sync the staging directory, so that a power failure cannot bring back files that were dropped."""
     with suppress(OSError):
         directory = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -203,7 +223,7 @@ def forget_for_good(folder: Path) -> None:
 
 
 def left_in(folder: Path) -> dict[int, list[Stage]]:
-    """What a process before this one has left: by node, the oldest first."""
+    """Return the staging files that an earlier data process has left, by inode number and oldest first."""
     found: dict[int, list[Stage]] = {}
     for node, number in sorted(tuple(map(int, name.split("."))) for name in os.listdir(folder)):
         found.setdefault(node, []).append(Stage(folder, node, number))

@@ -1,4 +1,4 @@
-"""What the MDS has given for a file system: where it is, and a token that is renewed in time."""
+"""Access to a file system as granted by the MDS: its location, its object store settings and a renewable token."""
 
 from __future__ import annotations
 
@@ -14,13 +14,24 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.channel import ChannelPool
 
 _SOONEST = 0.1
+"""The minimum seconds between token renewals."""
 _LATEST = 10.0
-"""Seconds between renewals: so soon a mount learns that it was released, and so often the MDS hears its node."""
+"""The maximum seconds between token renewals.
+
+Renewals are also how a mount learns that it was released, and how the MDS knows that the mount's node is alive.
+"""
 
 
 class FileGrant:
-    """Implements group_caller.Grant. again: asks the MDS anew. generation: of the data process, 0 for administrators.
-    on_lost: told when the MDS gives no token any more."""
+    """A client's access to one file system. Implements the grant protocol of `client.copyset_client`.
+
+    Args:
+        refresh: Requests a new grant from the MDS.
+        generation: The generation of the mount's data process, or 0 for an administrator.
+
+    Attributes:
+        on_lost: Called when the MDS refuses to issue another token.
+    """
 
     def __init__(self, access: pb.Access, again: Callable[[], Awaitable[pb.Access]], generation: int = 0) -> None:
         self.filesystem = access.filesystem
@@ -37,7 +48,7 @@ class FileGrant:
         return self.filesystem.name
 
     def store(self, cluster: Cluster) -> ObjectStore:
-        """To be used until `close`."""
+        """Return a client for the file system's object store. It is usable until `close` is called."""
         server = server_of(self.filesystem.store)
         if server is None:
             return open_store(self.filesystem.store, self.filesystem.prefix, self._options)
@@ -49,18 +60,19 @@ class FileGrant:
             await self._channels.close()
 
     async def renew_or_reopen(self, generation: int) -> None:
-        """Raises CurveError."""
+        """Get a new token and the current object store options from the MDS. Raises CurveError."""
         try:
             access = await self._again()
         except (NotFound, FailedPrecondition) as error:
             self.on_lost(Fenced(error.what, where=error.where, todo=error.todo))
             raise
         self.token = access.token
-        self._options.clear()  # in place: stores that are open look at it
+        # Update the dictionary in place, because open object store clients refer to it.
+        self._options.clear()
         self._options.update(access.store_options)
 
     async def keep(self) -> None:
-        """Until cancelled. While no MDS answers, the token stays good."""
+        """Renew the token periodically until cancelled. While the MDS is unavailable, the old token stays in use."""
         while True:
             await asyncio.sleep(self._interval)
             try:

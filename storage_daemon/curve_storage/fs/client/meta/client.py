@@ -1,4 +1,7 @@
-"""Requests to the partitions of one file system, repeated until answered; see `metadata.sessions` for the numbers."""
+"""Send requests to the partitions of one file system, and retry them until they are answered.
+
+Commands are numbered so that retries are applied exactly once. See `fs.metadata.sessions`.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ from curve_storage.wire.messages import group_id
 
 ANY_ERRNO: Final = range(4096)
 _RESERVATION_POLL_SECONDS: Final = 0.05
-_WORDS: Final = {META_OP: "change", META_READ: "question"}
+_WORDS: Final = {META_OP: "metadata command", META_READ: "metadata query"}
 
 
 class Partitions:
@@ -101,7 +104,9 @@ class Partitions:
 
         def pack(generation: int, failed: CurveError | None) -> bytes:
             nonlocal attempts, present
-            if failed is not None:  # while it waits for space, the answers of all later ones would be kept
+            # A command that waits for disk space takes a new number. Otherwise the metaserver would have to cache the
+            # replies to all later commands.
+            if failed is not None:
                 attempts = attempts or Attempts(sequence, number)
                 present = attempts.failed(failed)
             return head._replace(
@@ -121,15 +126,17 @@ class Partitions:
                 sequence.end(number)
 
     async def _wait_for(self, node: int, leased: Leased) -> None:
-        """Until that lease is over. node: any of its partition."""
+        """Recall a lease and wait until it has ended. `ino` is any inode of its partition."""
         key, deadline, ticked = self.calls.next_key(), self.calls.deadline(), self.clock.monotonic()
-        reason, delay = f"the mount {leased.session:016x} to give back a lease, for {LEASE_TTL:g} s at most", 0.002
+        reason, delay = f"mount {leased.session:016x} to release its lease, for at most {LEASE_TTL:g} s", 0.002
         try:
             while (await Partitions.ask(self, node, Recall(leased.lease, leased.node))).more:
                 await self.calls.pause(key, delay, deadline, reason, Unavailable(reason))
                 delay = min(1.5 * delay, 0.1)
                 if self.clock.monotonic() - ticked >= 1.0:
-                    ticked = self.clock.monotonic()  # while no mount serves nothing else moves the partition's clock
+                    # Send a command that changes nothing. If no mount is active, nothing else advances the partition's
+                    # clock.
+                    ticked = self.clock.monotonic()
                     await Partitions.change(self, node, Renew() if self.session else SetQuota(None, None))
         finally:
             self._stall.done(key)
@@ -169,6 +176,7 @@ class Partitions:
 
 
 def checked(reply: Reply, expected: Container[int]) -> Reply:
+    """Return the reply, or raise its errno as OSError unless that is in `expected`."""
     if reply.errno and reply.errno not in expected:
         raise OSError(reply.errno, os.strerror(reply.errno))
     return reply

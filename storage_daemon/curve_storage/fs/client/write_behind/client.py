@@ -1,7 +1,7 @@
-"""Write-behind: requests for nodes that this mount has under a lease are answered here, all others by the metaservers.
+"""A metadata client that serves requests for leased inodes locally and sends the changes in the background.
 
-A command that goes to the metaservers waits for the journals first. So what they have of a mount is always all of its
-changes in a tree up to some moment.
+A command that has to go to the metaservers first waits until all journals have been sent. Within a quota directory, the
+metaservers therefore always have a prefix of the mount's changes, without gaps.
 """
 
 from __future__ import annotations
@@ -31,14 +31,18 @@ from curve_storage.fs.protocol.requests import Command, Query, Reply
 from curve_storage.units import MiB
 
 MOST_LEASES: Final = 16
+"""The maximum number of leases that one mount holds at a time."""
 MOST_WEIGHT: Final = 40 * MiB
-"""Of all copies together: then the largest lease ends."""
+"""The memory limit, in bytes, for the local copies of all leases. Beyond it, the largest lease is released."""
 _MOST_ACQUIRED: Final = 3
-"""Nodes for one command."""
+"""The maximum number of inodes that are leased in order to run one command locally."""
 _NAMES_FOR_A_QUESTION: Final = 64
-"""So many cost about as much as asking for one. All are fetched once the single questions have cost as much."""
+"""Fetching this many names in a batch costs about as much as looking up one.
+
+A directory is fetched completely once its single lookups have cost as much as that would.
+"""
 _MOST_NAMES: Final = 40_000
-"""Of a directory whose names are fetched all."""
+"""Directories with more entries than this are never fetched completely."""
 _JOURNALED: Final = frozenset(get_args(r.Journaled))
 _OF_NAMES: Final = frozenset({r.Make, r.Remove, r.Rename, r.Link})
 _OF_NO_NODE: Final = frozenset({r.Renew, r.Sweep, r.CloseLocks, r.Reserve})
@@ -47,7 +51,14 @@ _AFTER_JOURNALS: Final = frozenset({r.List, r.GetUsage})
 
 
 class WriteBehind(Partitions):
-    """Of a mount. Without `recover` it takes no lease."""
+    """A metadata client that applies changes locally while the mount holds a lease.
+
+    Operations on leased inodes are applied to an in-memory copy, appended to a journal and sent to the metaserver in
+    batches. All other operations go directly to the metaserver.
+
+    Call `recover` before the first request. Until then the client acquires no leases, and every operation is
+    synchronous.
+    """
 
     def __init__(self, cluster: Cluster, grant: FileGrant, stall: StallMonitor, *, session: int) -> None:
         super().__init__(cluster, grant, stall, session=session, patience=None)
@@ -61,14 +72,21 @@ class WriteBehind(Partitions):
         self._lost: set[int] = set()
         self._inherited: list[Journal] = []
         self._answers: dict[int, Reply] = {}
-        """Of the inherited journals, by the kernel's name."""
+        """The replies in the journals of earlier data processes, by request ID."""
 
     async def recover(
         self, folder: Path, cargo: Cargo | None = None, *, take_leases: bool = True, but: Container[str] = ()
     ) -> None:
-        """Before the first request, when no earlier process can change anything any more: their journals are sent and
-        their leases ended. folder: the mount's. Without cargo nothing is carried. but: names of journals that count
-        as missing. Raises CurveError, OSError."""
+        """Send the journals that earlier data processes have left, release their leases, and enable write-behind.
+
+        Call it before the first request, after the earlier processes have been fenced. Raises CurveError or OSError.
+
+        Args:
+            directory: The mount's state directory.
+            uploader: Uploads journaled file data. Without it, only inline data is journaled.
+            take_leases: Whether to acquire leases from now on.
+            exclude: The names of journals to treat as missing.
+        """
         self._cargo = cargo
         self._journals, self._lost_folder = folder / "journals", folder / "lost"
         for each in (self._journals, self._lost_folder):
@@ -103,13 +121,14 @@ class WriteBehind(Partitions):
         return None
 
     async def _trusted_holder(self, node: int) -> Lease | None:
+        """Return the lease that covers an inode, or None. Waits while the lease needs renewal or is ending."""
         while (lease := self._holder(node)) is not None and not lease.trusted:
             await lease.round()
         if self.calls.dead is not None:
             raise self.calls.dead
         return lease
 
-    # ---- queries
+    # ---- Queries
 
     async def ask(self, node: int, query: Query, *, expected: Container[int] = ()) -> Reply:
         if type(query) in _AFTER_JOURNALS:
@@ -124,7 +143,8 @@ class WriteBehind(Partitions):
             elif missing != node:
                 return await self.ask(missing, r.GetInode(missing), expected=expected)
             else:
-                break  # the records of a file that it had before
+                # The file had slices before it was leased, and only the metaserver knows them.
+                break
         if any(node in lease.leaving for lease in self._leases):
             await self._sent()
         while True:
@@ -134,11 +154,16 @@ class WriteBehind(Partitions):
             await self._sent()
             async with self._acquiring:
                 lease = self._holder(node) if type(query) in _LOCAL else None
-            if lease is not None and lease.held.nodes[node].whole:  # it was acquired meanwhile
+            # The inode was leased while the query was in flight.
+            if lease is not None and lease.held.nodes[node].whole:
                 return await self.ask(node, query, expected=expected)
 
     def _brought_up_to_date(self, reply: Reply, *, with_records: bool) -> bool:
-        """The metaservers tell this mount of its own leased nodes as they have them. False: ask again."""
+        """Replace leased inodes in a metaserver's reply with their newer local copies.
+
+        The metaserver does not have the changes that are still in the journal. Returns False if the reply cannot be
+        corrected, in which case the query must be repeated.
+        """
         places: list[Reply | r.Listed] = [reply, *reply.entries]
         for place in places:
             inode = place.inode
@@ -154,7 +179,10 @@ class WriteBehind(Partitions):
         return True
 
     async def _look_up(self, lease: Lease, directory: int, name: bytes) -> None:
-        """A name that was not changed under the lease is as the metaservers have it."""
+        """Fetch one name, or the whole directory, into a lease's local copy.
+
+        The metaserver's entries are still correct for all names that have not been changed under the lease.
+        """
         holding = lease.held.nodes[directory]
         holding.missed += 1
         if decode_inode(holding.inode).entries <= min(holding.missed * _NAMES_FOR_A_QUESTION, _MOST_NAMES):
@@ -172,7 +200,7 @@ class WriteBehind(Partitions):
             lease.looked_up += 1
         self._bound_memory()
 
-    # ---- commands
+    # ---- Commands
 
     async def change(self, node: int, command: Command, unique: int = 0, *, expected: Container[int] = ()) -> Reply:
         kind = type(command)
@@ -201,7 +229,7 @@ class WriteBehind(Partitions):
         return reply
 
     async def _behind(self, node: int, command: r.Journaled, unique: int) -> Reply | None:
-        """None: it has to go to the metaservers."""
+        """Try to run a command under a lease, acquiring one if useful. Return None if the metaserver must run it."""
         of_names, acquired, waited = type(command) in _OF_NAMES, 0, False
         if of_names and self._takes_leases:
             self._policy.changed(self.clock.monotonic())
@@ -216,8 +244,11 @@ class WriteBehind(Partitions):
                 except Unknown as unknown:
                     missing, name = unknown.node, unknown.name
                 else:
-                    if reply is None and lease.behind and not waited:  # the next answer may bring what it lacks
-                        waited = True  # once: beside other changes it is always behind
+                    # The lease may have run out of quota or inode numbers. The reply to its pending entries can grant
+                    # more.
+                    if reply is None and lease.behind and not waited:
+                        # Wait for one reply only. With concurrent writers there are always pending entries.
+                        waited = True
                         await lease.round()
                         continue
                     self._bound_memory()
@@ -234,7 +265,11 @@ class WriteBehind(Partitions):
             max((lease for lease in self._leases if not lease.ending), key=lambda lease: lease.weight).end()
 
     async def _acquire(self, node: int, directory: int) -> bool:
-        """Whether it is held now. While a predecessor's requests may come again only the metaservers know them."""
+        """Try to lease an inode, and return whether it is leased now.
+
+        No lease is acquired while the kernel may still resend requests of an earlier data process, because only the
+        metaservers can recognize those as duplicates.
+        """
         asks = all(self._policy.asks(each, self.clock.monotonic()) for each in (node, directory))
         if not (self._takes_leases and asks and self.settled()):
             return False
@@ -264,6 +299,8 @@ class WriteBehind(Partitions):
         return next((lease for lease in self._leases if lease.journal.path.name == name), None)
 
     def _begin(self, lease: Lease) -> None:
+        """Start the background task that sends a new lease's journal until the lease ends."""
+
         async def live() -> None:
             await lease.run()
             if lease.wanted is not None:
@@ -276,7 +313,7 @@ class WriteBehind(Partitions):
         task.add_done_callback(self._tasks.discard)
 
     async def _let_go(self, node: int) -> None:
-        """The node is under no lease of this mount, and the metaservers have all changes of before."""
+        """Remove an inode from this mount's leases, and wait until the metaservers have all earlier changes."""
         while (lease := await self._trusted_holder(node)) is not None:
             if lease.held.nodes[node].directory == node:
                 self._policy.of_no_use(node, self.clock.monotonic())
@@ -285,11 +322,13 @@ class WriteBehind(Partitions):
         await self._sent()
 
     async def _wait_for(self, node: int, leased: r.Leased) -> None:
+        """Resolve a lease conflict: release the inode or lease if it is this mount's, or else wait for its holder."""
         if leased.session != self.session:
             return await super()._wait_for(node, leased)
         async with self._acquiring:
             lease = self._numbered(node, leased.lease)
-            if lease is None:  # it has just ended, or its grant has never arrived
+            # The lease has just ended, or the reply that granted it never arrived.
+            if lease is None:
                 await self._homes[node >> NODE_BITS].send(r.Replay(leased.lease, 0, [], last=True))
                 return None
         if leased.node in lease.held.nodes or leased.node in lease.leaving:
@@ -300,7 +339,7 @@ class WriteBehind(Partitions):
             await lease.ended()
         return None
 
-    # ---- durability
+    # ---- Durability
 
     async def _sent(self) -> None:
         for lease in self._leases:
@@ -317,23 +356,27 @@ class WriteBehind(Partitions):
 
         if node in self._lost:
             self._lost.discard(node)
-            eager.when_over(answered)  # until then a successor may be asked again
+            # Keep the marker until the kernel has the reply, because it may resend the request to the next process.
+            eager.when_over(answered)
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     def _lose(self, nodes: list[int]) -> None:
+        """Record that journaled changes of these inodes were rejected, so that fsync or close reports EIO."""
         self._lost.update(nodes)
-        with suppress(OSError):  # on a full disk only this process knows
+        # If the disk is full, the loss is recorded only in this process's memory.
+        with suppress(OSError):
             for node in nodes:
                 (self._lost_folder / str(node)).touch()
 
     async def give_back(self) -> None:
-        """All leases end, and there are no new ones. Raises CurveError."""
+        """Release all leases and stop acquiring new ones. Raises CurveError."""
         self._takes_leases = False
         async with self._acquiring:
             for lease in self._leases:
                 await lease.ended()
 
     def _forget_inherited(self) -> None:
+        """Delete the journals of earlier data processes once the kernel can no longer resend their requests."""
         if self._inherited and self.settled() and self.calls.dead is None:
             self._answers.clear()
             while self._inherited:

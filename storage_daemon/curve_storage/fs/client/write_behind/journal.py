@@ -1,8 +1,10 @@
-"""The changes that a mount has made under one lease, in a file named by the lease: there they outlive its data process.
+"""The journal of one lease: a local file in which the mount's changes survive a crash of its data process.
 
-Each line: length u32, CRC32C u32 (little-endian), a `Line` as MessagePack. It is written before the kernel is answered.
-Nothing is synced: fsync waits for the metaservers. Of what a machine that has stopped left here, the lines up to the
-first damage count. A checksum begins with mount, lease and place, so that no line counts anywhere else.
+Each entry consists of a length (u32), a CRC32C (u32, both little-endian) and a `JournalEntry` as MessagePack. It is
+written before the kernel gets its reply. The file is never synced; fsync waits for the metaservers instead.
+
+After a power loss, the entries up to the first corrupt one are valid. Each checksum is seeded with the mount, the lease
+and the entry's offset, so stale data from another file or position is never accepted.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ _log = logs.get("files")
 
 
 class Line(msgspec.Struct, array_like=True):
-    """unique: see `Head`. nodes: those that it has changed."""
+    """One journaled command, with its FUSE request ID, its reply and the inodes that it changed."""
 
     unique: int
     command: Journaled
@@ -37,7 +39,7 @@ _decode: Final = msgspec.msgpack.Decoder(Line).decode
 
 
 class Journal:
-    """path: `<mount>/journals/<name>`. size: bytes. Methods raise OSError."""
+    """An append-only journal file at `<mount>/journals/<name>`, `size` bytes long. Methods raise OSError."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -49,7 +51,7 @@ class Journal:
         return int(crc32c(body, (self._seed + at) & 0xFFFFFFFF))
 
     def append(self, line: Line) -> None:
-        """All of it or nothing: the next one overwrites a part."""
+        """Append an entry. If it is only partly written, the next entry overwrites it."""
         if self._file < 0:
             self._file = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         body = encode(line)
@@ -59,14 +61,14 @@ class Journal:
         self.size += len(data)
 
     def read(self) -> list[Line]:
-        """What a process before this one has written. A line that was cut short was never answered."""
+        """Return the valid entries that an earlier process has written. A torn last entry was never acknowledged."""
         data, at, lines = memoryview(self.path.read_bytes()), 0, list[Line]()
         while at + _HEAD.size <= len(data):
             length, checksum = _HEAD.unpack_from(data, at)
             body = data[at + _HEAD.size : at + _HEAD.size + length]
             if not length or len(body) < length or self._checksum(body, at) != checksum:
                 _log.warning(
-                    "a journal ends in a line that is cut short or damaged; what is left of it is not sent",
+                    "a write-behind journal has a truncated or corrupt entry; the rest of the journal is not sent",
                     path=str(self.path), lines=len(lines), bytes_left=len(data) - at,
                 )  # fmt: skip
                 break

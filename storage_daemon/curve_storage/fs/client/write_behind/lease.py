@@ -1,6 +1,7 @@
-"""One lease in a mount: changes of its nodes are answered here, written to its journal, and sent in batches.
+"""The client side of one lease: changes are applied locally, appended to a journal and sent in batches.
 
-It ends when another wants a node of it, when it was idle for two seconds, or has grown large. See `metadata.leases`.
+A lease ends when another mount needs one of its inodes, after two idle seconds, or when it uses too much memory. See
+`fs.metadata.ops.leases` for the server side.
 """
 
 from __future__ import annotations
@@ -32,38 +33,50 @@ from curve_storage.telemetry import logs
 from curve_storage.units import KiB
 
 TRUSTED_FOR: Final = LEASE_TTL / 3
-"""Seconds from the sending of a batch that was answered. The rest is for a leader whose clock jumps."""
+"""Seconds for which the mount relies on a lease, counted from when the last acknowledged batch was sent.
+
+The rest of LEASE_TTL is a safety margin for a leader whose clock jumps.
+"""
 SEND_EVERY: Final = 0.05
+"""Seconds between batches while there are unsent entries."""
 IDLE_AFTER: Final = 2.0
+"""Seconds without a change after which the lease is released."""
 _MOST_UNSENT: Final = 640 * KiB
-"""Bytes of journal without its cargo. With the largest command, and CARRIED of cargo, it fits into one request."""
+"""The limit for unsent journal bytes, excluding file data that is being uploaded.
+
+Together with the largest command and MAX_JOURNALED_DATA bytes of data, this still fits into one request.
+"""
 _FOR_THE_STORE: Final = 1.0
-"""Seconds that a batch waits for its cargo to be unloaded. Then the lines before that go alone, and renew the lease.
-The last batch waits for all of it, `cargo.PATIENCE` at most."""
+"""Seconds for which a batch waits for the upload of its file data.
+
+After that, the entries before the pending upload are sent alone, which renews the lease. The last batch waits for all
+uploads, which take at most `small_files.UPLOAD_TIMEOUT`.
+"""
 _MOST_KEYS: Final = 256
-"""Records of one file."""
+"""A file with more slices and extended attributes than this is no longer written under the lease."""
 _NODE_WEIGHT: Final = 700
-"""Bytes of memory for a node in the copy, beside what its lines tell."""
+"""The estimated bytes of memory for each inode in the local copy, in addition to its journal entries."""
 _NAME_WEIGHT: Final = 400
-"""The same for a name that was looked up."""
+"""The estimated bytes of memory for each name that was fetched from the metaserver."""
 _RETRY: Final = 1.0
 
 _log = logs.get("files")
 
 
 class Numbers:
-    """Those that this process may give to new nodes of one partition."""
+    """The inode numbers of one partition that this process may assign to new inodes."""
 
     def __init__(self) -> None:
         self._blocks: list[range] = []
 
     @property
     def next(self) -> int:
-        """0: there is none."""
+        """The next unused inode number, or 0 if none is left."""
         return self._blocks[0].start if self._blocks else 0
 
     @property
     def scarce(self) -> bool:
+        """Whether another range should be requested from the metaserver."""
         return sum(map(len, self._blocks)) < 2 * MOST_CHANGES
 
     def used(self) -> None:
@@ -78,27 +91,33 @@ class Numbers:
 
 @dataclass
 class Home:
-    """The partition that has given a lease, and the mount that holds it."""
+    """What the leases of one mount in one partition share, including their callbacks into the client."""
 
     filesystem: int
     partition: int
     clock: Clock
     send: Callable[[r.Command], Awaitable[Reply]]
-    """Raises CurveError; an errno is in the reply."""
+    """Sends a command to the partition. An errno is returned in the reply; other failures raise CurveError."""
     ask: Callable[[r.Query], Awaitable[Reply]]
     stopped: Callable[[], bool]
     on_wanted: Callable[[int], None]
-    """With the directory."""
+    """Called with the directory that another mount needs, or with 0 if no particular one is concerned."""
     on_lost: Callable[[list[int]], None]
+    """Called with the inodes whose journaled changes were rejected."""
     on_refused: Callable[[Path], None]
-    """Called with the path of a journal that was refused."""
+    """Called with the path of a journal that was rejected."""
     numbers: Numbers = field(default_factory=Numbers)
     newest: int = 0
-    """Lease."""
+    """The highest lease ID that the partition has granted to this process."""
 
 
 class _Unsent:
-    """size: bytes of the line without its cargo. unloading: gives the command to be sent, where it has cargo."""
+    """A journal entry that the metaserver has not acknowledged yet.
+
+    Attributes:
+        size: The entry's size in bytes, excluding file data that is to be uploaded.
+        upload: If the entry has such data, the task that uploads it and yields the command to send.
+    """
 
     def __init__(self, line: Line, size: int, unloading: asyncio.Task[r.Write] | None) -> None:
         self.line = line
@@ -107,9 +126,16 @@ class _Unsent:
 
 
 class Lease:
-    """leaving: nodes that it has no more, each with the number of lines after which the metaservers have them as they
-    are. ending: it takes no more changes and answers nothing. over: nothing is left to send. looked_up: names that
-    its copy has from the metaservers. wanted: the directory for which it was recalled, see `LeasePolicy.wanted`."""
+    """A lease that this mount holds, with its local copy of the inodes and its journal.
+
+    Attributes:
+        leaving: Inodes that have left the lease, each with the number of journal entries that the metaserver must have
+            applied before its copy is current.
+        ending: Whether the lease is being released. It then serves no more commands or queries.
+        finished: Whether the lease has ended and nothing is left to send.
+        fetched_names: The number of names that were fetched from the metaserver.
+        recalled_for: The directory for which the lease was recalled, or None. See `LeasePolicy.on_contention`.
+    """
 
     def __init__(self, number: int, home: Home, journal: Journal, carried: Cargo | None) -> None:
         self.number = number
@@ -129,21 +155,21 @@ class Lease:
         self._grant = r.Grant(number)
         self._renewed, self._used = float("-inf"), self._now()
         self._askers = 0
-        """Requests with a line, whose answer the kernel may not have yet."""
+        """The number of journaled FUSE requests whose reply the kernel may not have received yet."""
         self._abandoned = False
         self._answered: asyncio.Event | None = None
         self._due = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
 
     def granted(self, grant: r.Grant, asked_at: float) -> None:
-        """Allowances only grow, whichever answer comes first."""
+        """Record a grant or renewal. Allowances only grow, so replies may arrive in any order."""
         self._grant = r.Grant(self.number, max(grant.bytes, self._grant.bytes), max(grant.files, self._grant.files))
         self._renewed = max(self._renewed, asked_at)
         self._home.numbers.add(grant)
 
     @property
     def trusted(self) -> bool:
-        """Nobody else can have seen or changed its nodes."""
+        """Whether the lease is certainly still exclusive, so that no other mount has seen or changed its inodes."""
         return not self.ending and self._now() - self._renewed < TRUSTED_FOR
 
     @property
@@ -156,21 +182,28 @@ class Lease:
 
     @property
     def weight(self) -> int:
-        """About the bytes of memory that its copy takes."""
+        """The estimated bytes of memory that the local copy uses."""
         return self.journal.size + _NODE_WEIGHT * len(self.held.nodes) + _NAME_WEIGHT * self.looked_up
 
-    # ---- while it is trusted
+    # ---- Operations that require a valid lease
 
     def _partition(self) -> UnderLease:
         return UnderLease(self.held, self._home.filesystem, self._home.partition, self._state, self.number)
 
     def answer(self, query: r.Query) -> Reply:
-        """Raises Unknown."""
+        """Answer a query from the local copy. Raises NotCachedError if the copy is insufficient."""
         return queries.answer_in(self._partition(), query)
 
     def change(self, node: int, command: r.Journaled, unique: int) -> Reply | None:
-        """With room. None: not here, or not before the next round. Raises Unknown, OSError for what the rules
-        refuse."""
+        """Apply a command to the local copy and append it to the journal. Requires `has_capacity`.
+
+        Returns:
+            The reply, or None if the command cannot run under the lease, at least until the next renewal.
+
+        Raises:
+            NotCachedError: The command needs an inode or a name that the local copy lacks.
+            OSError: The command fails, for example with EEXIST.
+        """
         numbers, holding = self._home.numbers, self.held.nodes[node]
         if isinstance(command, r.Make):
             if command.name is None or not numbers.next:
@@ -192,7 +225,10 @@ class Lease:
         try:
             self.journal.append(line)
         except OSError as error:
-            _log.warning("the journal cannot be written: changes wait for the metaservers", reason=str(error))
+            _log.warning(
+                "failed to write the write-behind journal; sending changes to the metaservers synchronously",
+                reason=str(error),
+            )
             self._home.on_wanted(0)
             self.end()
             return None
@@ -231,34 +267,36 @@ class Lease:
         if self._answered is not None and not self._askers:
             self._answered.set()
 
-    # ---- waiting. Raises CurveError
+    # ---- Waiting for the metaserver. These methods raise CurveError.
 
     async def round(self) -> None:
-        """Until the next answer of the metaservers."""
+        """Send a batch now and wait for the metaserver's next reply."""
         if not self.over:
             self._waiting.append(future := asyncio.get_running_loop().create_future())
             self._due.set()
             await future
 
     async def sent(self) -> None:
-        """All changes of before are durable, or told to be lost."""
+        """Wait until all changes made so far are durable or have been recorded as lost."""
         goal = self._reached + len(self._unsent)
         while self._reached < goal and not self.over:
             await self.round()
 
     def end(self) -> None:
+        """Start to release the lease, without waiting."""
         self.ending = True
         self._due.set()
 
     async def ended(self) -> None:
+        """Release the lease and wait until its journal has been sent."""
         self.end()
         while not self.over:
             await self.round()
 
-    # ---- beside the requests
+    # ---- Background work
 
     async def run(self) -> None:
-        """Until it is over."""
+        """Send batches, renew the lease and watch for recalls until the lease has ended."""
         watching = asyncio.create_task(self._watch())
         try:
             while not self.over:
@@ -293,7 +331,8 @@ class Lease:
         count = len(changes)
         last = self.ending and count == len(self._unsent)
         reply = await self._home.send(r.Replay(self.number, self._reached, changes, last, self._home.numbers.scarce))
-        if reply.errno or (changes and not last and not reply.more):  # or the metaservers know no such journal
+        # The journal is also lost if the metaserver no longer has a record of it.
+        if reply.errno or (changes and not last and not reply.more):
             return await self._refused()
         self._unsent_size -= sum([each.size for each in self._unsent[:count]])
         del self._unsent[:count]
@@ -308,7 +347,7 @@ class Lease:
         return None
 
     def _batch(self) -> list[r.Journaled]:
-        """The first lines that can go now."""
+        """Return the commands of the oldest unsent entries that are ready and fit into one request."""
         changes: list[r.Journaled] = []
         carried = 0
         for each in self._unsent:
@@ -323,13 +362,14 @@ class Lease:
         return changes
 
     async def _refused(self) -> None:
+        """Handle a rejected journal: report the loss, keep the file, invalidate its inodes and end the lease."""
         self.ending = True
         lines = [each.line for each in self._unsent]
         nodes = sorted({node for line in lines for node in line.nodes})
         _log.error(
-            "changes that were not synced are lost: this mount was cut off, and another has changed the same "
-            "or the time limit has passed",
-            changes=len(self._unsent), nodes=nodes[:100], names=_names(lines)[:100],
+            "unsynced changes were rejected and are lost: this mount's lease expired, and another mount accessed "
+"the same files or the time limit passed",
+            changes=len(self._unsent), inos=nodes[:100], names=_names(lines)[:100],
         )  # fmt: skip
         self._home.on_lost(nodes)
         self._home.on_refused(self.journal.path)
@@ -358,7 +398,7 @@ class Lease:
                 self.end()
 
     async def forget(self) -> None:
-        """When it is over. The journal stays while a successor could be asked again for something in it."""
+        """Delete the journal of an ended lease, unless the kernel may still resend one of its requests."""
         if self._askers:
             self._answered = asyncio.Event()
             await self._answered.wait()
@@ -366,8 +406,7 @@ class Lease:
             self.journal.remove()
 
     async def recover(self) -> list[Line]:
-        """For the journal of a process before this one: sends what is missing, and ends the lease. Returns the lines
-        that have taken effect."""
+        """Send the rest of an earlier process's journal, end its lease, and return the entries that took effect."""
         lines = self.journal.read()
         reply = await self._home.send(r.Replay(self.number, 0, []))
         self.ending, self._reached = True, reply.number if reply.more else len(lines)

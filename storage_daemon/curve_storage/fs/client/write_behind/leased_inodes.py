@@ -1,4 +1,7 @@
-"""A mount's copy of the nodes that it has under one lease, in the metaserver's keys: the same rules run on both."""
+"""A mount's in-memory copy of the inodes of one lease.
+
+The copy is addressed by the metaserver's keys, so that the code in `fs.metadata` runs on both.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +14,15 @@ from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests import encode
 
 _KIND: Final = 8
+"""The offset of the letter in a key. The next two constants are the offsets of the inode number and the name."""
 _NODE: Final = 9
 _NAME: Final = 17
-"""Where these begin in a key."""
 _SCANNED: Final = (keys.RECORD, keys.XATTR)
 
 
-class Unknown(Exception):  # no error: the answer is elsewhere
-    """The copy lacks this node; with a name only that entry of it."""
+# This is control flow rather than a failure: the caller fetches what is missing.
+class Unknown(Exception):
+    """The local copy lacks this inode or, if `name` is set, only that entry of the directory."""
 
     def __init__(self, node: int, name: bytes | None = None) -> None:
         self.node = node
@@ -26,8 +30,16 @@ class Unknown(Exception):  # no error: the answer is elsewhere
 
 
 class Holding:
-    """whole: all of its entries or records are known. entries: by name; None where there is none. directory: where it
-    was met, itself for a directory. missed: names that had to be asked for."""
+    """The local copy of one leased inode.
+
+    Attributes:
+        inode: The encoded inode.
+        directory: The directory in which the inode was found, or the inode itself if it is a directory.
+        complete: Whether all of its directory entries or slices are known.
+        missed: The number of names that had to be looked up at the metaserver.
+        entries: The known directory entries by name. None means that the name is known not to exist.
+        keys: Its slices and extended attributes, by key.
+    """
 
     __slots__ = ("directory", "entries", "inode", "keys", "missed", "whole")
 
@@ -40,12 +52,12 @@ class Holding:
         self.keys: dict[bytes, bytes] = {}
 
     def learn(self, name: bytes, entry: bytes | None) -> None:
-        """What the metaserver has said, unless the name was changed here meanwhile."""
+        """Cache an entry from the metaserver, unless the name has been changed locally in the meantime."""
         self.entries.setdefault(name, entry)
 
 
 class Held:
-    """Implements Keys; raises Unknown."""
+    """A `KeyReader` over the inodes of one lease. Raises NotCachedError for anything that it lacks."""
 
     def __init__(self, prefix: bytes) -> None:
         self.nodes: dict[int, Holding] = {}
@@ -80,8 +92,10 @@ class Held:
         return sorted((pair for pair in holding.keys.items() if start <= pair[0] < end), reverse=backwards)[:limit]
 
     def take(self, changes: Mapping[bytes, bytes | None], inodes: Mapping[int, Inode], directory: int) -> None:
-        """What one command has changed. directory: that of a new node. Nodes that are not under the lease any more
-        go."""
+        """Apply the changes of one command, and remove the inodes that have left the lease.
+
+        `directory` is the parent of any inode that the command has created.
+        """
         nodes = self.nodes
         for node, inode in inodes.items():
             if not inode.lease:

@@ -1,9 +1,12 @@
-"""Data of small files travel in a lease's journal, so that `close` does not wait for the store.
+"""Upload the data of small files in the background, so that close() does not wait for the object store.
 
-The line has them in its records, and so has the mount's copy. They are put into the store at once, and the metaservers
-get the line with the objects in their place. What the store refuses, or has not taken in time, goes to the metaservers
-as it is: `close` has acknowledged it, and a journal that waited for the store would keep every other mount waiting.
-After that, closes wait for the store again, and hear what it says.
+While a mount holds a lease on a file, close() appends up to 256 KiB of data to the local journal and returns. The
+lease's in-memory copy has the data too. This module uploads it and replaces it with object references before the
+journal entry is sent to the metaserver.
+
+If the upload fails or takes more than five seconds, the entry is sent with the data inline. It cannot wait, because
+close() has already succeeded and other mounts may be waiting for the lease. For the next ten minutes close() uploads
+synchronously, so that applications see the object store's errors.
 """
 
 from __future__ import annotations
@@ -20,12 +23,16 @@ from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 
 PATIENCE = 5.0
-"""Seconds that the store has."""
+"""Seconds to wait for the object store before the data is sent inline."""
 REST: Final = 600.0
-"""Seconds without cargo after it has not taken some. With the bounds below, that limits what metaservers get of it."""
+"""Seconds after a failed upload during which no file data is journaled.
+
+Together with the limits below, this bounds the amount of file data that the metaservers can receive.
+"""
 _MOST_BYTES: Final = 8 * MiB
+"""The most bytes that may be uploading at a time."""
 _MOST_RECORDS: Final = 64
-"""On their way to the store: a recall waits for them."""
+"""The most slices that may be uploading at a time. A lease recall has to wait for them."""
 
 _log = logs.get("files")
 
@@ -35,12 +42,12 @@ def _of(command: Write) -> list[Record]:
 
 
 def size_of(command: Write) -> int:
-    """Bytes in its records that belong into the store."""
+    """Return the bytes of data in a command's slices that belong in the object store."""
     return sum([record.length for record in _of(command)])
 
 
 class Cargo:
-    """Of one data process."""
+    """Uploads the file data in the journal entries of one data process."""
 
     def __init__(self, objects: RecordObjects, clock: Clock) -> None:
         self._objects = objects
@@ -52,11 +59,15 @@ class Cargo:
 
     @property
     def has_room(self) -> bool:
+        """Whether another file's data may be journaled now."""
         full = self._bytes >= _MOST_BYTES or self._records >= _MOST_RECORDS
         return not full and self._objects.works and self._clock.monotonic() >= self._rests_until
 
     def unload(self, command: Write) -> asyncio.Task[Write]:
-        """The command for the metaservers. The task does not fail."""
+        """Start the upload and return a task that yields the command to send to the metaserver.
+
+        The task does not fail. Slices that could not be uploaded keep their data inline.
+        """
         records = _of(command)
         self._bytes += size_of(command)
         self._records += len(records)
@@ -69,13 +80,17 @@ class Cargo:
         stored: dict[int, Record] = {}
         try:
             async with asyncio.timeout(PATIENCE):
-                # Else a successor would wait anew for each journal, while the leases of the others run out.
+                # Skip the upload during the cooldown. Otherwise a recovering process would wait for the timeout once
+                # per journal, while its other leases expire.
                 for record in records if self._clock.monotonic() >= self._rests_until else []:
                     stored[record.offset] = await self._objects.store_data(command.node, record)
         except (CurveError, OSError) as error:
             if self._clock.monotonic() >= self._rests_until:
-                reason = str(error) or f"no answer within {PATIENCE:g} s"
-                _log.warning("the store has not taken files that are closed: the metaservers keep them", reason=reason)
+                reason = str(error) or f"no reply within {PATIENCE:g} s"
+                _log.warning(
+                    "failed to upload small files to the object store; storing their data on the metaservers instead",
+                    reason=reason,
+                )
             self._rests_until = self._clock.monotonic() + REST
         finally:
             self._bytes -= size_of(command)

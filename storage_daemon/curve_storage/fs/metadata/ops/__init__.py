@@ -1,1 +1,9 @@
-"""The ops package."""
+"""The file system operations of the metadata state machine, one module per subject.
+
+Each operation reads and changes a `Partition`. It reports a POSIX error by raising OSError, which discards its changes.
+
+- `directories`, `attributes`, `acl`, `slices`, `locks`: names, attributes, file content and locks.
+- `quotas`, `reservations`: quota directories, and quota that is set aside for staged writes.
+- `leases`, `journaled`: exclusive access by one mount, and the commands that it may then apply locally.
+- `gc`: removal of unlinked inodes and unreferenced objects.
+"""

@@ -1,6 +1,7 @@
-"""POSIX access control lists as Linux keeps them in extended attributes (uapi linux/posix_acl_xattr.h, acl(5)).
+"""POSIX access control lists (ACLs) in the extended attribute format of Linux.
 
-The kernel judges access by them. A file system has to keep them in step with the mode, and to pass them on.
+The kernel enforces ACLs. The file system only has to keep them consistent with the mode bits and apply default ACLs to
+new inodes. See acl(5) and the kernel header linux/posix_acl_xattr.h.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ ACCESS: Final = b"system.posix_acl_access"
 DEFAULT: Final = b"system.posix_acl_default"
 
 _HEAD: Final = (2).to_bytes(4, "little")
-_ENTRY: Final = Struct("<HHI")  # tag, permissions, id
+_ENTRY: Final = Struct("<HHI")
+"""One ACL entry: its tag, its permissions and a user or group ID."""
 _OWNER, _GROUP, _MASK, _OTHER = 0x01, 0x04, 0x10, 0x20
 
 
@@ -29,20 +31,20 @@ def _entries(acl: bytes) -> list[tuple[int, int, int]]:
 
 
 def _shifts(entries: list[tuple[int, int, int]]) -> dict[int, int]:
-    """The entries that stand for the three parts of the mode, and where each is in it."""
+    """Map the tags of the entries that mirror the owner, group and other mode bits to their bit offsets."""
     masked = any(tag == _MASK for tag, _, _ in entries)
     return {_OWNER: 6, _MASK if masked else _GROUP: 3, _OTHER: 0}
 
 
 def mode_of(acl: bytes) -> int:
-    """The nine bits of permission. EINVAL: it is no ACL."""
+    """Return the nine permission bits that correspond to an ACL. Raises EINVAL if the ACL is malformed."""
     entries = _entries(acl)
     shifts = _shifts(entries)
     return sum((permissions & 7) << shifts[tag] for tag, permissions, _ in entries if tag in shifts) & 0o777
 
 
 def with_mode(acl: bytes, mode: int) -> bytes:
-    """After chmod(2)."""
+    """Return the ACL updated to match a new mode, as chmod(2) requires."""
     entries = _entries(acl)
     shifts = _shifts(entries)
     return _HEAD + b"".join(
@@ -52,4 +54,5 @@ def with_mode(acl: bytes, mode: int) -> bytes:
 
 
 def says_more_than_a_mode(acl: bytes) -> bool:
+    """Return whether the ACL has entries that the mode bits alone cannot express."""
     return len(_entries(acl)) > 3

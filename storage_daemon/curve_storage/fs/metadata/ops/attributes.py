@@ -1,4 +1,4 @@
-"""Owner, mode, times and extended attributes. Who may change them the kernel has judged."""
+"""Operations on owner, mode, timestamps and extended attributes. The kernel has already checked permissions."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from curve_storage.fs.protocol.requests import Reply, SetAttributes, SetXattr
 
 
 def set_attributes(partition: Partition, wanted: SetAttributes) -> Reply:
+    """Change an inode's attributes. Returns EINPROGRESS if a truncation needs another step."""
     inode = partition.inode(wanted.node)
     partition.changed(inode, wanted.time)
     if wanted.size is not None:
@@ -34,6 +35,7 @@ def set_attributes(partition: Partition, wanted: SetAttributes) -> Reply:
 
 
 def xattr(partition: Partition, inode: Inode, name: bytes) -> bytes | None:
+    """Return the value of an extended attribute, or None if it does not exist."""
     return partition.get(keys.key(keys.XATTR, inode.node) + name) if inode.xattr_names else None
 
 
@@ -43,6 +45,7 @@ def xattr_names(partition: Partition, inode: Inode) -> list[bytes]:
 
 
 def set_xattr(partition: Partition, wanted: SetXattr) -> Reply:
+    """Set or remove an extended attribute, and charge the change in size to the quotas."""
     inode, name, value = partition.inode(wanted.node), wanted.name, wanted.value
     if not 0 < len(name) <= LONGEST_NAME or b"\0" in name:
         refuse(errno.ERANGE)
@@ -63,7 +66,7 @@ def set_xattr(partition: Partition, wanted: SetXattr) -> Reply:
 
 
 def _take_acl(inode: Inode, name: bytes, value: bytes | None, drop_setgid: bool) -> bytes | None:
-    """What of it is to be stored beside the mode."""
+    """Apply an access ACL to the inode's mode, and return the value to store, or None if none is needed."""
     if value is None:
         return None
     permissions = acl.mode_of(value)
@@ -74,7 +77,7 @@ def _take_acl(inode: Inode, name: bytes, value: bytes | None, drop_setgid: bool)
 
 
 def inherit(partition: Partition, parent: Inode, inode: Inode, umask: int) -> None:
-    """Group and permissions of a new node, by its directory: inode(7), acl(5)."""
+    """Set the group and permissions of a new inode from its parent directory. See inode(7) and acl(5)."""
     if parent.mode & stat.S_ISGID:
         inode.gid = parent.gid
         if inode.is_directory:

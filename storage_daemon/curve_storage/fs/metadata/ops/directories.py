@@ -1,6 +1,6 @@
-"""Directories: the rules of mknod(2), link(2), unlink(2), rmdir(2) and rename(2).
+"""Directory operations, with the semantics of mknod(2), link(2), unlink(2), rmdir(2) and rename(2).
 
-All is judged here, again: what a kernel knows may be older than what another mount has done.
+The kernel's checks are repeated here, because its cached view may predate a change by another mount.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def make_root(partition: Partition, time: int) -> None:
 
 
 def directory(partition: Partition, node: int) -> Inode:
-    """One that has not been removed."""
+    """Return a directory's inode. Fails with ENOTDIR for another type, and with ENOENT if it was removed."""
     inode = partition.inode(node)
     if not inode.is_directory:
         refuse(errno.ENOTDIR)
@@ -37,6 +37,7 @@ def directory(partition: Partition, node: int) -> Inode:
 
 
 def find(partition: Partition, parent: int, name: bytes) -> Entry | None:
+    """Validate a name and return its entry in `parent`, or None if it does not exist."""
     if len(name) > LONGEST_NAME:
         refuse(errno.ENAMETOOLONG)
     if name in (b"", b".", b"..") or b"/" in name or b"\0" in name:
@@ -46,6 +47,7 @@ def find(partition: Partition, parent: int, name: bytes) -> Entry | None:
 
 
 def make(partition: Partition, wanted: Make) -> Reply:
+    """Create an inode and, unless it is an unnamed temporary file, its directory entry."""
     parent, kind, time = directory(partition, wanted.parent), stat.S_IFMT(wanted.mode & 0xFFFF), wanted.time
     if kind not in _TYPES or (wanted.name is None and kind != stat.S_IFREG):
         refuse(errno.EINVAL)
@@ -84,10 +86,12 @@ def link(partition: Partition, wanted: Link) -> Reply:
         refuse(errno.EXDEV)
     if inode.links >= MOST_LINKS:
         refuse(errno.EMLINK)
-    if not inode.links:  # made by O_TMPFILE, or removed by another mount just now
+    # The file was created with O_TMPFILE, or another mount has just unlinked it.
+    if not inode.links:
         gc.rescue(partition, inode)
         slices.charge_unlinked(partition, inode)
-        inode.open_unlinked = False  # the charge stays, now for the name
+        # The file stays charged to the quota, now because it has a name.
+        inode.open_unlinked = False
     else:
         partition.count(inode, 0, 1)
     inode.links += 1
@@ -121,10 +125,11 @@ def rename(partition: Partition, wanted: Rename) -> Reply:
         refuse(errno.EXDEV)
     _refuse_loop(partition, inode, target)
     if there is not None and there.node == source.node and not wanted.exchange:
-        _check_removal(source, inode.is_directory)  # while it still has this entry
+        # The target is the source's own parent. Check it before the entry is removed, so that it is not empty.
+        _check_removal(source, inode.is_directory)
     _leave(partition, source, wanted.name, entry, time)
     if there is None:
-        # In the same directory it keeps its place: a listing meets it once.
+        # Within one directory the entry keeps its position, so that a concurrent listing returns it exactly once.
         _enter(partition, target, wanted.new_name, inode, time, entry.position if source is target else 0)
         return Reply()
     other = partition.inode(there.node)
@@ -142,12 +147,12 @@ def rename(partition: Partition, wanted: Rename) -> Reply:
 
 
 def unhook(partition: Partition, name: bytes, time: int) -> None:
-    """Takes an entry out of the root, whatever is below it."""
+    """Remove an entry from the root directory, even if it is a directory that is not empty."""
     _leave(partition, partition.inode(ROOT), name, find(partition, ROOT, name) or refuse(errno.ENOENT), time)
 
 
 def _refuse_tree(inode: Inode) -> None:
-    """Its name is an administrator's, like that of a mount point."""
+    """Fail with EBUSY for a quota directory. Like a mount point, it cannot be removed or renamed by users."""
     if inode.tree == inode.node:
         refuse(errno.EBUSY)
 
@@ -160,16 +165,19 @@ def _check_removal(inode: Inode, as_directory: bool) -> None:
 
 
 def _refuse_loop(partition: Partition, moved: Inode, into: Inode) -> None:
+    """Fail with EINVAL if a directory would be moved into its own subtree."""
     if not moved.is_directory or moved.parent == into.node:
         return
     while into.node != moved.node:
-        if into.parent in (ROOT, into.tree):  # these never move, and may be under another's lease
+        # The root and quota directories never move. Do not read them, because another mount may have leased them.
+        if into.parent in (ROOT, into.tree):
             return
         into = partition.inode(into.parent)
     refuse(errno.EINVAL)
 
 
 def _enter(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int, position: int = 0) -> None:
+    """Add a directory entry at `position`, or with 0 at the directory's next position."""
     if not position:
         position, parent.position = parent.position, parent.position - 1
     partition.put(keys.key(keys.ENTRY, parent.node) + name, encode(Entry(inode.node, position)))
@@ -186,6 +194,7 @@ def _leave(partition: Partition, parent: Inode, name: bytes, entry: Entry, time:
 
 
 def _count(partition: Partition, parent: Inode, inode: Inode, more: int, time: int) -> None:
+    """Update counters and timestamps after an entry was added (`delta` is 1) or removed (-1)."""
     parent.entries += more
     if inode.is_directory:
         parent.links += more

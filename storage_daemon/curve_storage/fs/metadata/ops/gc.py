@@ -1,10 +1,12 @@
-"""What nothing names any more.
+"""Garbage collection of unlinked inodes, removed slices and deleted quota directories.
 
-A node without links stays for `State.keep`, and for as long as a mount says that it has it open: so an open costs no
-command. Then its records become garbage, which waits as long again for readers that still know them. Mounts delete the
-objects, and then have the garbage forgotten.
+An inode without links is kept for the partition's retention period, which restarts whenever a mount reports that it
+still has the file open. That is why opening a file needs no command. Then the inode's slices become garbage, which is
+kept for another retention period for readers that have cached them. Mounts delete the objects and then remove the
+garbage records.
 
-A deleted tree waits for nobody: it is taken apart directory by directory, and its garbage is due at once.
+A deleted quota directory has no retention period. It is removed directory by directory, and its garbage is due
+immediately.
 """
 
 from __future__ import annotations
@@ -19,8 +21,9 @@ from curve_storage.fs.protocol.model import BLOCK, Inode
 from curve_storage.fs.protocol.requests import Backlog, Garbage, Reply, Sweep
 
 _NODES: Final = 128
-"""In one step."""
+"""The maximum number of inodes that one step removes."""
 _GARBAGE: Final = 128
+"""The maximum number of garbage slices in one reply."""
 _XATTR_BYTES_PER_RECORD: Final = 256
 _POSTPONED: Final = 1 << 62
 """Added to the time in the key of garbage that could not be deleted, so that it sorts after all other garbage. Such
@@ -28,11 +31,14 @@ a key ends with the time of the first failure."""
 _KEY_SIZE: Final = len(keys.key(keys.GARBAGE, 0, 0, 0))
 MAX_BACKLOG_RECORDS: Final = 10_000
 _ENDING: Final = -1
-"""`Inode.held` of one whose removal has begun."""
+"""The value of `Inode.last_open_time` for an inode whose removal has begun."""
 
 
 def hold(partition: Partition, inode: Inode) -> None:
-    """Its time begins now. It goes by the partition's clock, so no lease has it."""
+    """Start or restart the retention period of an unlinked inode.
+
+    The period runs on the partition's clock, which a mount cannot read, so the inode leaves its lease.
+    """
     if inode.held == _ENDING:
         return
     partition.delete(keys.key(keys.NAMELESS, inode.held, inode.node))
@@ -49,23 +55,25 @@ def hold_open(partition: Partition, inode: Inode) -> None:
 
 
 def rescue(partition: Partition, inode: Inode) -> None:
-    """It gets a name."""
+    """Cancel the removal of an unlinked inode that gets a name. Fails with ENOENT if removal has begun."""
     if inode.held == _ENDING:
         refuse(errno.ENOENT)
     partition.delete(keys.key(keys.NAMELESS, inode.held, inode.node))
 
 
 def _due(partition: Partition, kind: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+    """Return up to `limit` unlinked inodes or garbage slices whose retention period has ended."""
     least = slices.AT_ONCE + 1 if kind == keys.GARBAGE else 0
     return partition.scan(kind, keys.key(kind, max(least, partition.state.clock - partition.state.keep)), limit)
 
 
 def has_work(partition: Partition) -> bool:
+    """Return whether a `CollectGarbage` command would find inodes to remove."""
     return bool(_due(partition, keys.NAMELESS, 1) or partition.below(keys.DOOMED, 1))
 
 
 def garbage(partition: Partition) -> list[Garbage]:
-    """Some whose objects may be deleted."""
+    """Return a batch of garbage slices whose objects may be deleted. Postponed ones come last."""
     retry_before = _POSTPONED + max(0, partition.state.clock - partition.state.keep)
     due = _due(partition, keys.GARBAGE, _GARBAGE) or partition.scan(
         keys.key(keys.GARBAGE, _POSTPONED), keys.key(keys.GARBAGE, retry_before), _GARBAGE
@@ -74,7 +82,7 @@ def garbage(partition: Partition) -> list[Garbage]:
 
 
 def backlog(partition: Partition) -> Backlog:
-    """Summarize the postponed garbage, up to MAX_BACKLOG_RECORDS records."""
+    """Summarize the postponed garbage, up to MAX_BACKLOG_SLICES slices."""
     objects, size, earliest = 0, 0, partition.state.clock
     for key, value in partition.scan(
         keys.key(keys.GARBAGE, _POSTPONED), keys.behind(keys.GARBAGE), MAX_BACKLOG_RECORDS
@@ -87,7 +95,7 @@ def backlog(partition: Partition) -> Backlog:
 
 
 def _postpone(partition: Partition, key: bytes) -> None:
-    """Make garbage due again after `State.keep`. Another mount may already have deleted or postponed it."""
+    """Make garbage due again after the retention period. Another mount may have deleted or postponed it already."""
     for found, value in partition.scan(key, key + b"\0", 1):
         _, node, order = keys.numbers(found, 3)
         first_failure = found[_KEY_SIZE:] or partition.state.clock.to_bytes(8, "big")
@@ -96,6 +104,7 @@ def _postpone(partition: Partition, key: bytes) -> None:
 
 
 def sweep(partition: Partition, wanted: Sweep) -> Reply:
+    """Record which garbage was deleted or postponed, then remove a bounded number of inodes that are due."""
     for key in wanted.postponed:
         if not key.startswith(keys.GARBAGE):
             refuse(errno.EINVAL)
@@ -121,12 +130,12 @@ def sweep(partition: Partition, wanted: Sweep) -> Reply:
 
 
 def _weight(inode: Inode) -> int:
-    """Estimate the work of removing an inode, in records, so that one step never loads many large attributes."""
+    """Estimate the work of removing an inode, in slices, so that one step never loads many large attributes."""
     return inode.records + inode.xattr_bytes // _XATTR_BYTES_PER_RECORD
 
 
 def _destroy(partition: Partition, inode: Inode) -> bool:
-    """False: it needs another step."""
+    """Remove an inode with its slices, attributes and locks. Return False if another step is needed."""
     slices.uncharge_unlinked(partition, inode)
     if inode.is_file and not slices.resize(partition, inode, 0):
         return False
@@ -139,11 +148,15 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
 
 
 def doom(partition: Partition, directory: int, position: int = 0) -> None:
-    """Sweeps remove it with all below. position: it has no entries up to here; a search would walk over them."""
+    """Queue a directory for recursive removal.
+
+    `position` records up to where its entries are already removed, so that scans need not skip their tombstones.
+    """
     partition.put(keys.key(keys.DOOMED, directory), position.to_bytes(8))
 
 
 def _take_apart(partition: Partition, doomed: list[tuple[bytes, bytes]]) -> None:
+    """Remove a bounded number of entries and inodes from the directories that are queued for removal."""
     left, records = _NODES, 0
     for mark, reached in doomed:
         (node,) = keys.numbers(mark, 1)

@@ -1,5 +1,8 @@
-"""Changes of nodes and names. Under a lease the mount makes them on its copy, and the metaservers later on theirs:
-by the same rules from the same keys, so with the same result."""
+"""The commands that a mount may apply locally under a lease and record in its journal.
+
+The mount applies such a command to its in-memory copy, and the metaservers later replay it. Both run this code on the
+same keys, so they get the same result.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,11 @@ from curve_storage.fs.protocol.requests import Reply
 
 
 class UnderLease(Partition):
-    """It reaches only the nodes of one lease: ESTALE for others. No quota is judged: more_bytes and more_files say what
-    has to be charged, for the tree of `charged`."""
+    """A view of a partition that is restricted to the inodes of one lease. Accessing others fails with ESTALE.
+
+    Quotas are not enforced. Instead, `added_bytes` and `added_files` accumulate what the caller must charge to the
+    quota directory of the inode `charged`.
+    """
 
     def __init__(self, stored: Keys, filesystem: int, number: int, state: State, lease: int) -> None:
         super().__init__(stored, filesystem, number, state=state)
@@ -31,7 +37,8 @@ class UnderLease(Partition):
         return chosen
 
     def doomed(self, inode: Inode) -> bool:
-        return False  # a tree is not deleted while it has a lease
+        # A quota directory cannot be deleted while it has a lease.
+        return False
 
     def count(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
         self.more_bytes += size
@@ -40,13 +47,14 @@ class UnderLease(Partition):
 
 
 def of_content(command: r.Request) -> bool:
+    """Return whether the command changes the content or size of a file."""
     if isinstance(command, r.SetAttributes):
         return command.size is not None
     return isinstance(command, (r.Write, r.Append, r.Allocate))
 
 
 def change(partition: Partition, command: r.Journaled) -> Reply:
-    """Raises OSError."""
+    """Apply one command that may occur in a journal. Raises OSError if it fails."""
     match command:
         case r.Make():
             return directories.make(partition, command)
@@ -66,7 +74,8 @@ def change(partition: Partition, command: r.Journaled) -> Reply:
             return attributes.set_xattr(partition, command)
         case r.Yield():
             inode = partition.peek(command.node)
-            if inode is not None and inode.lease == partition.lease:  # in a late journal it may be free already
+            # If the lease expired before this journal arrived, the inode may already have been released.
+            if inode is not None and inode.lease == partition.lease:
                 inode.lease = 0
                 partition.changed(inode)
             return Reply()

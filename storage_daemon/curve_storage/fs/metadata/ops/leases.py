@@ -1,14 +1,18 @@
-"""Leases: one mount alone sees and changes some nodes of a tree, and tells of its changes afterwards.
+"""Leases, which give one mount exclusive access to some inodes so that it can change them locally.
 
-A node carries the number of its lease, so all of them are free the moment that the lease is not in the partition's
-state any more. Whoever meets a node of a living lease is told so and waits; the holder hears of it (`recalls`), sends
-the rest of its journal, and gives the lease back. A lease whose holder is silent ends by the partition's clock.
+A lease covers inodes of one quota directory. The holder records its changes in a journal and sends them in batches.
+Each inode stores the ID of its lease, so removing the lease from the partition's state releases all of its inodes in
+one step.
 
-A journal that comes after that is still taken if no command has met any of its nodes meanwhile: those that have were
-stored without the number. Otherwise none of it is, nor if the holder was silent beyond its time limit
-(`Session.check_silence`). Commands of the holder itself wait for its journal.
+A request that touches an inode of a live lease gets a `LeaseConflict` and waits. The holder is notified (see
+`fs.metaserver.lease_recall`), sends the rest of its journal and releases the lease. A lease that is not renewed expires
+on the partition's clock.
 
-A lease has a share of each quota, which others do not get, so that nothing in a journal can be refused for space.
+A journal that arrives after its lease has expired is still applied if no command has touched any of its inodes since;
+touching an inode clears its lease ID. Otherwise the whole batch is rejected, as it is if the holder was out of contact
+beyond its time limit (`MountSession.check_silence`). The holder's own commands wait for its journal.
+
+Each lease is granted a share of every quota that others cannot use, so a journal is never rejected for lack of space.
 """
 
 from __future__ import annotations
@@ -29,21 +33,32 @@ from curve_storage.fs.protocol.requests import NUMBERS, Grant, Reply
 from curve_storage.units import KiB, MiB
 
 MOST_LEASES: Final = 256
-"""Of one partition."""
+"""The maximum number of live leases in one partition."""
 _SHARE_BYTES: Final = 256 * MiB
+"""The largest unused share of a byte quota that a lease is granted."""
 _SHARE_FILES: Final = 4 * r.MOST_CHANGES
 _MOST_XATTR_NAMES: Final = 256
+"""An inode whose list of extended attribute names has more bytes than this is not leased."""
 _MOST_XATTRS: Final = 16 * KiB
-"""Bytes. A node with more is not leased."""
+"""An inode whose extended attribute values have more bytes than this is not leased."""
 _BEYOND_A_JOURNAL: Final = 1 << 20
-"""More than a journal can add to any count of an inode."""
+"""An increment that exceeds what one journal can add to any counter of an inode."""
 _OF_A_NODE: Final = 17
-"""So long is the start of a key that names kind and node."""
+"""The length of the part of a key that holds the partition prefix, the letter and the inode number."""
 
 
 def acquire(partition: Partition, session: Session, number: int, wanted: r.Acquire) -> Reply:
-    """number: of the session. EBUSY: another mount has it. Without a grant: it is not fit for a lease."""
-    if session.overdue:  # a new journal could carry staged writes that are too old
+    """Add an inode to the calling mount's lease for its quota directory, creating the lease if necessary.
+
+    Returns:
+        The inode, its extended attributes and the grant. The reply is empty if the inode cannot be leased, for example
+            because it is unlinked or locked, or because the partition has MAX_LEASES leases.
+
+    Raises:
+        OSError: EBUSY if another mount holds the inode, EAGAIN if this mount does, ESTALE if it does not exist.
+    """
+    # A new journal could contain staged writes that are too old to be applied.
+    if session.overdue:
         return Reply()
     try:
         inode = partition.inode(wanted.node)
@@ -65,6 +80,7 @@ def acquire(partition: Partition, session: Session, number: int, wanted: r.Acqui
 
 
 def _xattrs(partition: Partition, inode: Inode) -> dict[bytes, bytes] | None:
+    """Return all extended attributes of an inode, or None if they are too large for a lease."""
     if inode.xattr_names > _MOST_XATTR_NAMES:
         return None
     found = {name: attributes.xattr(partition, inode, name) or b"" for name in attributes.xattr_names(partition, inode)}
@@ -72,7 +88,7 @@ def _xattrs(partition: Partition, inode: Inode) -> dict[bytes, bytes] | None:
 
 
 def _renew(partition: Partition, number: int, with_numbers: bool) -> Grant:
-    """Its share is a quarter of what is free, and never taken back."""
+    """Renew a lease and top up its quota share to a quarter of what is free. The share never shrinks."""
     state = partition.state
     lease, size, files = state.leases[number], 4 * _SHARE_BYTES, 4 * _SHARE_FILES
     lease.seen = state.clock
@@ -95,7 +111,10 @@ def _renew(partition: Partition, number: int, with_numbers: bool) -> Grant:
 
 
 def replay(stored: Keys, partition: Partition, session: Session, wanted: r.Replay) -> Reply:
-    """All of it; or ESTALE and nothing, and the lease has ended."""
+    """Apply a batch of journal entries atomically, skipping those that were applied before.
+
+    If any entry cannot be applied, none is, the lease ends and the reply has ESTALE.
+    """
     reached = session.journals.get(wanted.lease)
     if reached is None:
         return Reply()
@@ -105,7 +124,8 @@ def replay(stored: Keys, partition: Partition, session: Session, wanted: r.Repla
             refuse(errno.ESTALE)
         size, files = _apply(stored, partition, wanted.lease, changes)
     except OSError:
-        partition.state.leases.pop(wanted.lease, None)  # else `disown` would wait for it
+        # End the lease now, because the mount's following `InvalidateInodes` would otherwise wait for it.
+        partition.state.leases.pop(wanted.lease, None)
         return Reply(errno.ESTALE)
     reached = session.journals[wanted.lease] = reached + len(changes)
     if wanted.last:
@@ -119,7 +139,7 @@ def replay(stored: Keys, partition: Partition, session: Session, wanted: r.Repla
 
 
 def _apply(stored: Keys, partition: Partition, lease: int, changes: list[r.Journaled]) -> tuple[int, int]:
-    """By how many bytes and files its tree has grown."""
+    """Apply journal entries and return the bytes and files that they have added to the quota usage."""
     earlier, size, files, charged = _Earlier(stored), 0, 0, None
     newest = partition.number << NODE_BITS | partition.state.nodes
     for command in changes:
@@ -140,6 +160,7 @@ def _apply(stored: Keys, partition: Partition, lease: int, changes: list[r.Journ
 
 
 def give_back(partition: Partition, session: Session) -> Reply:
+    """Release all leases of a session and forget its journals."""
     for lease in session.journals:
         partition.state.leases.pop(lease, None)
     session.journals = {}
@@ -147,7 +168,10 @@ def give_back(partition: Partition, session: Session) -> Reply:
 
 
 def disown(partition: Partition, wanted: r.Disown) -> Reply:
-    """What the mount knows of these nodes is older than what they are from here on, whatever it has counted."""
+    """Advance the counters of these inodes beyond any value that the mount's rejected journal has assigned.
+
+    The mount then treats the metaserver's copies as newer than the ones that it has cached.
+    """
     for node in wanted.nodes:
         if (inode := partition.find(node)) is not None:
             partition.changed(inode)
@@ -158,7 +182,10 @@ def disown(partition: Partition, wanted: r.Disown) -> Reply:
 
 
 class _Earlier:
-    """Implements Keys: with what the earlier changes of a journal have done. Scans stay within one kind and node."""
+    """A `KeyReader` that overlays the changes of a batch's earlier entries on the stored keys.
+
+    A scan must stay within one kind of key and one inode.
+    """
 
     def __init__(self, stored: Keys) -> None:
         self.changes: dict[bytes, bytes | None] = {}

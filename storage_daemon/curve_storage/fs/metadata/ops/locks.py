@@ -1,7 +1,8 @@
-"""Advisory locks of flock(2) and fcntl(2), across mounts. Nobody waits here: clients ask again.
+"""Advisory flock(2) and fcntl(2) locks that are enforced across mounts.
 
-A lock of a silent session stays until somebody wants it. That session cannot change the file any more then, until it
-has closed it: its programs still believe that they hold the lock.
+The metaserver never queues a lock request; clients poll. The lock of an expired session stays until another mount
+requests it. After that, the old holder cannot change the file until it has closed it, because its applications still
+believe that they hold the lock.
 """
 
 from __future__ import annotations
@@ -18,15 +19,15 @@ from curve_storage.fs.protocol.model import Lock
 from curve_storage.fs.protocol.requests import CloseLocks, Reply, SetLock, encode
 
 MOST_LOCKS: Final = 4096
-"""Of one file."""
+"""The maximum number of locks on one file."""
 FREE_LOCKS: Final = 16
-"""Each file may have this many locks even when its tree has reached MAX_EXTRA_LOCKS."""
+"""Each file may have this many locks even when its quota directory has reached MAX_EXTRA_LOCKS."""
 MAX_EXTRA_LOCKS: Final = 65536
-"""The limit of `Tree.extra_locks`."""
+"""The limit of `QuotaDirectory.extra_locks`."""
 
 
 class Locks(msgspec.Struct, array_like=True):
-    """losers: sessions from which one was taken."""
+    """The locks that are held on one file, and the sessions whose locks on it were revoked after they expired."""
 
     held: list[Lock] = []
     losers: list[int] = []
@@ -73,24 +74,30 @@ def held(partition: Partition, node: int) -> list[Lock]:
 
 
 def in_the_way(partition: Partition, node: int, wanted: Lock) -> Lock | None:
+    """Return a lock of a live session that conflicts with the requested one, or None."""
     meeting = (lock for lock in _load(partition, node).held if _meet(lock, wanted))
     return next((lock for lock in meeting if sessions.alive(partition, lock.session)), None)
 
 
 def refuse_loser(partition: Partition, node: int, session: int) -> None:
-    """EIO for a session that has lost a lock of this file."""
+    """Fail with EIO if a lock of this session on the file has been revoked."""
     if session in _load(partition, node).losers:
         refuse(errno.EIO)
 
 
 def refuse_late(partition: Partition, node: int, session: int) -> None:
-    """As `refuse_loser`. EBUSY while another has a lock: this session may have given up its own, and the write too."""
+    """Fail unless a write recovered from a crashed mount may be applied to the file.
+
+    In addition to `check_not_revoked`, this fails with EBUSY while another mount holds a lock. The crashed mount may
+    have released its own lock and abandoned the write.
+    """
     refuse_loser(partition, node, session)
     if any(lock.session != session and sessions.alive(partition, lock.session) for lock in _load(partition, node).held):
         refuse(errno.EBUSY)
 
 
 def set_lock(partition: Partition, wanted: SetLock, session: int) -> Reply:
+    """Acquire or release a lock. Acquiring revokes all locks on the file of expired sessions that conflict."""
     inode, lock = partition.inode(wanted.node), replace(wanted.lock, session=session)
     if lock.start > lock.last:
         refuse(errno.EINVAL)
@@ -110,6 +117,7 @@ def set_lock(partition: Partition, wanted: SetLock, session: int) -> Reply:
 
 
 def close_locks(partition: Partition, wanted: CloseLocks, session: int) -> Reply:
+    """Release the locks of the given owners, or all of the session's if it has closed the file."""
     locks = _load(partition, wanted.node)
     locks.held = [
         lock for lock in locks.held if lock.session != session or not (wanted.last or lock.owner in wanted.owners)
@@ -121,7 +129,7 @@ def close_locks(partition: Partition, wanted: CloseLocks, session: int) -> Reply
 
 
 def _without(held: list[Lock], gone: Lock) -> list[Lock]:
-    """The owner's locks end where this range is."""
+    """Return the locks with the range of `removed` cut out of those that have the same owner."""
     left = []
     for lock in held:
         if not _same_owner(lock, gone) or lock.last < gone.start or gone.last < lock.start:
@@ -135,7 +143,7 @@ def _without(held: list[Lock], gone: Lock) -> list[Lock]:
 
 
 def _with(held: list[Lock], new: Lock) -> list[Lock]:
-    """It takes the place of the owner's others, and becomes one with those of its kind that it touches."""
+    """Return the locks with `new` added. It replaces its owner's overlapping locks and merges with adjacent ones."""
     left = []
     for lock in _without(held, new):
         touches = lock.last + 1 == new.start or new.last + 1 == lock.start

@@ -1,5 +1,8 @@
-"""Quotas, and the directories that have their own. `Partition.count` charges them, `names` keeps files from moving
-between them, `sweep` removes what a deleted one held."""
+"""Operations on quotas and on quota directories, which are top-level directories with their own limits.
+
+`Partition.charge_quota` enforces the limits, `directories` prevents files from moving between quota directories, and
+`gc` removes the contents of a deleted one.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,19 @@ from curve_storage.fs.protocol.requests import PAGE, DeleteTree, Make, MakeTree,
 
 
 def named(partition: Partition, name: bytes) -> Tree:
-    """ENOENT also where the name is something else's."""
+    """Return a quota directory by name. Fails with ENOENT if the name is missing or is not a quota directory."""
     entry = directories.find(partition, ROOT, name) or refuse(errno.ENOENT)
     return partition.tree(entry.node) or refuse(errno.ENOENT)
 
 
 def listed(partition: Partition, after: int) -> list[Tree]:
+    """Return one page of the quota directories whose inode number is greater than `after`."""
     found = partition.scan(keys.key(keys.TREE, after + 1), keys.behind(keys.TREE), PAGE)
     return [decode_tree(value) for _, value in found]
 
 
 def make(partition: Partition, wanted: MakeTree) -> Reply:
+    """Create a quota directory, or return the usage of an existing one without changing it."""
     if (entry := directories.find(partition, ROOT, wanted.name)) is not None:
         return Reply(usage=(partition.tree(entry.node) or refuse(errno.EEXIST)).usage)
     mode = stat.S_IFDIR | stat.S_IMODE(wanted.mode & 0xFFFF)
@@ -37,6 +42,7 @@ def make(partition: Partition, wanted: MakeTree) -> Reply:
 
 
 def delete(partition: Partition, wanted: DeleteTree) -> Reply:
+    """Detach a quota directory from the root, free its usage and queue its contents for removal."""
     if (tree := partition.tree(wanted.node)) is not None:
         partition.without_leases(tree.node)
         directories.unhook(partition, tree.name, wanted.time)
@@ -47,6 +53,7 @@ def delete(partition: Partition, wanted: DeleteTree) -> Reply:
 
 
 def set_quota(partition: Partition, wanted: SetQuota) -> Reply:
+    """Change the limits of a quota. Lowering a limit waits for the leases that hold a share of it."""
     tree = None if wanted.tree is None else named(partition, wanted.tree)
     usage = partition.state.usage if tree is None else tree.usage
     if _lowers(wanted.most_bytes, usage.most_bytes) or _lowers(wanted.most_files, usage.most_files):
@@ -63,7 +70,7 @@ def _lowers(new: int | None, old: int) -> bool:
 
 
 def room(partition: Partition, node: int) -> Usage:
-    """For statfs(2): that of its tree, but with no more free than the file system has."""
+    """Return the usage for statfs(2): that of the inode's quota directory, capped by the file system's free space."""
     inode, whole = partition.inode(node), partition.state.usage
     if not inode.tree:
         return whole
@@ -76,5 +83,6 @@ def room(partition: Partition, node: int) -> Usage:
 def _tighter(used: int, most: int, all_used: int, all_most: int) -> int:
     if not all_most:
         return most
-    left = max(1, used + max(0, all_most - all_used))  # 0 would be no limit
+    # Report at least 1, because 0 would mean unlimited.
+    left = max(1, used + max(0, all_most - all_used))
     return min(most, left) if most else left

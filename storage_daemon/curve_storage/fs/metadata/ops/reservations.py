@@ -1,8 +1,8 @@
 """Quota that a mount sets aside for writes that it has acknowledged but not yet committed.
 
-A mount has at most one reservation in each tree. Other commands cannot use the reserved bytes, so the later commit is
-not refused for space. A command that would fit without the reservations waits and recalls them: their mounts commit
-what they have staged and release the rest. ENOSPC therefore always means that the quota really is exhausted.
+A mount has at most one reservation in each quota directory. Other commands cannot use the reserved bytes, so the later
+commit is not refused for space. A command that would fit without the reservations waits and recalls them: their mounts
+commit what they have staged and release the rest. ENOSPC therefore always means that the quota really is exhausted.
 
 A reservation expires LEASE_TTL seconds after its last renewal, and a recalled one cannot be renewed.
 """
@@ -18,12 +18,13 @@ from curve_storage.fs.protocol.requests import RecallReservations, Reply, Reserv
 from curve_storage.units import MiB
 
 MAX_SPARE_BYTES: Final = 64 * MiB
+"""The most bytes that a reservation is granted beyond what the mount has asked for."""
 MAX_RESERVATIONS: Final = 1024
 """The limit for one partition. Mounts that get no reservation write synchronously."""
 
 
 def reserve(partition: Partition, session: int, request: Reserve) -> Reply:
-    """Replace the session's reservation in a tree. See `Reserve` for the reply."""
+    """Replace the session's reservation in a quota directory, and reply with its new size."""
     reservations = partition.state.reservations
     old = partition.reservation(session, request.tree)
     if old is not None and old.recalled and request.staged:
@@ -46,7 +47,7 @@ def reserve(partition: Partition, session: int, request: Reserve) -> Reply:
 
 
 def recall(partition: Partition, request: RecallReservations) -> Reply:
-    """Ask the holders of a tree's reservations to release them. They find out at their next renewal."""
+    """Ask the holders of a quota directory's reservations to release them. They find out at their next renewal."""
     for reservation in partition.reservations_in(request.tree):
         reservation.recalled = True
     return Reply()

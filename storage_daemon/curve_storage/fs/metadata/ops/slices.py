@@ -1,7 +1,10 @@
-"""The records of a file. Size and records change in one command, after the objects were stored.
+"""Operations on file content: writing, appending, truncating and punching holes.
 
-Behind a file's size its records say nothing but zeros. A record that goes becomes garbage in the same command: no
-object is deleted that a record names, and none that one has named is forgotten.
+A file's size and slices change together in one command, after the client has uploaded the objects. Two invariants hold:
+
+- Beyond the file's size, its slices yield only zeros.
+- A slice that is removed is recorded as garbage by the same command. An object is therefore never deleted while a slice
+  refers to it, and never leaked once a slice has referred to it.
 """
 
 from __future__ import annotations
@@ -17,18 +20,22 @@ from curve_storage.fs.protocol.model import CARRIED, CHUNK, INLINE, LARGEST, PIE
 from curve_storage.fs.protocol.requests import Allocate, Append, LateWrite, Reply, SetWriteError, Write, encode
 
 STEP: Final = 512
-"""Records after which a command begins no further chunk: all others wait for it."""
+"""After removing this many slices, a command starts no further chunk, because it blocks all other commands."""
 CROWD: Final = 8192
-"""Records that one command takes from a chunk: a log has one for each line."""
+"""The most slices that one command removes from one chunk. A log file can have one slice per line."""
 AT_ONCE: Final = 0
-"""The time of garbage that waits for no reader."""
+"""The timestamp of garbage that may be deleted immediately, without a grace period for readers."""
 _LOOKED_AT: Final = 32
-"""So many of a chunk's newest records go when a new one covers them. Older ones are left to compaction."""
+"""How many of a chunk's newest slices a write examines, to remove those that it overwrites completely.
+
+Older slices are left for compaction.
+"""
 
 decode_record: Final = msgspec.msgpack.Decoder(Record).decode
 
 
 def write(partition: Partition, wanted: Write) -> Reply:
+    """Add slices to a file and charge the growth to the quotas."""
     inode = partition.inode(wanted.node)
     if not all(map(fits, wanted.records)):
         refuse(errno.EINVAL)
@@ -40,6 +47,7 @@ def write(partition: Partition, wanted: Write) -> Reply:
 
 
 def late_write(partition: Partition, wanted: LateWrite) -> Reply:
+    """Apply a recovered write, or fail with ESTALE if the file has changed since the write was staged."""
     inode = partition.inode(wanted.write.node)
     if (
         (inode.version, inode.origin) != (wanted.version, wanted.origin)
@@ -51,6 +59,7 @@ def late_write(partition: Partition, wanted: LateWrite) -> Reply:
 
 
 def append(partition: Partition, wanted: Append) -> Reply:
+    """Add slices at the current end of a file. Returns ERANGE and the inode if they are not valid there."""
     inode = partition.inode(wanted.node)
     if inode.size + sum(record.length for record in wanted.records) > LARGEST:
         refuse(errno.EFBIG)
@@ -64,6 +73,7 @@ def append(partition: Partition, wanted: Append) -> Reply:
 
 
 def allocate(partition: Partition, wanted: Allocate) -> Reply:
+    """Extend a file or zero a range of it. Returns EINPROGRESS if another step is needed."""
     inode, end = partition.inode(wanted.node), wanted.offset + wanted.length
     if end > LARGEST:
         refuse(errno.EFBIG)
@@ -85,17 +95,18 @@ def set_write_error(partition: Partition, request: SetWriteError) -> Reply:
 
 
 def resize(partition: Partition, inode: Inode, size: int) -> bool:
-    """False: it has only become shorter, and needs another step."""
+    """Set a file's size. Return False if it was only partly truncated and another step is needed."""
     before = _new_version(partition, inode)
     if not size:
-        inode.write_error = 0  # the dropped writes would be gone now anyway
+        # Truncation would have removed the dropped writes anyway.
+        inode.write_error = 0
     inode.size = _clear(partition, inode, size, LARGEST, inode.size) if size < inode.size else size
     _count(partition, inode, before)
     return inode.size == size
 
 
 def _new_version(partition: Partition, inode: Inode) -> int:
-    """The bytes that it has used so far, for `_count`."""
+    """Start a new content version of a regular file, and return its charged bytes so far, for `charge`."""
     if not inode.is_file:
         refuse(errno.EISDIR if inode.is_directory else errno.EINVAL)
     partition.changed(inode)
@@ -112,7 +123,8 @@ def charge(partition: Partition, inode: Inode, before: int) -> None:
     """Charge the quotas for the change of `inode.charged_bytes` from `before`. Fails with ENOSPC beyond a quota."""
     if inode.links or inode.open_unlinked:
         partition.count(inode, inode.charged_bytes - before)
-    elif inode.charged_bytes > before:  # only an open file can grow
+    # An unlinked file that grows must be open.
+    elif inode.charged_bytes > before:
         charge_unlinked(partition, inode)
 
 
@@ -133,6 +145,7 @@ def uncharge_unlinked(partition: Partition, inode: Inode) -> None:
 
 
 def fits(record: Record) -> bool:
+    """Return whether a slice lies within one chunk and has either matching checksums or matching inline data."""
     if record.end > LARGEST or record.offset // CHUNK != (record.end - 1) // CHUNK:
         return False
     if record.objects is not None:
@@ -141,6 +154,7 @@ def fits(record: Record) -> bool:
 
 
 def _add(partition: Partition, inode: Inode, records: list[Record]) -> None:
+    """Append slices, and remove recent slices that they overwrite completely."""
     for chunk in sorted({record.offset // CHUNK for record in records if record.offset < inode.size}):
         for key, value in partition.below(keys.key(keys.RECORD, inode.node, chunk), _LOOKED_AT, backwards=True):
             old = decode_record(value)
@@ -158,6 +172,7 @@ def _put(partition: Partition, inode: Inode, record: Record) -> None:
 
 
 def _drop(partition: Partition, inode: Inode, key: bytes, record: Record) -> None:
+    """Remove a slice and queue its objects for deletion."""
     partition.delete(key)
     if not record.is_hole:
         inode.stored -= record.length
@@ -168,8 +183,11 @@ def _drop(partition: Partition, inode: Inode, key: bytes, record: Record) -> Non
 
 
 def _clear(partition: Partition, inode: Inode, start: int, end: int, size: int = LARGEST) -> int:
-    """Makes zeros of the bytes from `start` to before `end`, chunk by chunk from the back. Returns from where on they
-    are zeros now, but no more than `size`: `start` when it is done."""
+    """Zero the range from `start` to `end`, chunk by chunk from the back, within the work limit of one command.
+
+    Returns:
+        The offset from which the range is now zero, but at most `size`. It equals `start` when the work is done.
+    """
     if start >= end or not inode.records:
         return start
     inode.cuts += 1
@@ -180,7 +198,8 @@ def _clear(partition: Partition, inode: Inode, start: int, end: int, size: int =
             return min(before * CHUNK, size)
         before = keys.numbers(last[0][0], 2)[1]
         if start <= before * CHUNK and _end_of(before) <= end and _thin(partition, inode, before):
-            return min(before * CHUNK + 1, size)  # not its start: that might look like the last step
+            # Do not return the start of the chunk, because the caller might mistake that for completion.
+            return min(before * CHUNK + 1, size)
         dropped += _clear_chunk(partition, inode, before, max(start, before * CHUNK), min(end, (before + 1) * CHUNK))
     return start
 
@@ -190,7 +209,7 @@ def _end_of(chunk: int) -> int:
 
 
 def _thin(partition: Partition, inode: Inode, chunk: int) -> bool:
-    """Whether it has too many records for one command. The oldest have gone then, and a hole hides the others."""
+    """If a chunk has too many slices for one command, remove the oldest, cover it with a hole and return True."""
     found = partition.below(keys.key(keys.RECORD, inode.node, chunk), CROWD)
     if len(found) < CROWD:
         return False
@@ -201,7 +220,10 @@ def _thin(partition: Partition, inode: Inode, chunk: int) -> bool:
 
 
 def _clear_chunk(partition: Partition, inode: Inode, chunk: int, start: int, end: int) -> int:
-    """How many records have gone. Those before the newest CROWD are only hidden."""
+    """Zero a range within one chunk, and return the number of slices removed.
+
+    Slices older than the newest MAX_SLICES_PER_CHUNK_STEP are only covered by a hole.
+    """
     found = partition.below(keys.key(keys.RECORD, inode.node, chunk), CROWD, backwards=True)
     dropped, shows = 0, len(found) == CROWD
     for key, value in found:
