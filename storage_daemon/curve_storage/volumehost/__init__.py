@@ -1,9 +1,22 @@
-"""The node side: nothing short of a reboot may break a mount.
+"""The volume host: the per-node daemon that attaches block volumes and mounts file systems.
 
-`keeper` holds descriptors, `host` is what the CSI plugin talks to, `volume_process` serves one volume and
-`filesystem_process` one mount of a file system; `serving` is what those two share, `served` what the host does for
-both. `file_mounts`, `file_mount`, `mount_state`: the host's side of file systems · `packet` messages on unix sockets ·
-`data_process` one data process seen from the host · `attachment` one volume's life · `state` what is on disk · `probe`
-calls that can hang, in a helper · `leftovers` what a node still has of volumes nobody owns · `abort` ends connections
-that nobody will serve · `service` gRPC · `daemon` the host's life, and `office` which of two hosts acts.
+The design goal is that nothing short of a reboot breaks a mount. Three kinds of process share the work:
+
+- The volume host (`main`, `daemon`, `host`, `service`) offers a gRPC API to the CSI node plugins and the CLI, and
+  supervises the data processes. It serves no I/O itself, so it can be restarted at any time.
+- A data process serves the I/O of one block volume (`volume_process`) or one mount (`filesystem_process`). If it
+  dies or is upgraded, a successor takes over its FUSE connection, and the kernel resends the unanswered requests.
+- The keeper (`keeper`) holds a copy of every /dev/fuse descriptor, so that a connection survives its data process.
+
+`block` manages attached volumes and `fs` manages mounts. Both build on `supervisor`, which starts, monitors and
+upgrades data processes. `worker` is the code that all data processes share, and `ipc` is the protocol between the
+processes.
+
+All durable state is below the configured root directory (`state`, `fs.mount_state`), which belongs to one cluster
+(`owner`). During a rolling update two volume hosts run on a node, and `active_lock` decides which one is active. The
+volume host makes calls that can hang on a mount only through a helper process (`probe`), and aborts connections that
+will never be served again (`fuse_abort`).
+
+The modules that are started with `python -m` must keep their names, because a running volume host of an older version
+starts them from the new installation.
 """

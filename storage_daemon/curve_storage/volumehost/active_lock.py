@@ -1,6 +1,11 @@
-"""Which of a node's volume hosts acts. There are two while a pod is replaced: one acts, the other stands by.
+"""Decide which of a node's volume hosts is active. During a rolling update there are two, and one is on standby.
 
-All is said by locks on files of the root folder, so nothing stays of a host that has died.
+The hosts communicate only through locks on files in the root directory, so a host that dies leaves no stale state:
+
+- `host.lock` is held by the active host.
+- `willing.lock` shows that the active host steps down on request.
+- `asking.lock` shows that a standby requests the active role.
+- `leaving.lock` shows that the active host is stopping, so that a standby should request the role.
 """
 
 from __future__ import annotations
@@ -11,7 +16,7 @@ from pathlib import Path
 
 
 class _Sign:
-    """A lock that others can look at without taking it."""
+    """A file lock that serves as a flag: other processes can test it without acquiring it."""
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -24,7 +29,7 @@ class _Sign:
         return True
 
     def show(self) -> bool:
-        """False: another process shows it."""
+        """Set the flag. Return False if another process has set it."""
         return self._do(os.F_TLOCK)
 
     def hide(self) -> None:
@@ -35,9 +40,13 @@ class _Sign:
 
 
 class Office:
-    """One object for the life of a process. makes_way: this host gives the office up when it is asked. Raises OSError.
+    """The lock that makes a volume host the active one. Create one instance per process; methods raise OSError.
 
-    stubborn: at the last `take` it was with a host that never does, such as one of an earlier version.
+    With `allows_handover`, this host steps down when another host requests the lock.
+
+    Attributes:
+        holder_refuses_handover: Whether the last `try_acquire` found an active host that never steps down, such as
+            one of an earlier version.
     """
 
     def __init__(self, root: Path, *, makes_way: bool) -> None:
@@ -50,7 +59,11 @@ class Office:
         self.stubborn = False
 
     def take(self, *, ask: bool) -> bool:
-        """Whether this host acts from now on. ask: else the one that acts is to make way, as it is when it leaves."""
+        """Try to become the active host, and return whether that succeeded.
+
+        With `request_handover`, the active host is asked to step down. Without it, that happens only if the active host
+        has announced that it is stopping.
+        """
         if ask or self._leaving.of_another():
             self._asking.show()
         if self._asking.of_another() or (self._makes_way and not self._willing.show()):
@@ -66,14 +79,15 @@ class Office:
         return True
 
     def wanted(self) -> bool:
-        """Whether the host that acts is to make way now."""
+        """Return whether this active host should step down now."""
         return self._makes_way and self._asking.of_another()
 
     def announce_leaving(self) -> None:
-        """By the host that acts: one that stands by is to ask."""
+        """Announce that this active host is stopping, so that a standby requests the lock."""
         self._leaving.show()
 
     def give_up(self) -> None:
+        """Release the lock, so that another host can become active."""
         self._leaving.hide()
         fcntl.flock(self._lock, fcntl.LOCK_UN)
         self._willing.hide()

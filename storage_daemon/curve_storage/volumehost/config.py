@@ -14,16 +14,22 @@ from curve_storage.units import GiB
 
 
 class FileCacheConfig(ConfigModel):
+    """The cache of file contents that each mount keeps on the node's disk."""
+
     size: Size = Field(
         default=10 * GiB,
         ge=0,
-        description="Bytes of file contents that each mount keeps below `root`, and all ended ones together; 0: none",
+        description="Size limit in bytes of each mount's cache below `root`, and of all retained caches together; 0 "
+        "disables caching",
     )
-    keep: float = Field(default=7 * 86400.0, ge=0, description="Seconds that the cache of an ended mount is kept")
-    free: float = Field(default=0.1, ge=0, le=1, description="Share of that disk which the caches leave free")
+    keep: float = Field(
+        default=7 * 86400.0, ge=0, description="Seconds for which a cache is retained after its unmount"
+    )
+    free: float = Field(default=0.1, ge=0, le=1, description="Fraction of the disk that the caches leave free")
     passthrough: Literal["never", "unwritable", "always"] = Field(
         default="unwritable",
-        description="Which cached files the kernel reads by itself; unwritable: by their mode, or in a read-only mount",
+        description="Which cached files the kernel reads directly (FUSE passthrough). `unwritable`: files without write "
+        "permission, and all files of a read-only mount",
     )
     entry_timeout: float = Field(
         default=1.0, ge=0, le=1, description="Seconds for which the kernel caches a file name, from 0 to 1"
@@ -34,38 +40,59 @@ class FileCacheConfig(ConfigModel):
 
 
 class LateWritesConfig(ConfigModel):
+    """Limits for unsynced writes of a mount that was lost or disconnected from the cluster."""
+
     limit: float = Field(
-        default=LATE_LIMIT, ge=10, description="Seconds of silence after which a mount's unsynced writes are kept aside"
+        default=LATE_LIMIT,
+        ge=10,
+        description="Seconds without contact to the cluster after which a mount's unsynced writes are kept aside "
+        "instead of applied",
     )
     keep: float = Field(default=7 * 86400.0, gt=0, description="Seconds until writes that were kept aside are deleted")
-    size: Size = Field(default=10 * GiB, ge=0, description="Bytes kept aside beyond which the oldest are deleted")
+    size: Size = Field(
+        default=10 * GiB, ge=0, description="Size limit in bytes of the writes kept aside; the oldest are deleted first"
+    )
 
 
 class VolumeHostConfig(ConfigModel):
-    root: Path = Field(default=Path("/var/lib/curve/volumehost"), description="Sockets, mounts and state")
-    node: str = Field(min_length=1, description="Name of this node, as the MDS knows it from attach requests")
+    """The configuration file of `curve-volumehost`."""
+
+    root: Path = Field(
+        default=Path("/var/lib/curve/volumehost"), description="Directory for sockets, mount points and state files"
+    )
+    node: str = Field(
+        min_length=1, description="Name of this node; it must match the node name in attach requests to the MDS"
+    )
     client: Path | None = Field(
-        default=None, description="Client configuration (addresses of the MDS); also for data processes"
+        default=None, description="Path of the client configuration with the MDS addresses; data processes use it too"
     )
     http: str = Field(default="0.0.0.0:9809", description="host:port of /metrics, /healthz and /readyz")
     log_level: str = "info"
     watchdog: float = Field(
         default=5.0,
         gt=0,
-        description="Seconds without an answer until a data process is replaced; waits for a processor do not count",
+        description="Seconds without a reply after which a data process is replaced; time spent waiting for a CPU does "
+        "not count",
     )
     hand_over: float = Field(
         default=0.0,
         ge=0,
-        description="In containers: seconds that a host which is to stop waits for a second one to take over",
+        description="Seconds that a stopping volume host waits for its successor to take over the data processes; "
+        "needed in containers",
     )
     files_in_step: bool = Field(
         default=False, description="Mounts take no leases: each change and each close waits for the metaservers"
     )
-    loop_block_size: int = Field(default=4096, description="Logical block of loop devices in bytes: 512 or 4096")
-    open_timeout: float = Field(default=60.0, gt=0, description="Seconds a new attachment may take to open its volume")
-    file_cache: FileCacheConfig = Field(default=FileCacheConfig(), description="Of mounts of file systems")
-    late_writes: LateWritesConfig = Field(default=LateWritesConfig(), description="Of mounts that were lost or cut off")
+    loop_block_size: int = Field(default=4096, description="Logical block size of loop devices in bytes: 512 or 4096")
+    open_timeout: float = Field(
+        default=60.0, gt=0, description="Timeout in seconds for opening a volume or file system"
+    )
+    file_cache: FileCacheConfig = Field(
+        default=FileCacheConfig(), description="Cache of file contents for file system mounts"
+    )
+    late_writes: LateWritesConfig = Field(
+        default=LateWritesConfig(), description="Handling of unsynced writes of mounts that were lost or disconnected"
+    )
     device_files: Path | None = Field(
         default=None, description="Tests and benchmarks only: serve the file <volume id> of this folder, not a volume"
     )
@@ -73,28 +100,35 @@ class VolumeHostConfig(ConfigModel):
 
     @property
     def socket(self) -> Path:
+        """The gRPC socket of the volume host."""
         return self.root / "host.sock"
 
     @property
     def keeper(self) -> Path:
+        """The socket of the keeper."""
         return self.root / "keeper.sock"
 
     @property
     def volumes(self) -> Path:
+        """The directory with one subdirectory for each attached volume."""
         return self.root / "volumes"
 
     @property
     def mounts(self) -> Path:
+        """The directory with one subdirectory for each file system mount."""
         return self.root / "mounts"
 
     @property
     def salvage(self) -> Path:
+        """The directory with the unsent writes of lost mounts, until they are recovered."""
         return self.root / "salvage"
 
     @property
     def kept(self) -> Path:
+        """The directory with unsynced writes that were refused and kept aside."""
         return self.root / "kept"
 
     @property
     def caches(self) -> Path:
+        """The directory with the retained caches of earlier mounts."""
         return self.root / "caches"

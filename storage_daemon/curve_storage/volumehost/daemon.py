@@ -1,7 +1,8 @@
-"""The life of a volume host: it waits for the node's `office`, acts, makes way for a successor, and ends.
+"""The life cycle of a volume host: wait for the active-host lock, serve, step down for a successor, and exit.
 
-In a container the data processes end with their host. So with `hand_over` a host that has made way, or is told to stop,
-lives on until its successor has replaced each of them by a live upgrade; and it acts again if that one dies.
+In a container, data processes are killed when their volume host exits. If `hand_over` is configured, a host that has
+stepped down or received SIGTERM therefore keeps running until its successor has replaced each of its data processes by
+a live upgrade. If the successor dies, the old host becomes active again.
 """
 
 from __future__ import annotations
@@ -24,11 +25,15 @@ from curve_storage.volumehost.service import VolumeHostService
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
 
 _GRACE = 5.0
+"""Seconds that gRPC calls in progress get to complete when the server stops."""
 _LOOK = 0.25
+"""Seconds between checks of the active-host lock and of the exit condition."""
 _log = logs.get("volumehost")
 
 
 class Daemon:
+    """The volume host process, which alternates between standby and active until it is stopped."""
+
     def __init__(self, config: VolumeHostConfig, clock: Clock) -> None:
         self._config = config
         self._clock = clock
@@ -38,20 +43,28 @@ class Daemon:
         self._has_acted = False
         self._has_made_way = False
         self._left: list[DataProcess] = []
-        """Its children of the times when it has acted."""
+        """The data processes that this process started while it was active earlier."""
         self._end = math.inf
         self._told = asyncio.Event()
 
     def stop(self) -> None:
-        """`run` returns: at once, or when no I/O depends on this process, within `hand_over` seconds."""
+        """Make `run` return as soon as no I/O depends on this process, but after `hand_over` seconds at the latest."""
         self._end = min(self._end, self._clock.monotonic() + self._config.hand_over)
         self._told.set()
 
     async def run(self) -> None:
-        """Raises InUse when another host acts, unless this one can wait for it."""
+        """Run the volume host until `stop` takes effect.
+
+        Raises:
+            InUse: Another volume host is active, and `hand_over` is not configured.
+        """
         acts = self._office.take(ask=self._config.hand_over > 0)
         if not acts and not self._config.hand_over:
-            raise InUse("another volume host runs here", where=str(self._config.root), todo="Stop it first")
+            raise InUse(
+                "cannot start: another volume host is running in this directory",
+                where=str(self._config.root),
+                todo="Stop it first",
+            )
         address, _, port = self._config.http.rpartition(":")
         http = HttpEndpoint(address, int(port), metrics.registry(), lambda: None, self._not_ready)
         await http.start()
@@ -65,16 +78,23 @@ class Daemon:
         _log.info("stopped", data_processes=len(self._children()))
 
     def _not_ready(self) -> str | None:
-        """Kubernetes ends the pod before this one when this one is ready, or that one is not."""
+        """Return why the pod is not ready, or None if it is ready.
+
+        In a rolling update, Kubernetes deletes the old pod as soon as the new pod is ready or the old pod is not ready.
+        Both pods must avoid that until the handover is complete.
+        """
         host = self._host
         if self._has_made_way and (host is None or not self._started):
-            return None  # also while it comes back for a successor that has failed
+            # Stay ready after stepping down, and also while resuming after a failed successor.
+            return None
         if host is None:
-            return None if self._office.stubborn else "the host before this one is making way"
+            return None if self._office.stubborn else "waiting for the previous volume host to step down"
         if host.keeper_problem or not self._started:
             return host.keeper_problem or "attachments are being resumed"
         if self._config.hand_over and (count := len(host.inherited())):
-            return f"{count} data process(es) of the host before this one are not replaced yet; the log says why"
+            return (
+                f"{count} data process(es) of the previous volume host are not replaced yet; see the log for the reason"
+            )
         return None
 
     def _children(self) -> list[DataProcess]:
@@ -82,13 +102,15 @@ class Daemon:
         return [process for process in {*self._left, *present} if process.alive]
 
     def _over(self) -> bool:
+        """Return whether a stop was requested and the process may exit now."""
         if not self._told.is_set():
             return False
-        busy = self._host is not None and self._host.busy  # that may end with a new child
+        # An operation in progress may still start a new data process.
+        busy = self._host is not None and self._host.busy
         return self._clock.monotonic() >= self._end or not (busy or self._children())
 
     async def _until(self, done: Callable[[], bool], task: asyncio.Task[None] | None = None) -> None:
-        """Or until the task has ended."""
+        """Wait until `done` returns true or `task` completes. Meanwhile, announce a requested stop to the standby."""
         told = asyncio.create_task(self._told.wait())
         try:
             while not (done() or (task is not None and task.done())):
@@ -102,6 +124,7 @@ class Daemon:
             told.cancel()
 
     async def _act(self) -> None:
+        """Run as the active volume host until the process must exit or another host requests the lock."""
         host = self._host = VolumeHost(self._config, self._clock)
         self._started, self._has_acted = False, True
         collector = VolumeCollector(host, self._config.kept)
@@ -117,9 +140,10 @@ class Daemon:
         await host.stop()
         metrics.registry().unregister(collector)
         self._left, self._host, self._has_made_way = self._children(), None, True
-        if not self._over():  # else the office goes with the process, and with all that this host has begun
+        # An exiting process keeps the lock, so that it is released only after all operations of this host have ended.
+        if not self._over():
             self._office.give_up()
-            _log.info("made way for another host", data_processes=len(self._left))
+            _log.info("stepped down for another volume host", data_processes=len(self._left))
 
     async def _serve(self, host: VolumeHost) -> None:
         server = make_server()
@@ -133,5 +157,5 @@ class Daemon:
         if replacing is not None:
             replacing.cancel()
         await server.stop(_GRACE)
-        # This process lives on: nothing that it has begun may go on beside the next host.
+        # This process keeps running, so its operations must complete before the next host becomes active.
         await self._until(lambda: self._over() or not host.busy)

@@ -1,6 +1,7 @@
-"""`curve-fs`: one process serves one mount of a file system. See `serving`.
+"""`curve-fs`: the data process that serves one mount of a file system (see `worker.lifecycle`).
 
-When the kernel has ended the connection it stores what is left, and then says by a file that it needs no successor.
+When the kernel closes the FUSE connection, the process flushes the remaining writes. It then creates a marker file,
+which tells the volume host that no successor is needed.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ _log = logs.get("filesystem")
 
 
 class FilesystemProcess(Serving):
+    """Serves the FUSE requests of one mount, or fails them all if the mount has lost access to its file system."""
+
     def __init__(self, arguments: argparse.Namespace) -> None:
         super().__init__(arguments, "the file system", f"{arguments.filesystem} at {arguments.path}")
         self._cluster: Cluster | None = None
@@ -44,7 +47,8 @@ class FilesystemProcess(Serving):
     async def _open(self) -> None:
         arguments = self._arguments
         _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # one for each file that is being written
+        # Each file that is being written needs a descriptor.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
         wish = filesystems_pb2.Mount(
             id=arguments.mount, node=arguments.node, path=arguments.path, read_only=arguments.read_only
         )
@@ -56,7 +60,8 @@ class FilesystemProcess(Serving):
                 )
             except CurveError as error:
                 if not arguments.takeover:
-                    raise  # somebody waits for the answer, and can try again
+                    # The caller of the mount operation is waiting for the result, and can retry.
+                    raise
                 if isinstance(error, NotFound | FailedPrecondition):
                     self._lost = error
                 else:
@@ -85,7 +90,9 @@ class FilesystemProcess(Serving):
         if self._mount is not None and self._requests is not None:
             self._mount.served_by(session, self._fenced)
         else:
-            _log.error("the file system is lost to this mount", reason=str(self._lost))
+            _log.error(
+                "mount has lost access to its file system; all I/O fails until it is unmounted", reason=str(self._lost)
+            )
 
     def _negotiated(self, facts: SessionFacts) -> None:
         if self._requests is not None:
@@ -93,9 +100,12 @@ class FilesystemProcess(Serving):
         super()._negotiated(facts)
 
     def _fenced(self, error: CurveError) -> None:
-        """Another process serves the mount, or it was released: a successor learns which."""
+        """Exit because another process serves the mount or the mount was released. The successor finds out which."""
         if self._finishing is None:
-            _log.warning("this process may not serve the mount any more", reason=str(error))
+            _log.warning(
+                "data process was fenced off from its mount; exiting so that a successor can take over",
+                reason=str(error),
+            )
             self._give_way()
 
     def _ended(self) -> None:
@@ -126,7 +136,8 @@ class FilesystemProcess(Serving):
             await self._cluster.close()
 
     async def _handle(self, message: dict[str, Any]) -> Reply:
-        if message.get("op") == "prepare":  # a successor on standby causes no errors here, so none is withheld
+        # A successor on standby does not fence this process, so there are no errors to withhold.
+        if message.get("op") == "prepare":
             return {"withheld": 0}, []
         return await super()._handle(message)
 
@@ -136,27 +147,39 @@ class FilesystemProcess(Serving):
         return {
             **super()._report(),
             "stalled": mount.stall.reason() if mount is not None else self._waiting,
-            "oldest": 0.0,  # a program may wait for a lock as long as it likes
+            # An application may wait for a file lock indefinitely, so an old request does not indicate a stall.
+            "oldest": 0.0,
             "lost": str(lost or ""),
         }
 
 
 def main() -> None:
     parser = lifecycle.parser("curve-fs", "Serves one mount of a file system.")
-    parser.add_argument("--filesystem", required=True, help="its name")
+    parser.add_argument("--filesystem", required=True, help="name of the file system")
     parser.add_argument("--mount", type=int, required=True, help="id of the mount")
-    parser.add_argument("--path", required=True, help="where it is mounted")
-    parser.add_argument("--folder", type=Path, required=True, help="for what a successor has to find")
-    parser.add_argument("--caches", type=Path, required=True, help="where mounts that have ended have left theirs")
+    parser.add_argument("--path", required=True, help="mount point")
+    parser.add_argument("--folder", type=Path, required=True, help="directory for the state that a successor needs")
+    parser.add_argument(
+        "--caches", type=Path, required=True, help="directory with the retained caches of earlier mounts"
+    )
     parser.add_argument("--kept", type=Path, required=True, help="directory for writes that are refused")
-    parser.add_argument("--late-limit", type=float, required=True, help="seconds of silence after which they are")
+    parser.add_argument(
+        "--late-limit",
+        type=float,
+        required=True,
+        help="seconds without contact to the cluster after which unsynced writes are refused",
+    )
     parser.add_argument("--in-step", action="store_true", help="every change waits for the metaservers")
-    parser.add_argument("--generation", type=int, required=True, help="higher than that of every process before")
-    parser.add_argument("--cache-size", type=int, default=0, help="bytes of contents that are kept in the folder")
-    parser.add_argument("--cache-free", type=float, default=0.0, help="share of its disk that they leave free")
+    parser.add_argument(
+        "--generation", type=int, required=True, help="number of this process; higher than that of all its predecessors"
+    )
+    parser.add_argument("--cache-size", type=int, default=0, help="size limit of the file cache in bytes")
+    parser.add_argument("--cache-free", type=float, default=0.0, help="fraction of the disk that the cache leaves free")
     parser.add_argument("--entry-timeout", type=float, default=1.0, help="seconds for which names are cached")
     parser.add_argument("--attribute-timeout", type=float, default=1.0, help="seconds for which attributes are cached")
-    parser.add_argument("--passthrough", choices=get_args(Policy), default="never", help="for which cached files")
+    parser.add_argument(
+        "--passthrough", choices=get_args(Policy), default="never", help="which cached files the kernel reads directly"
+    )
     arguments = parser.parse_args(lifecycle.command_line(lambda: None))
     lifecycle.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))
 

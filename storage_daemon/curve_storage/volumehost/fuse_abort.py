@@ -1,11 +1,13 @@
-"""Ends the FUSE connections that nobody will serve any more, through fusectl.
+"""Abort FUSE connections that no process will serve again, using the fusectl file system.
 
-A file system on a volume's own loop device is flushed when its last mount goes, and that may happen inside the exit of
-the very process that served the device: its mount namespace was the last one. The process then waits for itself. It
-still has /dev/fuse, because the kernel closes the files of a dying process only after its mounts, so it does not help
-that all others close theirs. Until the connection is aborted, every sync(2) of the machine hangs with it.
+A file system on a volume's loop device is flushed when its last mount disappears. That can happen while the process
+that served the device exits, if its mount namespace was the last one to contain the mount. The process then deadlocks
+on its own device. Closing all other copies of the /dev/fuse descriptor does not help, because the kernel closes the
+files of an exiting process only after its mounts. Until the connection is aborted, every sync(2) on the machine hangs
+too.
 
-An abort loses what was not written yet. So it is for connections without a successor only: see `abandoned`.
+An abort loses all data that has not been written yet, so it is used only if no successor will take over the connection
+(see `is_abandoned`).
 """
 
 from __future__ import annotations
@@ -21,26 +23,36 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost.state import Phase, VolumeState
 
 _log = logs.get("abort")
-_FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432  # the same on every architecture; Linux 5.2
+# System call numbers of the mount API (Linux 5.2). They are the same on every architecture.
+_FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432
 _CLOEXEC, _CREATE = 1, 6
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def abandoned(phase: Phase | None, *, kept: bool, served: bool) -> bool:
-    """Whether a connection may be aborted. phase: of the volume, None when no state tells of it; kept: the keeper has
-    the descriptor; served: a data process has it that is not about to end for good.
+    """Return whether a connection has no future server and may therefore be aborted.
 
-    An attached volume whose descriptor is kept goes on with a successor, whatever happened to its data process.
+    An attached volume whose descriptor is held by the keeper always gets a successor, whatever happened to its data
+    process.
+
+    Args:
+        phase: The phase of the volume, or None if it has no state file.
+        kept: Whether the keeper holds the descriptor.
+        served: Whether a data process holds the descriptor and is not about to exit permanently.
     """
     return not served and not (phase is Phase.ATTACHED and kept)
 
 
 def connection_of(state: VolumeState | None, mounted: Mount | None, device: loop.LoopDevice | None) -> int | None:
-    """The number of a volume's connection, None when that is not certain. mounted: what is at its mount point; device:
-    the loop device bound to its file.
+    """Return the kernel's number for a volume's FUSE connection, or None if it is not known for certain.
 
-    The kernel gives a number anew once the file system is gone. What is mounted now has its own. A remembered one
-    holds as long as the loop device is bound: its open file keeps the file system.
+    The kernel reuses a number once its file system is gone. The number of a current mount is always valid. The saved
+    number is valid only while the loop device is bound, because the device's open file keeps the file system alive.
+
+    Args:
+        state: The saved state of the volume.
+        mounted: The mount at the volume's mount point.
+        device: The loop device that is bound to the volume's file.
     """
     if mounted is not None and mounted.filesystem == FILESYSTEM_TYPE and mounted.device[0] == 0:
         return mounted.device[1]
@@ -50,19 +62,29 @@ def connection_of(state: VolumeState | None, mounted: Mount | None, device: loop
 
 
 def end(state: VolumeState, mounted: Mount | None, device: loop.LoopDevice | None, *, kept: bool) -> None:
-    """Abort the connection of a volume whose data process has ended or is told to, if no successor will come."""
+    """Abort the connection of a volume whose data process is exiting or has exited, unless a successor will follow."""
     connection = connection_of(state, mounted, device)
     if connection is None or not abandoned(state.phase, kept=kept, served=False):
         return
     try:
         abort(connection)
     except CurveError as error:
-        _log.error("what waits for a volume may hang", volume=state.volume_id, reason=str(error))
+        _log.error(
+            "failed to abort the FUSE connection of a volume; its pending I/O may hang",
+            volume=state.volume_id,
+            reason=str(error),
+        )
 
 
 def abort(connection: int) -> bool:
-    """All its requests, waiting and to come, fail at once. False when there is no such connection any more. Raises
-    CurveError where the kernel does not let us."""
+    """Abort a FUSE connection, so that all its pending and future requests fail immediately.
+
+    Returns:
+        False if the connection no longer exists.
+
+    Raises:
+        CurveError: The kernel refused the abort.
+    """
     try:
         control = _control()
         try:
@@ -81,12 +103,15 @@ def abort(connection: int) -> bool:
             where="fusectl",
             todo=f"echo 1 > /sys/fs/fuse/connections/{connection}/abort",
         ) from error
-    _log.warning("a FUSE connection that nobody will serve was aborted", connection=connection)
+    _log.warning("aborted a FUSE connection that no process will serve again", connection=connection)
     return True
 
 
 def _control() -> int:
-    """fusectl's root folder, mounted nowhere: a container seldom has it, and nobody else shall see ours."""
+    """Return a descriptor of the root directory of a new, detached fusectl mount.
+
+    Containers rarely have fusectl mounted, and a detached mount is invisible to other processes.
+    """
     context = _call(_FSOPEN, b"fusectl", _CLOEXEC)
     try:
         _call(_FSCONFIG, context, _CREATE, None, None, 0)

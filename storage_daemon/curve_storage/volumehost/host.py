@@ -1,4 +1,7 @@
-"""The volumes attached to this node, by id, and what is done to them one at a time per volume."""
+"""The operations of the active volume host: attach, detach, resize, mount, unmount and upgrade.
+
+Operations on the same volume or mount run one at a time.
+"""
 
 from __future__ import annotations
 
@@ -36,20 +39,30 @@ from curve_storage.volumehost.supervisor.warm_spare import Spare
 
 _log = logs.get("host")
 _KEEPER_EVERY = 2.0
+"""Seconds between checks that the keeper holds every descriptor."""
 _MDS_TIMEOUT = 10.0
 _UPGRADE_AGAIN = 10.0
+"""Seconds between attempts to replace the data processes of a previous volume host."""
 T = TypeVar("T")
 ServedT = TypeVar("ServedT", bound=Served)
 
 
 class VolumeHost:
+    """The attached volumes and file system mounts of this node.
+
+    Attributes:
+        attachments: The attached volumes, by volume ID.
+        problems: Messages about volumes and mounts that could not be resumed or cleaned up at startup.
+        keeper_problem: Why the keeper is unusable, or None.
+    """
+
     def __init__(self, config: VolumeHostConfig, clock: Clock) -> None:
         self.config = config
         self.attachments: dict[int, Attachment] = {}
         self.problems: list[str] = []
         self._newer: dict[int, NewerVersion] = {}
-        """Volumes that a newer version has attached: what that means is not known here."""
-        self.keeper_problem: str | None = "the keeper was not asked yet"
+        """The errors for volumes whose state was written by a newer version. This version must not touch them."""
+        self.keeper_problem: str | None = "the keeper has not been contacted yet"
         keeper = KeeperClient(config.keeper)
         self._node = Node(
             config, StateStore(config.volumes), keeper, clock, Spare(config.root), machine_id.identity(config.root)
@@ -60,10 +73,10 @@ class VolumeHost:
         self._keeper_check: asyncio.Task[None] | None = None
         self._running: set[asyncio.Task[Any]] = set()
 
-    # -- life
+    # -- Life cycle
 
     async def start(self) -> None:
-        """Reconcile with what is there: every volume gets its data process back. Waits for the keeper."""
+        """Wait for the keeper, resume all volumes and mounts of the previous volume host, and clean up orphans."""
         self.config.volumes.mkdir(parents=True, exist_ok=True, mode=0o700)
         await self._wait_for_keeper()
         store = self._node.store
@@ -77,7 +90,7 @@ class VolumeHost:
                 if isinstance(error, NewerVersion):
                     self._newer[volume_id] = error
                 self.problems.append(str(error))
-                _log.error("the state of a volume cannot be read", reason=str(error))
+                _log.error("failed to read the state file of a volume; the volume is not resumed", reason=str(error))
                 continue
             if state is not None:
                 resumed.append(Attachment(self._node, state))
@@ -85,7 +98,11 @@ class VolumeHost:
         for attachment, result in zip(resumed, results, strict=True):
             if isinstance(result, BaseException):
                 self.problems.append(f"volume {attachment.volume_id}: {result}")
-                _log.error("a volume cannot be resumed", volume=attachment.volume_id, reason=repr(result))
+                _log.error(
+                    "failed to resume a volume after a restart of the volume host",
+                    volume=attachment.volume_id,
+                    reason=repr(result),
+                )
         self.problems += await orphans.clean(self._node, set(self.attachments) | unreadable)
         self.problems += await self.mounts.start()
         self._node.spare.start()
@@ -99,19 +116,22 @@ class VolumeHost:
 
     @property
     def busy(self) -> bool:
-        """An operation is under way."""
+        """Whether an operation is in progress."""
         return bool(self._running)
 
     def children(self) -> list[DataProcess]:
-        """The data processes that this process has started."""
+        """Return the current data processes that this volume host started."""
         return [each.process for each in self._served() if each.process is not None and each.process.own]
 
     def inherited(self) -> list[Served]:
-        """What a living process of another host serves."""
+        """Return the volumes and mounts whose running data process was started by another volume host."""
         return [each for each in self._served() if each.process and each.process.alive and not each.process.own]
 
     async def replace_inherited(self) -> None:
-        """By live upgrades, one after another, until none is left. One that fails leaves the old process serving."""
+        """Replace all inherited data processes by live upgrades, one at a time.
+
+        If an upgrade fails, the old process continues to serve and the upgrade is retried later.
+        """
         while True:
             for served in self.inherited():
                 if served in self.inherited():
@@ -128,7 +148,7 @@ class VolumeHost:
                 del self.attachments[attachment.volume_id]
 
     async def stop(self) -> None:
-        """Data processes go on serving; the next host finds them."""
+        """Stop supervising. The data processes continue to serve I/O, and the next volume host adopts them."""
         if self._keeper_check is not None:
             self._keeper_check.cancel()
         self._node.spare.close()
@@ -153,6 +173,7 @@ class VolumeHost:
                 await asyncio.sleep(0.2)
 
     async def _watch_keeper(self) -> None:
+        """Check the keeper periodically, and give it the descriptors again if it was restarted."""
         while True:
             try:
                 names = await self._node.keeper.names()
@@ -162,13 +183,20 @@ class VolumeHost:
                         await served.ensure_kept(names)
             except (CurveError, OSError) as error:
                 self.keeper_problem = str(error)
-                _log.warning("the keeper is not in order", reason=str(error))
+                _log.warning(
+                    "failed to check the keeper; mounts may not survive the crash of a data process", reason=str(error)
+                )
             await asyncio.sleep(_KEEPER_EVERY)
 
-    # -- operations
+    # -- Operations
 
     async def attach(self, volume_id: int, path: str, epoch: int, backend: Backend, *, read_only: bool) -> Attachment:
-        """Idempotent. Raises FailedPrecondition when it is attached in another way, or the opening's own error."""
+        """Attach a volume by ID, or by path if the ID is 0. Repeating the call returns the existing attachment.
+
+        Raises:
+            FailedPrecondition: The volume is attached with a newer epoch, another backend or another access mode.
+            CurveError: The data process could not open the volume.
+        """
         if not volume_id:
             volume_id = await self._resolve(path)
         self._refuse_newer(volume_id)
@@ -190,20 +218,21 @@ class VolumeHost:
                 return attachment
             async with attachment.lock:
                 if self.attachments.get(volume_id) is not attachment:
-                    continue  # detached, or failed to attach, while this call waited
+                    # The volume was detached, or failed to attach, while this call waited for the lock.
+                    continue
                 state = attachment.state
                 if epoch and epoch < state.epoch:
                     raise FailedPrecondition(
-                        f"epoch {epoch} is older than {state.epoch}, at which it is attached",
+                        f"cannot attach the volume: epoch {epoch} is older than {state.epoch}, at which it is attached",
                         where=path or str(volume_id),
                     )
                 if state.fenced or epoch > state.epoch > 0:
-                    # It went to another node and came back: what is attached here can write no more.
+                    # The volume moved to another node and came back, so the existing attachment can no longer write.
                     await self._detach_locked(attachment, force=False)
                     continue
                 if state.backend is not backend or state.read_only != read_only:
                     raise FailedPrecondition(
-                        f"already attached as {state.backend}{' read-only' if state.read_only else ''}",
+                        f"the volume is already attached as {state.backend}{' read-only' if state.read_only else ''}",
                         where=path or str(volume_id),
                         todo="Detach it first",
                     )
@@ -211,7 +240,7 @@ class VolumeHost:
                 return attachment
 
     async def detach(self, volume_id: int, *, force: bool) -> None:
-        """Idempotent. Raises InUse while the device is mounted or open, unless force."""
+        """Detach a volume if it is attached. Raises InUse if the device is mounted or open, unless `force` is set."""
         self._refuse_newer(volume_id)
         await self._run(self._detach(volume_id, force))
 
@@ -229,6 +258,7 @@ class VolumeHost:
         _log.info("detached", volume=attachment.volume_id, path=attachment.state.path, force=force)
 
     async def resize(self, volume_id: int, size: int) -> Attachment:
+        """Apply a volume's new size to its device. Raises OutOfRange if the volume is smaller than `size` bytes."""
         return await self._run(self._resize(self.get(volume_id), size))
 
     async def _resize(self, attachment: Attachment, size: int) -> Attachment:
@@ -237,7 +267,7 @@ class VolumeHost:
         return attachment
 
     async def upgrade(self, volume_id: int) -> list[tuple[int, Upgraded | CurveError]]:
-        """One after another: the outcome per volume. volume_id 0: all."""
+        """Upgrade the data process of one volume, or of all if `volume_id` is 0, and return each volume's outcome."""
         self._node.spare.renew()
         chosen = [self.get(volume_id)] if volume_id else list(self.attachments.values())
         return [(each.volume_id, outcome) for each, outcome in await self._run(self._upgrade(chosen))]
@@ -249,19 +279,20 @@ class VolumeHost:
                 try:
                     outcomes.append((served, await served.upgrade()))
                 except (CurveError, OSError) as error:
-                    _log.error("upgrade failed", path=served.where, reason=str(error))
+                    _log.error("live upgrade of a data process failed", path=served.where, reason=str(error))
                     told = error if isinstance(error, CurveError) else Unavailable(str(error), where=served.where)
                     outcomes.append((served, told))
         return outcomes
 
     async def mount(self, filesystem: str, path: str, *, read_only: bool) -> FileMount:
-        """See `FileMounts`."""
+        """Mount a file system at `path` (see `MountRegistry.mount`)."""
         return await self._run(self.mounts.mount(filesystem, path, read_only=read_only))
 
     async def unmount(self, path: str, *, force: bool) -> None:
         await self._run(self.mounts.unmount(path, force=force))
 
     async def upgrade_mounts(self) -> list[tuple[FileMount, Upgraded | CurveError]]:
+        """Upgrade the data processes of all mounts, one at a time, and return each mount's outcome."""
         if self.mounts.all:
             self.mounts.spare.renew()
         return await self._run(self._upgrade(list(self.mounts.all.values())))
@@ -274,12 +305,16 @@ class VolumeHost:
     def get(self, volume_id: int) -> Attachment:
         attachment = self.attachments.get(volume_id)
         if attachment is None:
-            raise NotFound("not attached to this node", where=f"volume {volume_id}", todo="Attach it first")
+            raise NotFound(
+                "the volume is not attached to this node", where=f"volume {volume_id}", todo="Attach it first"
+            )
         return attachment
 
     async def _run(self, operation: Coroutine[Any, Any, T]) -> T:
-        """To its end, even when the caller gives up: a half-done attachment helps nobody, and a repeated call waits
-        for it."""
+        """Run an operation to completion, even if the caller is cancelled.
+
+        This avoids half-finished attachments. A retry of the call waits for the first attempt on the volume's lock.
+        """
         task = asyncio.get_running_loop().create_task(operation)
         self._running.add(task)
         task.add_done_callback(self._ended)
@@ -288,7 +323,8 @@ class VolumeHost:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
         if not task.cancelled():
-            task.exception()  # seen: the caller may have left
+            # Retrieve the exception, so that asyncio does not log it if the caller was cancelled.
+            task.exception()
 
     def _client(self) -> MdsClient:
         if self._mds is None:
@@ -297,14 +333,17 @@ class VolumeHost:
         return self._mds
 
     async def _resolve(self, path: str) -> int:
+        """Look up the ID of the volume with this path at the MDS."""
         if not path:
-            raise InvalidArgument("neither a volume id nor a path", todo="Give one of them")
+            raise InvalidArgument("the request has neither a volume id nor a path", todo="Specify one of them")
         if self.config.device_files is not None:
             raise InvalidArgument("with device_files, volumes have ids only", where=path)
         request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path=path))
         reply = await self._client().namespace.GetVolume(request, timeout=_MDS_TIMEOUT)
         if reply.volume.directory:
-            raise InvalidArgument("this is a directory", where=path, todo="Name a volume")
+            raise InvalidArgument(
+                "the path is a directory, not a volume", where=path, todo="Specify the path of a volume"
+            )
         return int(reply.volume.id)
 
 
@@ -313,7 +352,7 @@ async def _shielded(task: Awaitable[T]) -> T:
 
 
 def kernel_resends(release: str = os.uname().release) -> bool:
-    """Whether this kernel repeats unanswered FUSE requests: Linux 6.9 and newer."""
+    """Return whether the kernel can resend unanswered FUSE requests (Linux 6.9 and newer)."""
     try:
         major, minor = (int(part) for part in release.split(".")[:2])
     except ValueError:

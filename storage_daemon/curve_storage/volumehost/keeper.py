@@ -1,18 +1,21 @@
-"""The keeper: holds descriptors of /dev/fuse as long as a mount lives, whatever happens to the processes serving it.
+"""The keeper: a process that holds the /dev/fuse descriptor of every mount, so that mounts survive crashes.
 
-As long as one process holds the descriptor, the kernel keeps a mount's requests and waits for answers; when the last
-one closes it, every file of the mount fails for ever. So this process does nothing else, has no dependency, and is
-never upgraded with the rest.
+While any process holds the descriptor, the kernel queues a mount's requests and waits for replies. When the last copy
+is closed, all I/O on the mount fails permanently. The keeper therefore does nothing else, uses only the standard
+library, and is not upgraded with the other components.
 
-Protocol, version 1, frozen (see `packet`): every request is {"version": 1, "op": …}, every reply {"ok": true, …} or
-{"ok": false, "error": text}.
-  ping                                → {"pid", "count"}
-  store {"name", "blob"} + descriptor → keeps both, replacing what was there; without a descriptor: the blob only
-  list                                → {"names": {name: blob}}, as long as they fit into a packet
-  list {"after": name}                → the same in parts, sorted, from behind that name; {"more": true} if not the last
-  get {"name"}                        → {"blob"} + descriptor
-  delete {"name"}                     → {"found": bool}
-A blob is any JSON value; the keeper does not look at it.
+The protocol (see `ipc.packet`) is frozen at version 1. Every request is {"version": 1, "op": ...}. Every reply is
+{"ok": true, ...} or {"ok": false, "error": text}.
+
+    ping                    Returns {"pid", "count"}.
+    store {"name", "blob"}  Stores the blob and the attached descriptor, replacing an earlier entry. Without a
+                            descriptor, it updates only the blob.
+    list                    Returns {"names": {name: blob}}, provided that they fit into one packet.
+    list {"after": name}    Returns one sorted page of the names after `name`, with {"more": true} if more follow.
+    get {"name"}            Returns {"blob"} and the descriptor.
+    delete {"name"}         Returns {"found": bool}.
+
+A blob is any JSON value. The keeper does not interpret it.
 """
 
 from __future__ import annotations
@@ -36,22 +39,30 @@ _MAX_CLIENTS = 256
 
 @dataclass
 class _Kept:
+    """A descriptor that the keeper holds, with its blob."""
+
     descriptor: int
     blob: Any
 
 
 class Keeper:
-    """The descriptors, apart from any socket. `handle` owns the descriptors it is given."""
+    """The table of descriptors and the protocol logic, without any socket I/O."""
 
     def __init__(self) -> None:
         self._kept: dict[str, _Kept] = {}
 
     def handle(self, message: dict[str, Any], descriptors: list[int]) -> tuple[dict[str, Any], list[int]]:
-        """The reply and the descriptors to send with it, which stay the keeper's."""
+        """Execute one request, and return the reply and the descriptors to send with it.
+
+        The method takes ownership of `descriptors`. The returned descriptors still belong to the keeper.
+        """
         unused = list(descriptors)
         try:
             if message.get("version") != packet.VERSION:
-                return _refuse(f"version {message.get('version')!r} is not spoken here, {packet.VERSION} is")
+                return _refuse(
+                    f"unsupported protocol version {message.get('version')!r}; the keeper supports version "
+                    f"{packet.VERSION}"
+                )
             operation, name = message.get("op"), message.get("name")
             if operation == "ping":
                 return {"ok": True, "pid": os.getpid(), "count": len(self._kept)}, []
@@ -61,9 +72,9 @@ class Keeper:
                     return self._part(after), []
                 return {"ok": True, "names": {key: kept.blob for key, kept in self._kept.items()}}, []
             if operation not in ("store", "get", "delete"):
-                return _refuse(f"no operation {operation!r}")
+                return _refuse(f"unknown operation {operation!r}")
             if not isinstance(name, str) or not name:
-                return _refuse("a name is needed")
+                return _refuse("the request needs a name")
             kept = self._kept.get(name)
             if operation == "store":
                 return self._store(name, message.get("blob"), kept, unused)
@@ -73,7 +84,7 @@ class Keeper:
                     os.close(kept.descriptor)
                 return {"ok": True, "found": kept is not None}, []
             if kept is None:
-                return _refuse(f"nothing is kept under {name!r}")
+                return _refuse(f"the keeper has no descriptor named {name!r}")
             return {"ok": True, "blob": kept.blob}, [kept.descriptor]
         finally:
             for descriptor in unused:
@@ -92,7 +103,7 @@ class Keeper:
     def _store(self, name: str, blob: Any, kept: _Kept | None, unused: list[int]) -> tuple[dict[str, Any], list[int]]:
         if not unused:
             if kept is None:
-                return _refuse(f"nothing is kept under {name!r} and no descriptor came with the request")
+                return _refuse(f"the keeper has no descriptor named {name!r}, and the request contains none")
             kept.blob = blob
             return {"ok": True}, []
         descriptor = unused.pop(0)
@@ -114,12 +125,13 @@ def _log(event: str, **facts: Any) -> None:
     line = {"ts": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), "component": "keeper", "event": event, **facts}
     try:
         print(json.dumps(line), file=sys.stderr, flush=True)
-    except OSError:  # whoever read the log is gone
+    # The reader of the log has exited. That must not stop the keeper.
+    except OSError:
         return
 
 
 def serve(path: str, keeper: Keeper) -> None:
-    """Serve until SIGTERM. A client that misbehaves loses its connection, nothing else."""
+    """Serve requests until SIGTERM or SIGINT. A client that violates the protocol only loses its connection."""
     stopping: list[int] = []
     wake_read, wake_write = socket.socketpair()
     wake_write.setblocking(False)
@@ -143,14 +155,14 @@ def serve(path: str, keeper: Keeper) -> None:
                 try:
                     alive = _answer(connection, keeper)
                 except (OSError, ValueError, TypeError) as error:
-                    _log("client dropped", reason=repr(error))
+                    _log("closed a client connection after an error", reason=repr(error))
                     alive = False
                 if not alive:
                     selector.unregister(connection)
                     connection.close()
     _log("stopped", descriptors=keeper.count)
     if keeper.count:
-        _log("mounts of this node depend on the data processes alone until a keeper runs again")
+        _log("until the keeper runs again, a crash of a data process breaks its mount")
 
 
 def _accept(listener: socket.socket, selector: selectors.BaseSelector) -> None:
@@ -158,7 +170,8 @@ def _accept(listener: socket.socket, selector: selectors.BaseSelector) -> None:
         connection, _ = listener.accept()
     except OSError as error:
         _log("accept failed", reason=repr(error))
-        time.sleep(0.05)  # out of descriptors: do not spin
+        # The process is probably out of descriptors. Pause to avoid a busy loop.
+        time.sleep(0.05)
         return
     connection.setblocking(False)
     if len(selector.get_map()) > _MAX_CLIENTS:
@@ -168,7 +181,7 @@ def _accept(listener: socket.socket, selector: selectors.BaseSelector) -> None:
 
 
 def _answer(connection: socket.socket, keeper: Keeper) -> bool:
-    """One request; False at the end of the connection."""
+    """Handle one request. Return False if the client has closed the connection."""
     received = packet.receive(connection)
     if received is None:
         return False
@@ -177,7 +190,10 @@ def _answer(connection: socket.socket, keeper: Keeper) -> bool:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="curve-keeper", description="Holds the mounts of a node across restarts.")
+    parser = argparse.ArgumentParser(
+        prog="curve-keeper",
+        description="Hold the FUSE connections of this node open while their data processes restart.",
+    )
     parser.add_argument("--socket", default="/var/lib/curve/volumehost/keeper.sock")
     path = parser.parse_args().socket
     os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)

@@ -1,7 +1,7 @@
-"""Which machine this is, for the MDS: node names may be given twice, when a node is replaced or a VM cloned.
+"""A unique ID for this machine, because a node name can be reused when a node is replaced or a VM is cloned.
 
-The identity is random, made once, and kept in `machine.json` beside the volumes. A clone has that file too, so it also
-names the machine's hardware (or the VM's) where that is known, and counts only there.
+The ID is random, generated once, and stored in `machine.json` in the root directory. A clone has a copy of that file,
+so the file also records the hardware UUID where one is available, and the ID is valid only on that hardware.
 """
 
 from __future__ import annotations
@@ -20,8 +20,11 @@ _log = logs.get("machine")
 
 
 def identity(root: Path, hardware: Path = HARDWARE) -> str:
-    """A new one when the file is missing or damaged: the MDS then takes this for another machine, and fences the one
-    before. Empty when it cannot be kept: an identity of one process would fence itself."""
+    """Return the ID of this machine, generating a new one if the file is missing, damaged or from other hardware.
+
+    The MDS treats a new ID as another machine and fences the previous one. If the ID cannot be saved, the result is an
+    empty string, because an ID that changed with every restart would fence this machine's own data processes.
+    """
     path = root / FILE
     try:
         serial = hardware.read_text().strip()
@@ -31,16 +34,16 @@ def identity(root: Path, hardware: Path = HARDWARE) -> str:
         body = mirrored_file.decode(path.read_bytes())
         if body["hardware"] == serial:
             return str(body["id"])
-        _log.warning("this is another machine than the one whose files it has", file=str(path))
+        _log.warning("machine ID file was written on different hardware; generating a new ID", file=str(path))
     except FileNotFoundError:
         pass
     except (OSError, ValueError, KeyError) as error:
-        _log.warning("the machine's identity cannot be read and is made anew", file=str(path), reason=str(error))
+        _log.warning("failed to read the machine ID file; generating a new ID", file=str(path), reason=str(error))
     made = secrets.token_hex(16)
     try:
         root.mkdir(parents=True, exist_ok=True)
         write_whole(path, mirrored_file.encode({"id": made, "hardware": serial}))
     except OSError as error:
-        _log.warning("the machine's identity cannot be kept", file=str(path), reason=str(error))
+        _log.warning("failed to save the machine ID; continuing without one", file=str(path), reason=str(error))
         return ""
     return made

@@ -1,4 +1,7 @@
-"""`curve-volumehost`: the daemon of a node that attaches volumes. Needs root, /dev/fuse, loop devices, curve-keeper."""
+"""`curve-volumehost`: the daemon that attaches volumes and mounts file systems on a node.
+
+It requires root privileges, /dev/fuse, loop devices and a running `curve-keeper`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from curve_storage.volumehost.daemon import Daemon
 
 
 async def run(config: VolumeHostConfig) -> None:
-    """Until SIGTERM or SIGINT; data processes go on without the host."""
+    """Run the volume host until SIGTERM or SIGINT. Its data processes continue to run afterwards."""
     daemon = Daemon(config, SystemClock())
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, daemon.stop)
@@ -28,14 +31,18 @@ async def run(config: VolumeHostConfig) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="curve-volumehost", description="Attaches volumes to this node.")
+    parser = argparse.ArgumentParser(
+        prog="curve-volumehost", description="Attach Curve volumes and mount Curve file systems on this node."
+    )
     parser.add_argument("--config", type=Path, default=Path("/etc/curve/volumehost.yaml"))
     arguments = parser.parse_args()
     try:
         config = load(VolumeHostConfig, arguments.config)
         logs.configure(config.log_level, "volumehost", config.node)
         if os.geteuid() != 0:
-            raise ConfigError("the volume host mounts and must run as root", where=str(arguments.config))
+            raise ConfigError(
+                "the volume host must run as root, because it creates mounts", where=str(arguments.config)
+            )
         if config.device_files is None:
             # The claim comes before any handover, and lasts until the process ends.
             owner.claim(config, load(ClientConfig, find_config_file(config.client), {}).mds)

@@ -1,4 +1,4 @@
-"""What the host's /metrics says of its volumes, from the last answers of their data processes."""
+"""Prometheus metrics of the attached volumes, taken from the latest reports of their data processes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _LABELS = ("volume", "path")
 
 
 class VolumeCollector(Collector):
-    """Counters start anew with each data process, as Prometheus expects of a restart."""
+    """Exports per-volume metrics. Counters reset when a data process is replaced, as with any process restart."""
 
     def __init__(self, host: VolumeHost, kept: Path) -> None:
         self._kept = kept
@@ -27,21 +27,31 @@ class VolumeCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         seconds = HistogramMetricFamily(
-            "curve_volume_request_seconds", "Duration of requests of the block device", labels=(*_LABELS, "operation")
+            "curve_volume_request_seconds", "Duration of block device requests", labels=(*_LABELS, "operation")
         )
         transferred = CounterMetricFamily(
             "curve_volume_bytes", "Bytes read and written", labels=(*_LABELS, "operation")
         )
-        errors = CounterMetricFamily("curve_volume_errors", "Requests answered with an error", labels=_LABELS)
+        errors = CounterMetricFamily("curve_volume_errors", "Block device requests that failed", labels=_LABELS)
         resent = CounterMetricFamily(
-            "curve_volume_resent_requests", "Repeated by the kernel at takeover", labels=_LABELS
+            "curve_volume_resent_requests",
+            "Requests that the kernel resent after a data process was replaced",
+            labels=_LABELS,
         )
-        inflight = GaugeMetricFamily("curve_volume_inflight_requests", "Requests in hand", labels=_LABELS)
-        oldest = GaugeMetricFamily("curve_volume_oldest_request_seconds", "Age of the oldest request", labels=_LABELS)
+        inflight = GaugeMetricFamily(
+            "curve_volume_inflight_requests", "Block device requests in progress", labels=_LABELS
+        )
+        oldest = GaugeMetricFamily(
+            "curve_volume_oldest_request_seconds", "Age of the oldest request in progress", labels=_LABELS
+        )
         takeovers = CounterMetricFamily(
-            "curve_volume_takeovers", "Data processes replaced after a death", labels=_LABELS
+            "curve_volume_takeovers", "Data processes that were replaced after they died", labels=_LABELS
         )
-        condition = GaugeMetricFamily("curve_volume_condition", "1 for the present one", labels=(*_LABELS, "condition"))
+        condition = GaugeMetricFamily(
+            "curve_volume_condition",
+            "1 for the volume's current condition, 0 for the others",
+            labels=(*_LABELS, "condition"),
+        )
         for attachment in self._host.attachments.values():
             labels = [str(attachment.volume_id), attachment.state.path]
             report = attachment.report
@@ -63,7 +73,7 @@ class VolumeCollector(Collector):
                 condition.add_metric([*labels, one.value], float(one is present))
         kept = GaugeMetricFamily(
             "curve_fs_kept_bytes",
-            "Refused writes that were kept aside",
+            "Bytes of unsynced writes that were refused and kept aside on this node",
             labels=("filesystem", "mount"),
         )
         for each in kept_writes.find(self._kept):

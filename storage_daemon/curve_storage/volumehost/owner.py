@@ -1,4 +1,4 @@
-"""Records which cluster a volume host's root directory belongs to, and keeps other clusters out of it.
+"""Record which cluster a volume host's root directory belongs to, and keep other clusters out of it.
 
 A cluster is identified by the addresses of its MDS. On Kubernetes they contain the cluster's namespace and name. Unlike
 the cluster ID, they are known while the MDS is unreachable. One common address is enough, so members can be added and
@@ -25,7 +25,7 @@ _log = logs.get("volumehost")
 
 
 def claim(config: VolumeHostConfig, mds: Sequence[str]) -> int:
-    """Claims the root directory for the cluster with these MDS addresses.
+    """Claim the root directory for the cluster with these MDS addresses.
 
     Returns a descriptor that holds the claim until it is closed. A directory without a record (a new one, or one of
     version 0.1.0) is adopted, and so is a directory that another cluster no longer uses. Raises InUse and OSError.
@@ -42,7 +42,8 @@ def claim(config: VolumeHostConfig, mds: Sequence[str]) -> int:
         recorded = _recorded(config)
         if recorded and set(recorded).isdisjoint(mds):
             raise _refusal(config, recorded, "whose volume host is running")
-        if recorded:  # during a handover, the record must follow members that are replaced one at a time
+        # During a handover, the record must follow MDS members that are replaced one at a time.
+        if recorded:
             _record(config, mds)
     except BaseException:
         os.close(descriptor)

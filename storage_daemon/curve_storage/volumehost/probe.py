@@ -1,6 +1,6 @@
-"""Calls on file systems that may hang, made in a helper process with a deadline: a hung mount never hangs the host.
+"""Make file system calls that may hang in a helper process, so that a hung mount never blocks the volume host.
 
-As a program: `python -m curve_storage.volumehost.probe OPERATION PATH` prints one JSON object.
+The helper is `python -m curve_storage.volumehost.probe OPERATION PATH`. It prints the result as one JSON object.
 """
 
 from __future__ import annotations
@@ -17,8 +17,13 @@ from curve_storage.fuse import mount
 
 
 async def probe(operation: str, path: Path, *, deadline: float) -> dict[str, Any]:
-    """statfs, stat, unmount or unmount-lazy of `path`. Raises DeadlineExceeded when it does not return in time (the
-    helper is killed, or left behind where the kernel holds it), else the operation's own error."""
+    """Run `statfs`, `stat`, `unmount` or `unmount-lazy` on `path` in a helper process, and return the result.
+
+    Raises:
+        DeadlineExceeded: The call took longer than `deadline` seconds. The helper is killed, but remains if it is
+            blocked in the kernel.
+        CurveError: The operation failed.
+    """
     helper = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "curve_storage.volumehost.probe", operation, str(path),
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, start_new_session=True,
@@ -29,7 +34,9 @@ async def probe(operation: str, path: Path, *, deadline: float) -> dict[str, Any
     except TimeoutError as error:
         helper.kill()
         raise DeadlineExceeded(
-            f"{operation} did not return within {deadline:g} s", where=str(path), todo="See the volume's health"
+            f"{operation} did not return within {deadline:g} s",
+            where=str(path),
+            todo="Check the health of the volume or mount",
         ) from error
     try:
         reply = json.loads(out)
@@ -43,7 +50,7 @@ async def probe(operation: str, path: Path, *, deadline: float) -> dict[str, Any
 
 
 def perform(operation: str, path: Path) -> dict[str, Any]:
-    """What the helper does."""
+    """Perform the operation in the current process. This is the body of the helper."""
     if operation == "statfs":
         space = os.statvfs(path)
         return {
@@ -64,7 +71,7 @@ def perform(operation: str, path: Path) -> dict[str, Any]:
     if operation in ("unmount", "unmount-lazy"):
         mount.unmount(path, lazy=operation == "unmount-lazy")
         return {}
-    raise Internal(f"no operation {operation!r}")
+    raise Internal(f"unknown probe operation {operation!r}")
 
 
 def main() -> None:
@@ -72,7 +79,7 @@ def main() -> None:
     try:
         reply = perform(operation, path)
     except FileNotFoundError:
-        reply = _encode(NotFound("no such file or folder", where=str(path)))
+        reply = _encode(NotFound("no such file or directory", where=str(path)))
     except OSError as error:
         reply = _encode(Internal(f"{operation} failed: {error.strerror}", where=str(path)))
     except CurveError as error:

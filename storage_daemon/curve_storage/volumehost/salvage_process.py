@@ -1,6 +1,7 @@
-"""A data process without a kernel connection: it saves what a lost mount has left. See `salvages`.
+"""The process that sends the unsent writes of a lost mount to the cluster (see `fs.crash_recovery`).
 
-Exit status 0: nothing is left to do. It ends with its standard input, that is with its host.
+It is a data process without a FUSE connection. Exit status 0 means that nothing is left to recover. The process exits
+when its standard input closes, which happens when the volume host exits.
 """
 
 from __future__ import annotations
@@ -28,17 +29,21 @@ _log = logs.get("salvage")
 
 
 async def _open(cluster: Cluster, given: argparse.Namespace) -> Mount | None:
-    """None: the mount was released, or its file system deleted."""
+    """Reopen the mount, retrying on errors. Return None if it was released or its file system was deleted."""
     wish, said = filesystems_pb2.Mount(id=given.mount, node=given.node, path=given.path), ""
     while True:
         try:
             return await Mount.open(cluster, given.filesystem, wish, given.generation, again=True)
         except CurveError as error:
             if isinstance(error, NotFound | FailedPrecondition) and not isinstance(error, NewerVersion):
-                _log.error("what a lost mount has left is given up", reason=str(error))
+                _log.error(
+                    "cannot recover the writes of a lost mount that was released or whose file system was "
+                    "deleted; keeping them aside",
+                    reason=str(error),
+                )
                 return None
             if said != (said := str(error)):
-                _log.warning("the file system cannot be opened yet", reason=said)
+                _log.warning("failed to open the file system to recover a lost mount; retrying", reason=said)
         await asyncio.sleep(_RETRY)
 
 
@@ -59,20 +64,29 @@ async def _run(given: argparse.Namespace) -> int:
         finally:
             await cluster.close()
     except (CurveError, OSError) as error:
-        _log.error("what a lost mount has left cannot be saved", reason=str(error))
+        _log.error("failed to recover the unsent writes of a lost mount", reason=str(error))
         return 1
     return 0
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Saves what a lost mount has left. Started by curve-volumehost.")
-    parser.add_argument("--folder", type=Path, required=True, help="with its journals and staged writes")
-    parser.add_argument("--filesystem", required=True, help="its name")
+    parser = argparse.ArgumentParser(
+        description="Recover the unsent writes of a lost mount. Started by curve-volumehost."
+    )
+    parser.add_argument("--folder", type=Path, required=True, help="directory with the journals and staged writes")
+    parser.add_argument("--filesystem", required=True, help="name of the file system")
     parser.add_argument("--mount", type=int, required=True, help="id of the mount")
-    parser.add_argument("--path", required=True, help="where it was mounted")
-    parser.add_argument("--generation", type=int, required=True, help="higher than that of every process before")
+    parser.add_argument("--path", required=True, help="former mount point")
+    parser.add_argument(
+        "--generation", type=int, required=True, help="number of this process; higher than that of all its predecessors"
+    )
     parser.add_argument("--kept", type=Path, required=True, help="directory for writes that are refused")
-    parser.add_argument("--late-limit", type=float, required=True, help="seconds of silence after which they are")
+    parser.add_argument(
+        "--late-limit",
+        type=float,
+        required=True,
+        help="seconds without contact to the cluster after which unsynced writes are refused",
+    )
     parser.add_argument("--config", type=Path, help="client configuration")
     parser.add_argument("--node", default="")
     parser.add_argument("--log-level", default="info")

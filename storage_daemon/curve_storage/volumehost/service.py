@@ -1,4 +1,4 @@
-"""The gRPC service of the host: messages to calls and back."""
+"""The gRPC service of the volume host, which the CSI node plugins and the CLI call."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from curve_storage.volumehost.state import Backend
 from curve_storage.volumehost.supervisor.supervised import Condition, Upgraded
 
 _STATFS = 5.0
+"""Timeout in seconds for fetching statistics from a mount or a data process."""
 _BACKENDS = {pb.BACKEND_LOOP: Backend.LOOP, pb.BACKEND_NBD: Backend.NBD}
 _HEALTH = {
     Condition.HEALTHY: pb.HEALTH_HEALTHY,
@@ -49,13 +50,15 @@ def _mount(mount: FileMount) -> pb.Mount:
 
 
 class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
+    """Translates between the protobuf messages and the operations of `VolumeHost`."""
+
     def __init__(self, host: VolumeHost) -> None:
         self._host = host
 
     async def Attach(self, request: pb.AttachRequest, context: Any) -> pb.AttachReply:
         backend = _BACKENDS.get(request.backend)
         if backend is None:
-            raise InvalidArgument(f"no backend {request.backend}")
+            raise InvalidArgument(f"unknown attachment backend {request.backend}")
         attachment = await self._host.attach(
             request.volume_id, request.path, request.epoch, backend, read_only=request.read_only
         )
@@ -104,7 +107,8 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
             try:
                 report = await attachment.process.ask("ping", timeout=_STATFS)
             except Unavailable:
-                pass  # being replaced: the last known numbers
+                # The process is being replaced, so use its last report.
+                pass
         statistics = report.get("statistics") or {}
         reads, writes = statistics.get("reads", {}), statistics.get("writes", {})
         return pb.StatsReply(
@@ -119,7 +123,7 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
 
     async def FilesystemStats(self, request: pb.FilesystemStatsRequest, context: Any) -> pb.FilesystemStatsReply:
         if not request.path.startswith("/"):
-            raise InvalidArgument("an absolute path is needed", where=request.path)
+            raise InvalidArgument("cannot read file system statistics: the path must be absolute", where=request.path)
         return pb.FilesystemStatsReply(**await probe("statfs", Path(request.path), deadline=_STATFS))
 
     async def Info(self, request: pb.InfoRequest, context: Any) -> pb.InfoReply:

@@ -1,8 +1,11 @@
-"""What the host knows of each attached volume across its own restarts: one small JSON file per volume, fsynced,
-with a checksum and a copy.
+"""The state of attached volumes that survives restarts of the volume host.
 
-Layout of a volume's folder: `state.json` and its copy, `mount/` (mount point, with the file `volume` inside),
-`nbd.sock`, `control.<generation>` (sockets of data processes), `process.log`.
+Each volume has a directory that contains:
+
+- `state.json` and its mirror copy, both checksummed and fsynced;
+- `mount/`, the FUSE mount point with the file `volume`, or the socket `nbd.sock`;
+- `control.<generation>`, the control sockets of its data processes;
+- `process.log`, their log.
 """
 
 from __future__ import annotations
@@ -23,19 +26,29 @@ _log = logs.get("volume-state")
 
 
 class Phase(StrEnum):
-    ATTACHING = "attaching"  # nobody has been given the device yet
+    # The device has not been returned to any caller yet.
+    """The progress of an attachment. A restarted volume host resumes only volumes that are ATTACHED."""
+
+    ATTACHING = "attaching"
     ATTACHED = "attached"
     DETACHING = "detaching"
 
 
 class Backend(StrEnum):
+    """How a volume is exposed: as a loop device over a FUSE file, or as an NBD socket."""
+
     LOOP = "loop"
     NBD = "nbd"
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeState:
-    """generation: number of the present data process, from 1; takeovers: replacements after a death."""
+    """The content of a volume's `state.json`. The field names are part of the file format.
+
+    Attributes:
+        generation: The number of the current data process, starting at 1.
+        takeovers: How often a data process was replaced after it died.
+    """
 
     volume_id: int
     path: str
@@ -48,10 +61,12 @@ class VolumeState:
     takeovers: int = 0
     fenced: bool = False
     loop_number: int = -1
-    loop_sequence: int = 0  # with the number: this very binding of the loop device, see `attach.loop`
-    connection: int = 0  # the kernel's number of the FUSE connection below that binding, see `abort`
+    # Together with `loop_number`, this identifies one binding of the loop device (see `block.attach.loop`).
+    loop_sequence: int = 0
+    # The kernel's number for the FUSE connection below that binding (see `fuse_abort`).
+    connection: int = 0
     newer: dict[str, Any] = field(default_factory=dict, hash=False)
-    """Fields that this version does not know: they are written back."""
+    """Fields that a newer version added. They are preserved when the state is saved."""
 
     def body(self) -> dict[str, object]:
         known = asdict(self)
@@ -59,12 +74,13 @@ class VolumeState:
 
     @classmethod
     def from_body(cls, body: dict[str, Any]) -> VolumeState:
-        """Raises ValueError, NewerVersion."""
+        """Parse the JSON object of a state file. Raises ValueError or NewerVersion."""
         version = body.pop("version", None)
         if isinstance(version, int) and version > _VERSION:
             raise NewerVersion(
                 f"format {version} of the volume's state is not known to this volume host",
-                todo="Run a newer one here. The volume goes on being served, and cannot be attached or detached before",
+                todo="Run a newer volume host on this node. Until then the volume continues to be served, but "
+                "cannot be attached or detached",
             )
         if version != _VERSION:
             raise ValueError("unknown version")
@@ -80,7 +96,7 @@ class VolumeState:
 
 
 class StateStore:
-    """The folder `volumes`."""
+    """The `volumes` directory, with one subdirectory for each attached volume."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -103,8 +119,12 @@ class StateStore:
         mirrored_file.save(folder / "state.json", state.body(), write_whole)
 
     def load(self, volume_id: int) -> VolumeState | None:
-        """None when there is none; a damaged file is written anew from its copy. Raises Corruption naming the file
-        when both are damaged, NewerVersion."""
+        """Load a volume's state, or return None if there is none. A damaged file is repaired from its mirror copy.
+
+        Raises:
+            Corruption: Both copies are damaged.
+            NewerVersion: The file has a newer format.
+        """
         path = self.folder(volume_id) / "state.json"
         try:
             body, repaired = mirrored_file.load(path, write_whole)
@@ -112,7 +132,7 @@ class StateStore:
                 _log.warning("volume state repaired", volume=volume_id, what=sentence)
             state = VolumeState.from_body(body)
             if state.volume_id != volume_id:
-                raise ValueError(f"it is of volume {state.volume_id}")
+                raise ValueError(f"the file belongs to volume {state.volume_id}")
         except NewerVersion as error:
             error.where = str(path)
             raise
@@ -120,21 +140,21 @@ class StateStore:
             return None
         except ValueError as error:
             raise Corruption(
-                f"not the state of a volume: {error}",
+                f"the volume's state file is invalid: {error}",
                 where=str(path),
-                todo="Unmount and detach the volume, remove its folder",
+                todo="Unmount and detach the volume, then remove its state directory",
             ) from error
         return state
 
     def volume_ids(self) -> Iterator[int]:
-        """Of every folder, with or without a state."""
+        """Yield the ID of every volume directory, whether or not it contains a state file."""
         if self.root.is_dir():
             for folder in sorted(self.root.iterdir()):
                 if folder.name.isdecimal():
                     yield int(folder.name)
 
     def remove(self, volume_id: int) -> None:
-        """Forget the volume; its mount point must not be mounted any more."""
+        """Delete a volume's directory. Its mount point must already be unmounted."""
         folder = self.folder(volume_id)
         if not folder.is_dir():
             return
@@ -150,16 +170,18 @@ class StateStore:
 
 
 def controls_in(folder: Path) -> list[Path]:
-    """Sockets of data processes, alive or not, the newest first."""
+    """Return the control sockets in a directory, newest first, including those of dead processes."""
     return sorted(folder.glob("control.*"), key=lambda path: int(path.suffix[1:] or 0), reverse=True)
 
 
 def write_whole(path: Path, data: bytes) -> None:
+    """Replace a file atomically and durably."""
     temporary = path.with_name(path.name + ".new")
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         view = memoryview(data)
-        while view:  # a disk that is nearly full takes a part, and says why it takes no more only when asked again
+        # A nearly full disk accepts a partial write, and reports ENOSPC only on the next one.
+        while view:
             view = view[os.write(fd, view) :]
         os.fsync(fd)
     finally:

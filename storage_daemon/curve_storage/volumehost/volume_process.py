@@ -1,4 +1,4 @@
-"""`curve-volume`: one process serves one volume, as the file of a FUSE mount or over NBD. See `serving`."""
+"""`curve-volume`: the data process that serves one volume as a FUSE file or over NBD (see `worker.lifecycle`)."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ _log = logs.get("volume")
 
 
 class VolumeProcess(Serving):
+    """Serves the I/O of one block volume, or fails it all if the volume is fenced."""
+
     def __init__(self, arguments: argparse.Namespace) -> None:
         super().__init__(arguments, "the volume", str(arguments.path or arguments.volume_id))
         self._device: BlockDevice | None = None
@@ -34,7 +36,7 @@ class VolumeProcess(Serving):
         self._device.on_fenced(self._fenced)
         self._unprotected = protect()
         for sentence in self._unprotected:
-            _log.warning("not fully protected against memory pressure", reason=sentence)
+            _log.warning("data process is not fully protected against memory pressure", reason=sentence)
 
     async def _open_device(self) -> BlockDevice:
         arguments = self._arguments
@@ -57,8 +59,10 @@ class VolumeProcess(Serving):
                 )
             except CurveError as error:
                 if arguments.takeover and isinstance(error, Fenced | NotFound):
-                    # The mount exists: its users must get errors, not silence.
-                    _log.error("the volume is lost to this node", reason=str(error))
+                    # The mount already exists, so its users must get I/O errors instead of hanging.
+                    _log.error(
+                        "volume was deleted or attached to another node; all I/O on this node fails", reason=str(error)
+                    )
                     reason = error if isinstance(error, Fenced) else Fenced(error.what, where=error.where)
                     return FencedDevice(arguments.size, reason)
                 await self._wait_after(error)
@@ -83,19 +87,26 @@ class VolumeProcess(Serving):
             self._invalidate()
 
     def _invalidate(self) -> None:
+        """Invalidate the kernel's cached attributes of the volume's file, so that it fetches the current size."""
         try:
             if self._session is not None:
                 self._session.invalidate_attributes(FILE_INODE)
         except OSError as error:
-            _log.warning("the kernel did not take the new size", reason=str(error))
+            _log.warning("failed to invalidate the volume size that the kernel has cached", reason=str(error))
 
     def _fenced(self) -> None:
-        """A newer writer has the volume: another node, or merely another process at the same epoch. The successor of
-        this process learns which when it opens the volume, so nothing is answered with an error here."""
+        """Exit without failing any request, because a newer writer has fenced this process.
+
+        That writer may be on another node, or just another process with the same epoch. The successor finds out which
+        when it opens the volume.
+        """
         if isinstance(self._device, FencedDevice):
-            _log.error("fenced: all I/O fails from now on", volume=self._arguments.volume_id)
+            _log.error("volume is fenced; all I/O on this node fails from now on", volume=self._arguments.volume_id)
             return
-        _log.warning("a newer writer has the volume: a successor opens it anew", volume=self._arguments.volume_id)
+        _log.warning(
+            "data process was fenced by a newer writer; exiting so that a successor reopens the volume",
+            volume=self._arguments.volume_id,
+        )
         if self._nbd is not None:
             self._nbd.hang_up()
         self._give_way()
@@ -142,12 +153,12 @@ class VolumeProcess(Serving):
 def parse_arguments(argv: list[str]) -> argparse.Namespace:
     parser = lifecycle.parser("curve-volume", "Serves one volume of this node.")
     parser.add_argument("--volume-id", type=int, default=0)
-    parser.add_argument("--path", default="", help="in the namespace of the MDS; used when there is no --volume-id")
-    parser.add_argument("--epoch", type=int, default=0, help="attach epoch; 0: the present one")
+    parser.add_argument("--path", default="", help="path of the volume; used if --volume-id is not given")
+    parser.add_argument("--epoch", type=int, default=0, help="attach epoch; 0 means the current epoch")
     parser.add_argument("--backend", choices=("loop", "nbd"), default="loop")
     parser.add_argument("--nbd-socket", type=Path)
     parser.add_argument("--size", type=int, default=0, help="last known size in bytes")
-    parser.add_argument("--host", default="", help="identity of this machine")
+    parser.add_argument("--host", default="", help="ID of this machine")
     parser.add_argument("--device-file", type=Path, help="tests and benchmarks: serve this local file, not a volume")
     parser.add_argument(
         "--device-delay", type=float, default=0.0, help="with --device-file: seconds per read and write"
@@ -163,7 +174,9 @@ def parse_arguments(argv: list[str]) -> argparse.Namespace:
 
 
 def _load() -> None:
-    pass
+    """Import the client library in advance, for a warm spare."""
+    import curve_storage.block.client.volume
+    import curve_storage.client.config  # noqa: F401
 
 
 def main() -> None:

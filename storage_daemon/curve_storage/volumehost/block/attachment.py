@@ -1,7 +1,8 @@
-"""One attached volume: its mount or NBD socket, its loop device, and the data process that must always be there.
+"""Manage one attached volume: its FUSE mount or NBD socket, its loop device and its data process.
 
-The truth is outside of this object: the keeper has the descriptor, mountinfo the mount, sysfs the loop device, `state`
-the rest. So an object can be made anew at any time and `resume`.
+An `Attachment` holds no authoritative state. The keeper has the descriptor, mountinfo lists the mount, sysfs lists the
+loop device, and the state file has the rest. A restarted volume host can therefore create a new object and call
+`resume`.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _log = logs.get("attachment")
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """What every attachment of this host shares."""
+    """The configuration and services that all attachments of one volume host share."""
 
     config: VolumeHostConfig
     store: StateStore
@@ -42,14 +43,17 @@ class Node:
     clock: Clock
     spare: Spare
     host: str = ""
-    """Identity of this machine."""
+    """The ID of this machine (see `machine_id`)."""
 
 
 def kept_name(volume_id: int) -> str:
+    """Return the name under which the keeper holds the descriptor of a volume."""
     return f"volume-{volume_id}"
 
 
 class Attachment(Served):
+    """A block volume that is attached to this node, as a loop device over a FUSE file or as an NBD socket."""
+
     def __init__(self, node: Node, state: VolumeState) -> None:
         number = state.volume_id
         super().__init__(
@@ -62,7 +66,7 @@ class Attachment(Served):
         self._log = self._log.bind(volume=number)
         self._unbinder = Unbinder()
 
-    # -- what it is
+    # -- Properties
 
     @property
     def volume_id(self) -> int:
@@ -70,6 +74,7 @@ class Attachment(Served):
 
     @property
     def file(self) -> Path:
+        """The file in the FUSE mount that backs the loop device."""
         return self._node.store.mount_point(self.volume_id) / FILE_NAME
 
     @property
@@ -78,11 +83,14 @@ class Attachment(Served):
 
     def condition(self) -> tuple[Condition, str]:
         if self._failure is None and self.state.fenced:
-            return Condition.FENCED, "another node has the volume: all I/O fails here; unmount and detach it"
+            return (
+                Condition.FENCED,
+                "the volume was attached to another node, so all I/O on this node fails; unmount and detach it",
+            )
         return super().condition()
 
     async def loop_device(self) -> loop.LoopDevice | None:
-        """The one bound to this volume's file and no other, wherever it was made."""
+        """Return the loop device that is bound to this volume's file, in whichever mount namespace it was set up."""
         if self.state.backend is not Backend.LOOP:
             return None
         device = remembered(self.state, self.file)
@@ -94,6 +102,7 @@ class Attachment(Served):
         return device
 
     def _remember(self, device: loop.LoopDevice) -> None:
+        """Save the identity of the loop device and of the FUSE connection below it, if the binding has changed."""
         if (device.number, device.sequence) != (self.state.loop_number, self.state.loop_sequence):
             number = fuse_abort.connection_of(self.state, self._mount(), None) or 0
             self._save(loop_number=device.number, loop_sequence=device.sequence, connection=number)
@@ -103,10 +112,13 @@ class Attachment(Served):
         found = visible(target, mounts())
         return found if found is not None and found.filesystem == mount.FILESYSTEM_TYPE else None
 
-    # -- attaching
+    # -- Attaching
 
     async def attach(self) -> None:
-        """Everything from nothing; on failure nothing is left. Hold the lock."""
+        """Create the mount, the data process and the loop device, or remove them all on failure.
+
+        The caller must hold `lock`.
+        """
         self._save(phase=Phase.ATTACHING)
         try:
             descriptor = await self._mount_new() if self.state.backend is Backend.LOOP else None
@@ -127,7 +139,7 @@ class Attachment(Served):
             raise
 
     async def _mount_new(self) -> int:
-        """A fresh connection, mounted and kept: its descriptor."""
+        """Open and mount a new FUSE connection, give a copy of its descriptor to the keeper, and return it."""
         target = self._node.store.mount_point(self.volume_id)
         target.mkdir(parents=True, exist_ok=True, mode=0o700)
         descriptor = mount.open_device()
@@ -140,7 +152,7 @@ class Attachment(Served):
         return descriptor
 
     async def bind(self) -> loop.LoopDevice | None:
-        """The loop device, made when it is missing."""
+        """Return the loop device, creating it if it is missing. An NBD attachment has none."""
         if self.state.backend is not Backend.LOOP:
             return None
         device = await self.loop_device()
@@ -179,38 +191,55 @@ class Attachment(Served):
             arguments += ["--nbd-socket", str(self.nbd_socket)]
         return state.generation, arguments
 
-    # -- staying attached
+    # -- Recovery and monitoring
 
     async def resume(self) -> None:
-        """Go on with what a host before this one has left. Hold the lock."""
+        """Take over an attachment from a previous volume host, or remove it if it is incomplete or predates a reboot.
+
+        The caller must hold `lock`.
+        """
         state = self.state
         if state.phase is not Phase.ATTACHED:
-            _log.warning("an unfinished attachment is taken down", volume=state.volume_id, phase=state.phase)
+            _log.warning(
+                "removing a volume whose attach or detach was interrupted", volume=state.volume_id, phase=state.phase
+            )
             await self._tear_down()
             return
         if state.backend is Backend.LOOP and self._mount() is None and not await self._hidden():
-            _log.warning("the node was restarted: its attachment is forgotten", volume=state.volume_id, path=state.path)
+            _log.warning(
+                "removing a volume attachment that did not survive a reboot of the node",
+                volume=state.volume_id,
+                path=state.path,
+            )
             await self._tear_down()
             return
         await self._adopt()
 
     async def _hidden(self) -> bool:
-        """Whether the mount went with the container it was made in, and the device over it can still be served."""
+        """Return whether the loop device can still be served although its mount is not visible.
+
+        This happens when the mount disappeared with the container in which it was created.
+        """
         names = await self._node.keeper.names()
         return remembered(self.state, self.file) is not None and kept_name(self.volume_id) in names
 
     async def _connection_lost(self) -> None:
         self._failure = (
-            "the mount is lost: its data process and the keeper ended together; unmount and detach the volume"
+            "the volume's FUSE connection is lost because its data process and the keeper exited at the same time; "
+            "unmount and detach the volume"
         )
         fuse_abort.end(self.state, self._mount(), remembered(self.state, self.file), kept=False)
 
     def _observe(self, report: dict[str, Any]) -> None:
-        """Keep on disk what a later host must know even when no process can tell it."""
+        """Save the reported size and fencing state, which a later volume host needs even if no data process is running."""
         super()._observe(report)
         size, fenced = int(report.get("size") or self.state.size), bool(report.get("fenced"))
         if fenced and not self.state.fenced:
-            _log.error("fenced: another node has the volume", volume=self.volume_id, path=self.state.path)
+            _log.error(
+                "volume is fenced because it was attached to another node; all I/O on this node fails",
+                volume=self.volume_id,
+                path=self.state.path,
+            )
         if (size, fenced) != (self.state.size, self.state.fenced):
             self._save(size=size, fenced=fenced or self.state.fenced)
 
@@ -218,30 +247,41 @@ class Attachment(Served):
         if self.state.phase is Phase.ATTACHED:
             await super().ensure_kept(names)
 
-    # -- changes
+    # -- Resizing
 
     async def resize(self, wanted: int) -> int:
-        """Take over a size that has grown: the new one in bytes. Hold the lock. OutOfRange: it is less than wanted."""
+        """Apply the volume's current size to the device, and return that size in bytes.
+
+        The caller must hold `lock`.
+
+        Raises:
+            OutOfRange: The volume is smaller than `min_size`.
+        """
         process = self._living()
         reply = await process.ask("resize", timeout=PROBE)
         size = int(reply["size"])
         self._save(size=size)
         device = await self.loop_device()
         if device is not None:
-            await probe("stat", self.file, deadline=PROBE)  # the kernel learns the size of the file
+            # The stat call makes the kernel fetch the new size of the file.
+            await probe("stat", self.file, deadline=PROBE)
             await asyncio.to_thread(loop.set_capacity, device)
         if size < wanted:
             raise OutOfRange(
-                f"the volume has {size} bytes, {wanted} are wanted",
+                f"cannot resize the device to {wanted} bytes: the volume has only {size} bytes",
                 where=self.state.path,
-                todo="Extend it at the MDS first",
+                todo="Extend the volume first with `curve volume extend`",
             )
         return size
 
-    # -- detaching
+    # -- Detaching
 
     async def detach(self, *, force: bool) -> None:
-        """Hold the lock. Raises InUse while the device is mounted or open, unless force."""
+        """Detach the volume from this node. The caller must hold `lock`.
+
+        Raises:
+            InUse: The device is mounted or open, and `force` is not set.
+        """
         device = await self.loop_device()
         if device is not None:
             try:
@@ -254,8 +294,13 @@ class Attachment(Served):
                 return
         process = self.process if self.state.backend is Backend.NBD and not force else None
         if process is not None and await process.connected(timeout=self._node.config.watchdog):
-            raise InUse("clients are connected to its NBD socket", where=self.state.path, todo="Disconnect them first")
-        await self.release()  # the data process ends with the mount
+            raise InUse(
+                "cannot detach the volume: clients are connected to its NBD socket",
+                where=self.state.path,
+                todo="Disconnect them first",
+            )
+        # The data process exits when the mount is removed, and must not be replaced then.
+        await self.release()
         if self._mount() is not None:
             try:
                 await probe("unmount", self._node.store.mount_point(self.volume_id), deadline=PROBE)
@@ -268,15 +313,16 @@ class Attachment(Served):
         await self._tear_down()
 
     async def _tear_down(self) -> None:
-        """Remove all there is, in an order in which nothing waits for a process that is gone."""
+        """Remove every part of the attachment, in an order in which no step waits for a process that has exited."""
         node, volume_id = self._node, self.volume_id
         await self.release()
         if self.state.phase is Phase.ATTACHED:
-            self._save(phase=Phase.DETACHING)  # no host starts a successor from here on
+            # Once this phase is saved, no volume host starts a successor.
+            self._save(phase=Phase.DETACHING)
         processes = [self.process] if self.process is not None else await self._find_processes()
         for process in processes:
             await process.leave(timeout=STOP)
-        # Every call that waits for an answer ends, and so can a process that waits for its own device.
+        # The abort fails all pending requests, which also releases a process that is deadlocked on its own device.
         fuse_abort.end(self.state, self._mount(), remembered(self.state, self.file), kept=True)
         for process in processes:
             await process.end(CLOSE)

@@ -1,4 +1,4 @@
-"""Unbinding a loop device, for which the kernel may wait as long as the device's I/O does."""
+"""Detach a loop device with a timeout, because the kernel blocks the call while the device's I/O is stalled."""
 
 from __future__ import annotations
 
@@ -10,17 +10,23 @@ from curve_storage.errors import InUse
 
 
 class Unbinder:
-    """One for each attachment, with a thread of its own: a call that is given up keeps its thread, and a few
-    repetitions would take all of those that the volumes of a node share."""
+    """Detaches the loop device of one attachment on a dedicated thread.
+
+    A call that times out keeps its thread blocked. With a shared pool, a few retries would use up the threads of all
+    volumes on the node.
+    """
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "unbind")
 
     async def detach(self, device: loop.LoopDevice, *, patience: float, deadline: float, where: str) -> None:
-        """Raises InUse as `loop.detach` does, and after `deadline` seconds."""
+        """Detach the device.
+
+        Raises InUse if it stays open for `busy_timeout` seconds or blocks for `deadline` seconds.
+        """
         try:
             async with asyncio.timeout(deadline):
                 await asyncio.wrap_future(self._thread.submit(loop.detach, device, patience=patience))
         except TimeoutError:
-            todo = "See `curve status`; or detach with force, which loses what is not written yet"
-            raise InUse("the device's I/O waits", where=where, todo=todo) from None
+            todo = "Check `curve status`, or detach with force, which discards data that has not been written yet"
+            raise InUse("cannot detach the loop device: its I/O is stalled", where=where, todo=todo) from None

@@ -1,4 +1,7 @@
-"""Which loop device has a volume's file: asked of the kernel per device, never concluded from a path alone."""
+"""Find the loop device that is bound to a volume's file.
+
+The kernel is queried for each candidate device, because the path of a backing file alone is ambiguous.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +14,20 @@ from curve_storage.system.mountinfo import Mount
 from curve_storage.volumehost.state import VolumeState
 
 _PATIENCE = 5.0
+"""Seconds to wait for the kernel to identify the backing file of one device."""
 
 
 def remembered(state: VolumeState, file: Path) -> loop.LoopDevice | None:
-    """The device of the binding that the state names, as long as it holds. The path has to fit, too: after a reboot the
-    kernel counts its bindings anew."""
+    """Return the loop device that is recorded in the state, if that binding still exists.
+
+    The path of the backing file must match too, because the kernel's sequence numbers restart after a reboot.
+    """
     device = loop.known(state.loop_number, state.loop_sequence)
     return device if device is not None and device.backing in (str(file), f"/{file.name}") else None
 
 
 async def search(file: Path, mounted: Mount) -> loop.LoopDevice | None:
-    """The device over `file`, the volume's file of the mount `mounted`; None when there is none."""
+    """Return the loop device that is bound to `file` on the FUSE mount `mounted`, or None."""
     wanted = loop.BackingFile(mounted.device, FILE_INODE)
 
     async def is_ours(device: loop.LoopDevice) -> bool:
@@ -29,7 +35,8 @@ async def search(file: Path, mounted: Mount) -> loop.LoopDevice | None:
             async with asyncio.timeout(_PATIENCE):
                 return await asyncio.to_thread(loop.backing_file, device) == wanted
         except TimeoutError:
-            return False  # a file whose server is gone: another volume's
+            # The query hangs if no process serves the backing file, so the device belongs to another volume.
+            return False
 
     devices = loop.candidates(file)
     answers = await asyncio.gather(*(is_ours(device) for device in devices))

@@ -1,4 +1,7 @@
-"""What a node still has of volumes that nobody owns: found at start, cleaned where provably ours, else reported."""
+"""Clean up mounts, loop devices and descriptors that belong to no attached volume.
+
+The volume host does this at startup. It removes only what provably belongs to Curve, and reports what it cannot remove.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +22,22 @@ from curve_storage.volumehost.supervisor.process_handle import listener
 
 _log = logs.get("leftovers")
 _DEADLINE = 10.0
+"""Timeout in seconds for each call that may hang on an orphaned mount."""
 
 
 def volume_of(target: Path, volumes: Path) -> int | None:
-    """The volume id when `target` is `volumes`/<id>/mount; else None."""
+    """Return the volume ID if `target` is `<volumes>/<id>/mount`, and None otherwise."""
     if target.name != "mount" or target.parent.parent != volumes or not target.parent.name.isdecimal():
         return None
     return int(target.parent.name)
 
 
 async def _served(node: Node, volume_id: int, entry: Mount) -> bool:
-    """A process that listens is enough, it may be slow. Without any socket (a folder cleared by hand), the mount itself
-    is asked."""
+    """Return whether a data process still serves an orphaned mount.
+
+    A process that listens on a control socket counts even if it is slow. If there is no socket, for example because the
+    directory was emptied by hand, the mount itself is probed.
+    """
     controls = node.store.controls(volume_id)
     if controls:
         return any(listener(control) is not None for control in controls)
@@ -49,11 +56,15 @@ async def _detach_devices(entry: Mount, *, force: bool) -> None:
 
 
 async def clean(node: Node, owned: Container[int]) -> list[str]:
-    """Remove mounts, loop devices over them, and kept descriptors of volumes not in `owned`: a sentence for each one in
-    use. One that no process serves is ended even in use: nobody will ever serve it again.
+    """Remove the mounts, loop devices and keeper entries of all volumes that are not in `owned`.
 
-    A loop device is ours only if its file is on a mount of ours: others may have a file of the same path in another
-    mount namespace."""
+    A mount that no process serves is removed even if it is in use, because it will never be served again. A loop device
+    is detached only if its backing file is on one of our mounts, since another mount namespace may have a file with the
+    same path.
+
+    Returns:
+        A message for each orphan that could not be removed.
+    """
     problems: list[str] = []
     busy: set[int] = set()
     volumes = node.config.volumes
@@ -63,21 +74,26 @@ async def clean(node: Node, owned: Container[int]) -> list[str]:
             continue
         try:
             lost = fuse_abort.abandoned(None, kept=True, served=await _served(node, volume_id, entry))
-            if lost:  # its users wait for ever, and every sync with them
+            # Without an abort its users would hang forever, and so would every sync(2).
+            if lost:
                 fuse_abort.abort(entry.device[1])
             await _detach_devices(entry, force=lost)
             await probe("unmount-lazy" if lost else "unmount", entry.target, deadline=_DEADLINE)
-            _log.warning("a mount without an owner was removed", target=str(entry.target), volume=volume_id)
+            _log.warning(
+                "removed an orphaned mount that belongs to no attached volume",
+                target=str(entry.target),
+                volume=volume_id,
+            )
         except (CurveError, OSError, TimeoutError) as error:
             busy.add(volume_id)
-            problems.append(f"volume {volume_id} has no owner and its device cannot be removed: {error}")
+            problems.append(f"volume {volume_id} is not attached, but its orphaned device cannot be removed: {error}")
     for name in await node.keeper.names():
         number = name.removeprefix("volume-")
         if not number.isdecimal() or name != kept_name(int(number)):
             continue
         if int(number) not in owned and int(number) not in busy:
             await node.keeper.delete(name)
-            _log.warning("a descriptor without an owner was dropped", name=name)
+            _log.warning("removed an orphaned descriptor from the keeper", name=name)
     for volume_id in node.store.volume_ids():
         if volume_id not in owned and volume_id not in busy:
             node.store.remove(volume_id)

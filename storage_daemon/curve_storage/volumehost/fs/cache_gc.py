@@ -1,6 +1,7 @@
-"""Bounds the caches on the node's shelf (`client.files.shelf`): by their age, their size together, and the free space.
+"""Delete retained caches of earlier mounts by age, total size and free space (see `fs.client.cache.retained`).
 
-A mount may take one at any moment. So files are only ever removed by their path on the shelf.
+A new mount may claim a retained cache at any moment by renaming it. Files are therefore deleted only by their path in
+the directory of retained caches, never through an open directory.
 """
 
 from __future__ import annotations
@@ -17,19 +18,22 @@ from curve_storage.fs.client.cache.cached_file import SUMS
 from curve_storage.volumehost.config import FileCacheConfig
 
 _LOOK_EVERY: Final = 2.0
+"""Seconds between checks of the limits."""
 _SOONER: Final = 0.01
-"""Share of the disk by which these give way before the caches that are in use."""
+"""Additional fraction of the disk to keep free, so that retained caches shrink before those in use."""
 
 
 class LeftCaches:
+    """Enforces the age, size and free-space limits on the retained caches in one directory."""
+
     def __init__(self, folder: Path, config: FileCacheConfig) -> None:
         self._folder = folder
         self._config = config
         self._sizes: dict[Path, int] = {}
-        """Nothing else changes a cache while it is here."""
+        """The size of each cache in bytes. It can be remembered, because nothing else modifies a retained cache."""
 
     async def keep(self, clock: Clock) -> None:
-        """Until cancelled."""
+        """Trim the caches periodically until the task is cancelled."""
         while True:
             if retained.caches(self._folder):
                 with suppress(OSError):
@@ -37,7 +41,7 @@ class LeftCaches:
             await asyncio.sleep(_LOOK_EVERY)
 
     def trim(self, wall: float) -> None:
-        """Of the cache that came first, what was written first goes first. Raises OSError."""
+        """Delete files until the limits are met, starting with the oldest files of the oldest cache. Raises OSError."""
         found = retained.caches(self._folder)
         self._sizes = {
             cache: self._sizes.get(cache) or sum(size for _, size, _ in _contents(cache)) for _, cache in found
@@ -64,7 +68,7 @@ class LeftCaches:
 
 
 def _contents(cache: Path) -> list[tuple[int, int, str]]:
-    """Of each cached file: when it was written, the bytes that it takes with its sums, its name."""
+    """Return the modification time, the disk usage including checksums, and the name of each cached file."""
     found: dict[str, tuple[int, int, str]] = {}
     with suppress(FileNotFoundError, NotADirectoryError):
         for entry in os.listdir(cache):

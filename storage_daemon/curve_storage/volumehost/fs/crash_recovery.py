@@ -1,8 +1,10 @@
-"""What mounts have left unsent when their connection was lost, and the processes that save it (`salvage_process`).
+"""Recover the unsent writes of mounts that lost their FUSE connection, by running `salvage_process` for each.
 
-`salvage/<id>` has the mount's state, and the folders of its journals and staged writes. It appears by one rename and
-owes nothing to the mount's own folder, so the mount may be unmounted at any time. The MDS hears of its end only after
-this has gone: until then the mount's id gets tokens, and its file system cannot be deleted.
+The directory `salvage/<id>` holds the mount's state, journals and staged writes. It is created by a single rename and
+is independent of the mount's own directory, so the mount can be unmounted at any time.
+
+The mount is released at the MDS only after that directory is gone. Until then the MDS still issues tokens for the
+mount's ID, and the file system cannot be deleted.
 """
 
 from __future__ import annotations
@@ -28,15 +30,21 @@ from curve_storage.volumehost.fs.mount_state import MountState
 
 _PROGRAM: Final = "curve_storage.volumehost.salvage_process"
 _GATHERED: Final = "salvage"
-"""In the mount's folder, until it is complete."""
+"""The subdirectory of a mount in which the files are collected before they are moved to `salvage/<id>`."""
 _LONGEST_PAUSE: Final = 60.0
+"""Maximum seconds between two recovery attempts."""
 _TRIM_INTERVAL: Final = 60.0
 
 _log = logs.get("salvage")
 
 
 class Salvages:
-    """pending, unreadable: by the mount's id."""
+    """Runs and retries the recovery processes of this node's lost mounts.
+
+    Attributes:
+        pending: The state of each mount whose recovery is in progress, by mount ID.
+        unreadable: The IDs of mounts whose recovery state could not be read.
+    """
 
     def __init__(self, config: VolumeHostConfig) -> None:
         self.pending: dict[int, MountState] = {}
@@ -46,10 +54,11 @@ class Salvages:
         self._trimming: list[asyncio.Task[None]] = []
 
     def start(self) -> list[str]:
-        """Goes on with those of a host before this one; a sentence for each that cannot be read."""
+        """Resume the recoveries of the previous volume host, and return a message for each unreadable one."""
         problems = []
         self._trimming = [asyncio.get_running_loop().create_task(self._trim_kept_writes())]
-        with suppress(OSError):  # while there is room
+        # Create the directory early, because the disk may be full when it is needed.
+        with suppress(OSError):
             self._config.salvage.mkdir(mode=0o700, exist_ok=True)
         for folder in sorted(self._config.salvage.glob("[0-9a-f]" * 16)):
             try:
@@ -59,13 +68,19 @@ class Salvages:
                     self._begin(state)
             except (CurveError, OSError) as error:
                 self.unreadable.add(int(folder.name, 16))
-                problems.append(f"what the mount {folder.name} has left: {error}")
-                _log.error("what a lost mount has left cannot be saved", folder=str(folder), reason=str(error))
+                problems.append(f"cannot recover the unsent writes of mount {folder.name}: {error}")
+                _log.error(
+                    "failed to read the recovery state of a lost mount; its unsent writes are not recovered",
+                    folder=str(folder),
+                    reason=str(error),
+                )
         return problems
 
     def take(self, folder: Path, state: MountState, parts: Sequence[str]) -> None:
-        """These parts of a mount's folder, if there is anything in them. No data process of it lives. May be repeated
-        after any interruption. Raises OSError."""
+        """Move the subdirectories `parts` out of a mount's directory and start their recovery, unless they are empty.
+
+        No data process of the mount may be running. The call can be repeated after any interruption. Raises OSError.
+        """
         gathered = folder / _GATHERED
         left = [part for part in parts if (folder / part).is_dir() and os.listdir(folder / part)]
         if state.id in self.pending or not (left or gathered.exists()):
@@ -78,7 +93,11 @@ class Salvages:
         self._begin(state)
 
     def take_with_folder(self, folder: Path, state: MountState, parts: Sequence[str]) -> None:
-        """When `take` has failed and the mount's folder is to go: that has a state already, so this needs no room."""
+        """Start the recovery by renaming the mount's whole directory, after `submit` has failed.
+
+        This needs no free disk space, because the directory already has a state file. Use it only if the directory is
+        about to be removed.
+        """
         for each in folder.iterdir():
             if each.is_dir() and each.name not in (*parts, _GATHERED):
                 shutil.rmtree(each, ignore_errors=True)
@@ -89,12 +108,12 @@ class Salvages:
         self._begin(state)
 
     async def ended(self, mount: int) -> None:
-        """Until nothing of that mount is left to save."""
+        """Wait until the recovery of this mount, if any, has finished."""
         if (task := self._tasks.get(mount)) is not None:
             await asyncio.shield(task)
 
     async def stop(self) -> None:
-        """Their processes end; the next host goes on."""
+        """Kill the recovery processes. The next volume host resumes their work."""
         tasks = [*self._tasks.values(), *self._trimming]
         for task in tasks:
             task.cancel()
@@ -114,27 +133,31 @@ class Salvages:
         self._tasks[state.id] = asyncio.get_running_loop().create_task(self._save(state))
 
     async def _save(self, state: MountState) -> None:
+        """Run the recovery process with exponential backoff until it succeeds, then delete the recovered files."""
         folder, pause = self._config.salvage / state.name, 0.1
         log = _log.bind(filesystem=state.filesystem, path=state.path, mount=state.name)
-        log.info("saving what a lost mount has left")
+        log.info("recovering the unsent writes of a lost mount")
         while True:
             try:
                 state = replace(state, generation=state.generation + 1)
                 mount_state.save(folder, state)
                 if not (status := await self._run(folder, state)):
                     break
-                reason = f"its process has ended with status {status}"
+                reason = f"the recovery process exited with status {status}"
             except OSError as error:
                 reason = str(error)
-            log.warning("what a lost mount has left is not saved yet", reason=reason)
+            log.warning("recovery of a lost mount's unsent writes failed; retrying", reason=reason)
             await asyncio.sleep(pause)
             pause = min(2 * pause, _LONGEST_PAUSE)
         await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
-        log.info("nothing of a lost mount is left to save")
+        log.info("finished the recovery of a lost mount")
         del self.pending[state.id], self._tasks[state.id]
 
     async def _run(self, folder: Path, state: MountState) -> int:
-        """Its log is the host's: the folder goes."""
+        """Run one recovery process and return its exit status.
+
+        It writes to the volume host's log, because its own directory is deleted afterwards.
+        """
         config = self._config
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", _PROGRAM, f"--folder={folder}", f"--filesystem={state.filesystem}",

@@ -1,7 +1,8 @@
-"""Unsynced writes that were refused and kept aside on this node (see `client.files.aside`).
+"""Manage unsynced writes that were refused and kept aside on this node.
 
-Each mount has a directory `kept/<mount id>` with its journals and staged writes. Nothing applies them: an
-administrator can list, export and discard them, and they are deleted when they exceed the age or size limit.
+Each affected mount has a directory `kept/<mount id>` with its journals and staged writes. They are never applied
+automatically. An administrator can list, export and discard them, and they are deleted when they exceed the age or size
+limit.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _log = logs.get("salvage")
 
 @dataclass(frozen=True)
 class KeptWrites:
-    """What is kept of one mount. `size` is in bytes, and `since` in seconds since the epoch."""
+    """A summary of one mount's kept writes. `size` is in bytes, and `since` is in seconds since the epoch."""
 
     mount: str
     filesystem: str
@@ -39,21 +40,23 @@ class KeptWrites:
 
 
 def find(folder: Path) -> list[KeptWrites]:
-    """Lists what is kept in the directory, oldest first."""
+    """List the kept writes in the directory, oldest first."""
     found = []
     for each in folder.glob("[0-9a-f]" * 16):
         filesystem = path = ""
-        with suppress(OSError, ValueError, KeyError, TypeError):  # on a full disk the file may be missing
+        # The file may be missing if the disk was full.
+        with suppress(OSError, ValueError, KeyError, TypeError):
             origin = json.loads((each / ORIGIN).read_bytes())
             filesystem, path = origin["filesystem"], origin["path"]
-        with suppress(FileNotFoundError):  # it was discarded meanwhile
+        # An administrator may have discarded the writes in the meantime.
+        with suppress(FileNotFoundError):
             size = sum(file.stat().st_size for file in each.glob("*/*"))
             found.append(KeptWrites(each.name, filesystem, path, size, each.stat().st_mtime))
     return sorted(found, key=lambda kept: kept.since)
 
 
 def trim(folder: Path, now: float, *, max_age: float, max_size: int) -> None:
-    """Deletes what is older than `max_age` seconds, then the oldest until at most `max_size` bytes are left."""
+    """Delete kept writes older than `max_age` seconds, then the oldest until at most `max_size` bytes remain."""
     found = find(folder)
     total = sum(kept.size for kept in found)
     for kept in found:
@@ -64,10 +67,10 @@ def trim(folder: Path, now: float, *, max_age: float, max_size: int) -> None:
 
 
 def export(source: Path, target: Path) -> list[str]:
-    """Writes one mount's kept writes to the new directory `target`, and returns a message for each damaged file.
+    """Export one mount's kept writes to the new directory `target`, and return a message for each damaged file.
 
-    Staged writes become sparse files `inode-<number>`, and `ranges.txt` lists the written ranges. Journals become
-    files with one change in JSON on each line. Raises OSError.
+    Staged writes become sparse files `inode-<number>`, and `ranges.txt` lists the written ranges. Journals become files
+    with one change in JSON on each line. Raises OSError.
     """
     target.mkdir(mode=0o700)
     for path in source.glob("journals/*"):

@@ -1,6 +1,7 @@
-"""One mount of a file system on this node, and the data process that must always be there.
+"""Manage one mount of a file system on this node, and its data process.
 
-The host never touches a file of it, nor its mount point: it may be the one to start the process that has to answer.
+The volume host never accesses the mount point or a file below it. Such a call could deadlock, because the host may have
+to start the very process that would answer it.
 """
 
 from __future__ import annotations
@@ -32,11 +33,17 @@ from curve_storage.volumehost.supervisor.supervised import CLOSE, PROBE, STOP, C
 from curve_storage.volumehost.supervisor.warm_spare import Spare
 
 _FINISH = 30.0
-"""Seconds that an unmount waits for the last writes."""
+"""Seconds that an unmount waits for the remaining writes to be flushed."""
 
 
 class FileMount(Served):
-    """on_gone: called when nothing is left of it; `released` says whether the MDS knows that."""
+    """A FUSE mount of a Curve file system.
+
+    The `on_gone` callback runs once the mount has been removed completely.
+
+    Attributes:
+        released: Whether the data process finished cleanly and has released the mount at the MDS.
+    """
 
     def __init__(
         self, config: VolumeHostConfig, keeper: KeeperClient, clock: Clock, spare: Spare, state: MountState,
@@ -53,12 +60,12 @@ class FileMount(Served):
         self._gone = asyncio.Event()
 
     def mounted(self) -> list[Mount]:
-        """Wherever it is mounted, also by binds and below other mounts."""
+        """Return all mountinfo entries of this mount, including bind mounts and those hidden below other mounts."""
         return [each for each in mounts() if (each.filesystem, each.source) == (mount.SHARED_TYPE, self._source)]
 
     @property
     def ending(self) -> bool:
-        """Nothing is mounted and nobody serves it, as after a reboot."""
+        """Whether the mount was in use but now has neither a mount point nor a data process, as after a reboot."""
         return self.process is None and self.state.served and not self.mounted()
 
     @property
@@ -67,11 +74,17 @@ class FileMount(Served):
 
     def condition(self) -> tuple[Condition, str]:
         if lost := self.report.get("lost"):
-            return Condition.FENCED, f"all I/O fails here; unmount it. {lost}"
+            return (
+                Condition.FENCED,
+                f"the mount has lost access to the file system, so all I/O fails; unmount it. {lost}",
+            )
         return super().condition()
 
     async def mount(self) -> None:
-        """Everything from nothing; on failure nothing is left. Hold the lock."""
+        """Mount the file system and start its data process, or remove both on failure.
+
+        The caller must hold `lock`.
+        """
         self._save()
         try:
             descriptor = mount.open_device()
@@ -92,14 +105,22 @@ class FileMount(Served):
         self._supervise()
 
     async def resume(self) -> None:
-        """Go on with what a host before this one has left. Hold the lock."""
+        """Take over a mount from a previous volume host, or remove it if it is incomplete.
+
+        The caller must hold `lock`.
+        """
         if self.state.served:
             await self._adopt()
         else:
             await self._tear_down()
 
     async def unmount(self, *, force: bool) -> None:
-        """Hold the lock. Raises InUse, DeadlineExceeded while the last writes wait; force: neither."""
+        """Unmount the file system and wait for its remaining writes. The caller must hold `lock`.
+
+        Raises:
+            InUse: The mount is busy or has bind mounts, and `force` is not set.
+            DeadlineExceeded: The remaining writes are still pending, and `force` is not set.
+        """
         found = self.mounted()
         if visible(self._mount_point, mounts()) in found:
             try:
@@ -110,7 +131,11 @@ class FileMount(Served):
                 if not force:
                     raise
         if not force and (others := self.mounted()):
-            raise InUse(f"it is still mounted at {others[0].target}", where=self.where, todo="Unmount that, too")
+            raise InUse(
+                f"cannot unmount the file system: it is still mounted at {others[0].target}",
+                where=self.where,
+                todo="Unmount that path too",
+            )
         if self._failure is None and not (force and self.mounted()):
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._gone.wait(), STOP if force else _FINISH)
@@ -118,9 +143,11 @@ class FileMount(Served):
             return
         if not force and self._failure is None:
             raise DeadlineExceeded(
-                f"it is unmounted, but not finished: {self.condition()[1] or 'a file of it is still open'}",
+                "the file system is unmounted, but not finished: "
+                f"{self.condition()[1] or 'one of its files is still open'}",
                 where=self.where,
-                todo="That ends by itself; --force gives up what was not closed or synced",
+                todo="Wait for it to finish automatically, or use --force to discard writes that were not closed "
+                "or synced",
             )
         await self.release()
         await self._tear_down()
@@ -149,27 +176,34 @@ class FileMount(Served):
         for process in await self._find_processes():
             process.kill()
             await process.end(STOP)
-        with suppress(OSError):  # again at its end
+        # If this fails, `_tear_down` tries again.
+        with suppress(OSError):
             self._leave_behind(staged=True, last=False)
-        self._failure = "the mount is lost: the node was restarted, or data process and keeper ended together"
+        self._failure = (
+            "the mount is lost: the node was restarted, or its data process and the keeper exited at the same time"
+        )
 
     async def _keep_served(self) -> None:
         await super()._keep_served()
         self.released = self._failure is None
-        while not self.released and self.mounted():  # one that is lost stays until it is unmounted: else writes
-            await asyncio.sleep(STOP)  # would go to the directory below it
+        # A lost mount stays in place until the user unmounts it. Otherwise applications would write to the directory
+        # below the mount point.
+        while not self.released and self.mounted():
+            await asyncio.sleep(STOP)
         while True:
             try:
                 return await self._tear_down()
             except (CurveError, OSError) as error:
-                self._log.warning("a mount that has ended cannot be forgotten yet", reason=str(error))
+                self._log.warning("failed to clean up after an unmount; retrying", reason=str(error))
                 await asyncio.sleep(STOP)
 
     async def _tear_down(self) -> None:
-        """Remove all there is, in an order in which nothing waits for a process that is gone."""
+        """Remove every part of the mount, in an order in which no step waits for a process that has exited."""
         if self.state.served and not self.released:
-            with suppress(OSError):  # a full disk must not keep the mount
-                self._save(served=False)  # no host starts a successor from here on
+            # A full disk must not prevent the unmount.
+            with suppress(OSError):
+                # Once this is saved, no volume host starts a successor.
+                self._save(served=False)
         found = self.mounted()
         if found:
             fuse_abort.abort(found[0].device[1])
@@ -180,13 +214,15 @@ class FileMount(Served):
         await self._keeper.delete(self._kept)
         try:
             self._leave_behind(staged=self._failure is not None, last=True)
-        except OSError as error:  # a full disk must not keep the mount
-            self._log.error("what a mount has not sent cannot be saved, and is lost", reason=str(error))
+        # A full disk must not prevent the unmount.
+        except OSError as error:
+            self._log.error("failed to preserve the unsent writes of a mount; data was lost", reason=str(error))
         if visible(self._mount_point, mounts()) in found:
             with suppress(NotFound):
                 await probe("unmount-lazy", self._mount_point, deadline=PROBE)
         if not self.released:
-            with suppress(OSError):  # a full disk must not keep the mount
+            # A full disk must not prevent the unmount.
+            with suppress(OSError):
                 write_whole(self._folder.with_suffix(UNRELEASED), b"")
         await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
         self.process = None
@@ -194,8 +230,15 @@ class FileMount(Served):
         self._on_gone(self)
 
     def _leave_behind(self, *, staged: bool, last: bool) -> None:
-        """What outlives it, when no data process does. staged: also what was neither closed nor synced. last: its
-        folder is not needed any more. Raises OSError."""
+        """Retain the mount's cache, and hand its unsent writes to crash recovery. No data process may be running.
+
+        Args:
+            staged: Whether to include writes that were neither closed nor synced.
+            last: Whether the mount's directory is no longer needed, so that it may be moved as a whole.
+
+        Raises:
+            OSError: The files could not be moved.
+        """
         retained.put(self._config.caches, self._folder / retained.CACHE, self.state.id, self._clock.wall())
         parts = ("journals", "staged") if staged else ("journals",)
         try:

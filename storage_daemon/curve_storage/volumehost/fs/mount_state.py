@@ -1,8 +1,10 @@
-"""What the host knows of each mount of a file system across its own restarts.
+"""The state of a file system mount that survives restarts of the volume host.
 
-Layout of a mount's folder, `mounts/<id, 16 hex>`: `state.json` and its copy, `control.<generation>`, `process.log`, and
-what its data processes keep there (`client.files`). `mounts/<id>.unreleased` is there from the end of a
-mount until the MDS knows of it. `salvage/<id>` has a state, too, see `salvages`.
+Each mount has a directory `mounts/<id as 16 hex digits>`. It contains `state.json` and its mirror copy, the control
+sockets `control.<generation>`, `process.log`, and the files that the data process keeps there (see `fs.client`).
+
+The marker `mounts/<id>.unreleased` exists from the removal of a mount until the MDS has released it. The directory
+`salvage/<id>` contains a state file of the same format (see `crash_recovery`).
 """
 
 from __future__ import annotations
@@ -17,15 +19,20 @@ from curve_storage.system import mirrored_file
 from curve_storage.volumehost.state import write_whole
 
 FINISHED: Final = "finished"
-"""A file by which the last data process says that nothing is left to do."""
+"""The marker file that a data process creates when it has flushed everything and needs no successor."""
 UNRELEASED: Final = ".unreleased"
 STATE: Final = "state.json"
 _VERSION: Final = 1
 
 
 class MountState(msgspec.Struct, frozen=True):
-    """served: somebody was told that it is mounted. generation: of the present data process, from 1. takeovers:
-    replacements after a death."""
+    """The content of a mount's `state.json`. The field names are part of the file format.
+
+    Attributes:
+        served: Whether the mount operation has completed, so that applications may be using the mount.
+        generation: The number of the current data process, starting at 1.
+        takeovers: How often a data process was replaced after it died.
+    """
 
     id: int
     filesystem: str
@@ -38,7 +45,7 @@ class MountState(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """Of its folder."""
+        """The name of the mount's directory."""
         return f"{self.id:016x}"
 
 
@@ -48,16 +55,27 @@ def save(folder: Path, state: MountState) -> None:
 
 
 def load(folder: Path) -> MountState | None:
-    """None when there is none. Raises Corruption when both copies are damaged, NewerVersion."""
+    """Load the state from a mount's directory, or return None if there is none.
+
+    Raises:
+        Corruption: Both copies of the file are damaged.
+        NewerVersion: The file has an unknown format version.
+    """
     path = folder / STATE
     try:
         body, _ = mirrored_file.load(path, write_whole)
         if body.get("version") != _VERSION:
-            raise NewerVersion("the mount's state is of a newer version", where=str(path), todo="Run that one here")
+            raise NewerVersion(
+                "the mount's state file was written by a newer version",
+                where=str(path),
+                todo="Run that version of the volume host on this node",
+            )
         return msgspec.convert(body, MountState)
     except FileNotFoundError:
         return None
     except ValueError as error:
         raise Corruption(
-            f"not the state of a mount: {error}", where=str(path), todo="Unmount it, then remove its folder"
+            f"the mount's state file is invalid: {error}",
+            where=str(path),
+            todo="Unmount the file system, then remove the mount's state directory",
         ) from error

@@ -1,4 +1,4 @@
-"""The mounts of file systems on this node."""
+"""The registry of all file system mounts on this node."""
 
 from __future__ import annotations
 
@@ -24,20 +24,24 @@ from curve_storage.volumehost.supervisor.warm_spare import Spare
 
 _log = logs.get("mounts")
 _RETRY = 5.0
+"""Seconds between attempts to release a mount at the MDS."""
 _MDS_TIMEOUT = 5.0
 _PREDECESSORS = 10.0
-"""Seconds that a new mount waits for what lost mounts of its file system have left."""
+"""Seconds that a new mount waits for the crash recovery of lost mounts of the same file system."""
 
 
 class FileMounts:
-    """mds: raises CurveError when there is none to ask."""
+    """Creates, resumes and removes the file system mounts of this node.
+
+    The `mds` argument returns the MDS client, and raises CurveError if none is configured.
+    """
 
     def __init__(
         self, config: VolumeHostConfig, keeper: KeeperClient, clock: Clock, mds: Callable[[], MdsClient]
     ) -> None:
         self.all: dict[int, FileMount] = {}
         self.spare = Spare(config.root, "curve_storage.volumehost.filesystem_process")
-        """There is one from the first mount on."""
+        """The warm spare for mounts. It is started only once the node has a mount."""
         self._config = config
         self._keeper = keeper
         self._clock = clock
@@ -47,7 +51,7 @@ class FileMounts:
         self._trimming: asyncio.Task[None] | None = None
 
     async def start(self) -> list[str]:
-        """Every mount gets its data process back; a sentence for each that cannot."""
+        """Resume all mounts of the previous volume host, and return a message for each one that failed."""
         problems = self._salvages.start()
         self._trimming = asyncio.create_task(LeftCaches(self._config.caches, self._config.file_cache).keep(self._clock))
         for note in self._config.mounts.glob("[0-9a-f]" * 16 + UNRELEASED):
@@ -63,13 +67,15 @@ class FileMounts:
                     await mount.resume()
             except (CurveError, OSError) as error:
                 problems.append(f"mount {folder.name}: {error}")
-                _log.error("a mount cannot be resumed", folder=str(folder), reason=str(error))
+                _log.error(
+                    "failed to resume a mount after a restart of the volume host", folder=str(folder), reason=str(error)
+                )
         if self.all:
             self.spare.start()
         return problems
 
     async def stop(self) -> None:
-        """Data processes go on serving."""
+        """Stop supervising the mounts. Their data processes continue to serve I/O."""
         self.spare.close()
         for task in self._releases:
             task.cancel()
@@ -80,13 +86,21 @@ class FileMounts:
         await self._salvages.stop()
 
     async def mount(self, filesystem: str, path: str, *, read_only: bool) -> FileMount:
-        """Idempotent. Raises FailedPrecondition when another one is there, or the opening's own error."""
+        """Mount a file system at `path`, or return the identical mount that is already there.
+
+        Raises:
+            FailedPrecondition: Another file system, or the same one in another mode, is mounted at `path`.
+            CurveError: The data process could not open the file system.
+        """
         if (
             not path.startswith("/")
             or Path(path).is_relative_to(self._config.root)
             or self._config.root.is_relative_to(path)
         ):
-            raise InvalidArgument(f"nothing can be mounted at {path!r}", todo="Choose the absolute path of a directory")
+            raise InvalidArgument(
+                f"cannot mount at {path!r}: the path is relative or overlaps the volume host's root directory",
+                todo="Choose the absolute path of a directory",
+            )
         if not self._at(path):
             await self._refuse_to_hide_store(filesystem, path)
         if not any(there.mounted() for there in self._at(path)):
@@ -94,11 +108,14 @@ class FileMounts:
         for there in self._at(path):
             async with there.lock:
                 if not any(each.target == Path(path) for each in there.mounted()):
-                    continue  # it is unmounted, and ends by itself
+                    # This one is already unmounted, and is removed automatically when it has finished.
+                    continue
                 if (there.state.filesystem, there.state.read_only) != (filesystem, read_only):
                     how = " read-only" if there.state.read_only else ""
                     raise FailedPrecondition(
-                        f"{there.state.filesystem} is mounted there{how}", where=path, todo="Unmount it first"
+                        f"cannot mount at this path: {there.state.filesystem} is mounted there{how}",
+                        where=path,
+                        todo="Unmount it first",
                     )
                 return there
         mount = self._add(MountState(secrets.randbits(63) or 1, filesystem, path, read_only))
@@ -108,8 +125,11 @@ class FileMounts:
         return mount
 
     async def _wait_for_predecessors(self, filesystem: str) -> None:
-        """Programs that start again are to find what they have written, and would have it refused by changing the
-        same."""
+        """Wait a limited time for the crash recovery of this node's lost mounts of the file system.
+
+        Restarted applications should see what they wrote before. If they changed the same files first, the recovered
+        writes would be refused.
+        """
         until = self._clock.monotonic() + _PREDECESSORS
         while self._clock.monotonic() < until and (
             any(each.filesystem == filesystem for each in self._salvages.pending.values())
@@ -118,17 +138,22 @@ class FileMounts:
             await asyncio.sleep(0.05)
 
     async def _refuse_to_hide_store(self, filesystem: str, path: str) -> None:
-        """Its data process would wait for itself, and those of its other mounts with it."""
+        """Raise InvalidArgument if a mount at `path` would hide the directory that holds the file system's objects.
+
+        The data process would deadlock on its own mount, and block the file system's other mounts on this node too.
+        """
         known = await self._mds().filesystems.Get(filesystems_pb2.NameRequest(name=filesystem), timeout=_MDS_TIMEOUT)
         if Path(known.store, known.prefix).is_relative_to(path):
             raise InvalidArgument(
-                f"a mount here would hide its own store, {known.store}", where=path, todo="Choose another directory"
+                f"a mount at this path would hide the file system's object store directory, {known.store}",
+                where=path,
+                todo="Choose another directory",
             )
 
     async def unmount(self, path: str, *, force: bool) -> None:
-        """Raises NotFound, and as `FileMount.unmount`."""
+        """Unmount all Curve file systems at `path`. Raises NotFound, and the errors of `FileMount.unmount`."""
         if not (found := self._at(path)):
-            raise NotFound("no file system of Curve is mounted here", where=path, todo="See `curve fs mounts`")
+            raise NotFound("no Curve file system is mounted at this path", where=path, todo="See `curve fs mounts`")
         for mount in reversed(found):
             async with mount.lock:
                 if mount.state.id in self.all:
@@ -155,9 +180,10 @@ class FileMounts:
         task.add_done_callback(self._releases.discard)
 
     async def _release(self, number: int) -> None:
-        """No data process has told the MDS."""
+        """Release a mount at the MDS on behalf of a data process that did not, once its crash recovery has finished."""
         if number in self._salvages.unreadable:
-            return  # the next host may be able to save it
+            # Keep the mount registered, because a later volume host may be able to recover its writes.
+            return
         await self._salvages.ended(number)
         while True:
             try:
@@ -165,5 +191,5 @@ class FileMounts:
                 (self._config.mounts / f"{number:016x}{UNRELEASED}").unlink(missing_ok=True)
                 return
             except CurveError as error:
-                _log.warning("the MDS does not know yet that a mount has ended", reason=str(error))
+                _log.warning("failed to release an unmounted mount at the MDS; retrying", reason=str(error))
             await asyncio.sleep(_RETRY)

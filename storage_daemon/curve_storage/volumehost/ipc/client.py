@@ -1,4 +1,4 @@
-"""Requests over `packet` sockets on the event loop: to the keeper and to data processes."""
+"""Asynchronous clients for the keeper's socket and for the control sockets of data processes."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ from curve_storage.volumehost.ipc import packet
 async def request(
     path: Path, message: dict[str, Any], descriptors: Sequence[int] = (), *, timeout: float
 ) -> tuple[dict[str, Any], list[int]]:
-    """One request on a connection of its own: the reply and its descriptors, which are the caller's to close.
+    """Send one request on a new connection, and return the reply and its descriptors, which the caller must close.
 
-    Raises Unavailable when nobody listens or the peer ends, DeadlineExceeded after `timeout` seconds, and the
-    peer's own error for a refusal.
+    Raises:
+        Unavailable: No process listens, or the peer closed the connection.
+        DeadlineExceeded: No reply arrived within `timeout` seconds.
+        CurveError: The peer refused the request with this error.
     """
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
     try:
@@ -77,7 +79,7 @@ def decode_error(data: dict[str, str]) -> CurveError:
 
 
 class KeeperClient:
-    """The keeper from the host's side. All calls raise Unavailable or DeadlineExceeded when it does not answer."""
+    """A client for the keeper. All calls raise Unavailable or DeadlineExceeded if the keeper does not reply."""
 
     def __init__(self, path: Path, *, timeout: float = 5.0) -> None:
         self.path = path
@@ -94,15 +96,19 @@ class KeeperClient:
             ) from error
 
     async def ping(self) -> int:
-        """Its pid."""
+        """Return the PID of the keeper."""
         reply, _ = await self._call("ping")
         return int(reply["pid"])
 
     async def store(self, name: str, blob: Any, descriptor: int | None = None) -> None:
+        """Store a blob and a copy of the descriptor under `name`. Without a descriptor, update only the blob."""
         await self._call("store", () if descriptor is None else (descriptor,), name=name, blob=blob)
 
     async def names(self) -> dict[str, Any]:
-        """What is kept, with its blobs. An older keeper answers in one packet, and for some 780 volumes at most."""
+        """Return the blob of every entry, by name.
+
+        An older keeper does not paginate, so its reply is limited to about 780 volumes.
+        """
         names: dict[str, Any] = {}
         while True:
             reply, _ = await self._call("list", after=max(names, default=""))
@@ -111,7 +117,7 @@ class KeeperClient:
                 return names
 
     async def get(self, name: str) -> tuple[int, Any]:
-        """The descriptor, the caller's to close, and the blob. NotFound when nothing is kept under the name."""
+        """Return the descriptor, which the caller must close, and the blob. Raises NotFound for an unknown name."""
         try:
             reply, descriptors = await self._call("get", name=name)
         except Internal as error:

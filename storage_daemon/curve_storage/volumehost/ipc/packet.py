@@ -1,6 +1,7 @@
-"""Messages between processes of a node: one JSON object per SOCK_SEQPACKET packet, descriptors beside it (SCM_RIGHTS).
+"""The message format between the volume host, the keeper and the data processes.
 
-Standard library only: the keeper uses it.
+Each SOCK_SEQPACKET packet holds one JSON object, and may carry file descriptors (SCM_RIGHTS). This module uses only the
+standard library, because the keeper imports it.
 """
 
 from __future__ import annotations
@@ -17,24 +18,25 @@ MAX_DESCRIPTORS = 8
 
 
 def send(connection: socket.socket, message: dict[str, Any], descriptors: Sequence[int] = ()) -> None:
-    """Raises OSError; a packet is sent whole or not at all."""
+    """Send one message atomically. Raises OSError, or ValueError if the message is too large."""
     data = json.dumps(message, separators=(",", ":")).encode()
     if len(data) > MAX_PACKET:
-        raise ValueError(f"a message of {len(data)} bytes, {MAX_PACKET} are allowed")
+        raise ValueError(f"the message has {len(data)} bytes, but the limit is {MAX_PACKET}")
     socket.send_fds(connection, [data], list(descriptors))
 
 
 def receive(connection: socket.socket) -> tuple[dict[str, Any], list[int]] | None:
-    """A message and its descriptors, which are the caller's to close; None at the end of the connection.
+    """Receive one message and its descriptors, which the caller must close. Return None if the peer has closed.
 
-    Raises ValueError for anything that is not one whole JSON object; its descriptors are closed then.
+    Raises:
+        ValueError: The packet is not one complete JSON object. Its descriptors have been closed.
     """
     data, descriptors, flags, _ = socket.recv_fds(connection, MAX_PACKET + 1, MAX_DESCRIPTORS)
     try:
         if not data and not descriptors:
             return None
         if flags & (socket.MSG_TRUNC | socket.MSG_CTRUNC) or len(data) > MAX_PACKET:
-            raise ValueError("a message too large")
+            raise ValueError("the message is too large")
         message = json.loads(data)
         if not isinstance(message, dict):
             raise ValueError("not a JSON object")
@@ -48,7 +50,7 @@ def receive(connection: socket.socket) -> tuple[dict[str, Any], list[int]] | Non
 
 
 def listen(path: str) -> socket.socket:
-    """A non-blocking listener at `path`, mode 0600; a socket file left there is replaced."""
+    """Return a non-blocking listening socket at `path` with mode 0600, replacing a stale socket file."""
     try:
         os.unlink(path)
     except FileNotFoundError:
@@ -64,5 +66,5 @@ def listen(path: str) -> socket.socket:
 
 
 def peer_pid(connection: socket.socket) -> int:
-    """The process at the other end, in this pid namespace; 0 when it is not visible from here."""
+    """Return the PID of the peer, or 0 if the peer is not visible in this PID namespace."""
     return int.from_bytes(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)[:4], "little")

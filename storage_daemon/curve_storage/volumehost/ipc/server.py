@@ -1,4 +1,4 @@
-"""The control socket of a data process: requests of its host, answered on the event loop (see `packet`)."""
+"""The control socket on which a data process answers requests from the volume host (see `packet`)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,11 @@ _log = logs.get("control")
 
 
 class ControlServer:
-    """handler: the reply's fields and descriptors, which stay the handler's. CurveErrors are sent back."""
+    """Serves a control socket on the event loop, with one request per connection.
+
+    The handler returns the fields of the reply and the descriptors to send with it, and keeps ownership of those
+    descriptors. If it raises a CurveError, the error is sent as the reply.
+    """
 
     def __init__(self, path: Path, handler: Handler) -> None:
         self._path = path
@@ -40,7 +44,8 @@ class ControlServer:
         if self._listener is not None:
             self._loop.remove_reader(self._listener.fileno())
             with suppress(FileNotFoundError):
-                if os.path.samestat(self._path.stat(), self._file):  # names begin anew with each attachment
+                # Socket names restart with each attachment, so the path may belong to another process by now.
+                if os.path.samestat(self._path.stat(), self._file):
                     self._path.unlink()
             self._listener.close()
             self._listener = None
@@ -68,7 +73,7 @@ class ControlServer:
         message, descriptors = received
         for descriptor in descriptors:
             os.close(descriptor)
-        # One request per connection: nothing more is read from it.
+        # Each connection carries one request, so stop reading from it.
         self._loop.remove_reader(connection.fileno())
         task = self._loop.create_task(self._answer(connection, message))
         self._tasks.add(task)
@@ -82,6 +87,8 @@ class ControlServer:
             except CurveError as error:
                 packet.send(connection, {"ok": False, "error": encode_error(error)})
         except OSError as error:
-            _log.warning("the host did not take an answer", operation=message.get("op"), reason=str(error))
+            _log.warning(
+                "failed to send a control reply to the volume host", operation=message.get("op"), reason=str(error)
+            )
         finally:
             connection.close()

@@ -1,5 +1,8 @@
-"""How long a process has been silent by its own fault. One that only gets no processor must not be replaced: its
-successor would get no more, and has its program to load first."""
+"""Measure how long a process has been unresponsive, excluding the time that it waited for a CPU.
+
+A process that is merely starved of CPU time must not be replaced: its successor would be starved too, and would have to
+load its code first.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +12,18 @@ from curve_storage.clock import Clock
 
 
 def _scheduled(pid: int) -> tuple[bool, float, float]:
-    """Of its main thread: whether it wants a processor now, seconds that it has had one, and has waited for one."""
+    """Return whether the main thread is runnable, and the seconds that it has spent on a CPU and in the run queue."""
     try:
         ran, waited, _ = map(int, Path(f"/proc/{pid}/schedstat").read_text().split())
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (OSError, ValueError):  # it has ended, or this kernel does not tell
+    # The process has exited, or the kernel does not provide scheduler statistics.
+    except (OSError, ValueError):
         return False, 0.0, 0.0
     return state == "R" and ran > 0, ran / 1e9, waited / 1e9
 
 
 class Silence:
-    """Begins now."""
+    """A stopwatch for an unresponsive process. It starts when it is created."""
 
     def __init__(self, pid: int, clock: Clock) -> None:
         self._pid = pid
@@ -28,7 +32,9 @@ class Silence:
         _, self._ran, self._waited = _scheduled(pid)
 
     def seconds(self) -> float:
+        """Return the elapsed seconds, excluding the time that the process waited for a CPU."""
         runnable, ran, waited = _scheduled(self._pid)
-        if runnable:  # the kernel counts a wait only at its end
+        # The kernel accounts for a wait in the run queue only when it ends, so count just the CPU time.
+        if runnable:
             return ran - self._ran
         return self._clock.monotonic() - self._since - max(0.0, waited - self._waited)

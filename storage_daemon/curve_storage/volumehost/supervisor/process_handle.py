@@ -1,7 +1,7 @@
-"""One data process seen from its host: started or found again, asked, watched, ended.
+"""The volume host's handle for one data process: start or rediscover it, send requests, monitor it and stop it.
 
-A data process runs in a session of its own and outlives its host. It is known by its control socket; its death is
-seen through a pidfd, whoever its parent is.
+A data process runs in its own session and outlives the volume host. It is identified by its control socket. Its exit is
+detected through a pidfd, which works even if it is not a child of this process.
 """
 
 from __future__ import annotations
@@ -25,18 +25,28 @@ from curve_storage.volumehost.supervisor.hang_timer import Silence
 from curve_storage.volumehost.supervisor.warm_spare import Spare, child_environment
 
 _log = logs.get("data_process")
-_START = 60.0  # seconds until a new process answers on its socket, on the most loaded machine
+# Seconds that a new process may take to answer its first ping, even on a heavily loaded machine.
+_START = 60.0
 _POLL = 0.02
-_LEAVING = 1.0  # seconds that a client which closes its connection may take
+# Seconds to wait for an NBD client that is just closing its connection.
+_LEAVING = 1.0
 _LOG_LIMIT = 4 << 20
+"""Size in bytes above which the log file is rotated when a process starts."""
 _LOG_TAIL = 2048
+"""Bytes of the log file that are quoted when a process exits during startup."""
 
 
 class DataProcess:
-    """exited: done when the process has ended. report: its last answer to a ping."""
+    """A handle for a running data process.
+
+    Attributes:
+        control: The path of its control socket.
+        report: Its most recent status report.
+        exited: A future that completes when the process has exited.
+    """
 
     def __init__(self, pid: int, control: Path, clock: Clock, child: subprocess.Popen[bytes] | None = None) -> None:
-        """Raises ProcessLookupError when there is no such process."""
+        """Open a pidfd for the process. Raises ProcessLookupError if the process does not exist."""
         self.pid = pid
         self.control = control
         self.report: dict[str, Any] = {}
@@ -58,7 +68,7 @@ class DataProcess:
         clock: Clock,
         spare: Spare | None,
     ) -> DataProcess:
-        """Start that module, from the spare if there is one, with these arguments and a copy of the descriptor."""
+        """Start the module `program` with a copy of the FUSE descriptor, using the warm spare if one is ready."""
         log = _open_log(log_file)
         command = ["--control", str(control), *arguments]
         try:
@@ -82,8 +92,10 @@ class DataProcess:
 
     @classmethod
     async def find(cls, control: Path, clock: Clock, timeout: float) -> DataProcess | None:
-        """The process that answers on this socket; None when there is none, or one that had to be killed because it
-        does not answer."""
+        """Return the process that answers on a control socket, or None if there is none.
+
+        A process that listens but hangs for `timeout` seconds is killed, and None is returned.
+        """
         if (pid := listener(control)) is None:
             control.unlink(missing_ok=True)
             return None
@@ -111,7 +123,8 @@ class DataProcess:
         os.close(self._pidfd)
         self._pidfd = -1
         if self._child is not None:
-            self._child.poll()  # reap
+            # Reap the child, so that it does not remain a zombie.
+            self._child.poll()
         if not self.exited.done():
             self.exited.set_result(None)
 
@@ -121,7 +134,7 @@ class DataProcess:
 
     @property
     def own(self) -> bool:
-        """Whether this process has started it: then they share a container."""
+        """Whether this volume host started the process, which means that they share a container."""
         if self._child is not None:
             return True
         try:
@@ -131,34 +144,43 @@ class DataProcess:
 
     @property
     def status(self) -> str:
-        """How it ended, where that can be known."""
+        """A description of how the process exited. The exit status is known only for a child process."""
         code = self._child.returncode if self._child is not None else None
         if code is None:
             return "ended"
         return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit status {code}"
 
     async def ask(self, operation: str, *, timeout: float) -> dict[str, Any]:
-        """Raises Unavailable when it is not there, DeadlineExceeded, or its own refusal."""
+        """Send a control request and return the reply.
+
+        Raises:
+            Unavailable: The process is not listening.
+            DeadlineExceeded: The process did not reply in time.
+            CurveError: The process refused the request.
+        """
         reply, descriptors = await request(self.control, {"op": operation}, timeout=timeout)
         for descriptor in descriptors:
             os.close(descriptor)
         return reply
 
     async def leave(self, *, timeout: float) -> None:
-        """Have it answer what it holds, then close its volume and end."""
+        """Ask the process to complete its pending requests, close its volume and exit. Errors are ignored."""
         try:
             await self.ask("stop", timeout=timeout)
         except CurveError:
-            pass  # it is ending, or does not answer
+            # The process is already exiting or hangs. The caller kills it if necessary.
+            pass
 
     async def descriptor(self, *, timeout: float) -> int:
-        """A copy of the descriptor it serves, the caller's to close."""
+        """Return a copy of the FUSE descriptor that the process serves. The caller must close it."""
         _, descriptors = await request(self.control, {"op": "descriptor"}, timeout=timeout)
         return descriptors[0]
 
     async def connected(self, *, timeout: float) -> bool:
-        """Whether clients are at its NBD socket now; one that is just going is waited for. A process that does not
-        answer is judged by its last report."""
+        """Return whether clients are connected to the NBD socket, allowing a moment for those that are disconnecting.
+
+        If the process does not reply, its last report is used.
+        """
         until = self._clock.monotonic() + _LEAVING
         while self.alive:
             try:
@@ -173,14 +195,22 @@ class DataProcess:
         return False
 
     async def wait_ready(self, timeout: float) -> dict[str, Any]:
-        """Until it serves (or is on standby): its report. Raises the error it failed with, DeadlineExceeded, or
-        Unavailable when it ended."""
+        """Wait until the process is serving or on standby, and return its status report.
+
+        Raises:
+            DeadlineExceeded: The process did not become ready in time.
+            Unavailable: The process exited without giving a reason.
+            CurveError: The error with which the process failed to start.
+        """
         deadline = self._clock.monotonic() + timeout
         reported: Unavailable | None = None
         while True:
             left = deadline - self._clock.monotonic()
             if left <= 0:
-                raise DeadlineExceeded(f"it was not opened within {timeout:g} s", where=str(self.control))
+                raise DeadlineExceeded(
+                    f"the data process did not open the volume or file system within {timeout:g} s",
+                    where=str(self.control),
+                )
             if not self.alive:
                 log = self.control.parent / "process.log"
                 _log.error("a data process exited during startup", pid=self.pid, last_lines=_last_lines(log))
@@ -196,8 +226,10 @@ class DataProcess:
                 await asyncio.wait([self.exited], timeout=_POLL)
 
     async def watch(self, interval: float, patience: float, observe: Callable[[dict[str, Any]], None]) -> None:
-        """Ping until it ends; `observe` each report. One that does not answer for `patience` seconds is killed;
-        see `Silence`."""
+        """Ping the process until it exits, and pass each report to `observe`.
+
+        The process is killed if it hangs for `hang_timeout` seconds, as measured by `HangTimer`.
+        """
         silence = Silence(self.pid, self._clock)
         allowed = max(_START, patience)
         while self.alive:
@@ -207,7 +239,9 @@ class DataProcess:
                 observe(self.report)
             except CurveError as error:
                 if silence.seconds() >= allowed and self.alive:
-                    _log.error("a data process does not answer and is replaced", pid=self.pid, reason=str(error))
+                    _log.error(
+                        "data process does not answer pings; killing and replacing it", pid=self.pid, reason=str(error)
+                    )
                     self.kill()
                     await asyncio.wait([self.exited], timeout=patience)
                     return
@@ -227,7 +261,7 @@ class DataProcess:
         self.signal(signal.SIGKILL)
 
     async def end(self, timeout: float) -> None:
-        """Wait for its end, kill it after `timeout` seconds."""
+        """Wait for the process to exit, and kill it after `timeout` seconds."""
         await asyncio.wait([self.exited], timeout=timeout)
         if self.alive:
             self.kill()
@@ -235,15 +269,20 @@ class DataProcess:
 
 
 def listener(control: Path) -> int | None:
-    """The pid of the process that serves this socket, answering or not, 0 when it cannot be seen; None when there is
-    none, or only one whose end the kernel holds up: it seems to listen, and will never do anything again."""
+    """Return the PID of the process that listens on a control socket, whether or not it replies.
+
+    Returns:
+        0 if the PID cannot be determined. None if no process listens, or if the listener is stuck in the kernel
+        while exiting: such a process still has the socket but will never run again.
+    """
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
     try:
         connection.connect(str(control))
         pid = packet.peer_pid(connection)
         return None if pid and exiting(Path(f"/proc/{pid}/stat").read_text()) else pid
     except BlockingIOError:
-        return 0  # too many wait for it to accept
+        # The listen backlog is full, so a process exists but its PID is unknown.
+        return 0
     except OSError:
         return None
     finally:
@@ -251,12 +290,12 @@ def listener(control: Path) -> int | None:
 
 
 def exiting(stat: str) -> bool:
-    """Whether the process of this /proc/PID/stat is past its last instruction (PF_EXITING)."""
+    """Return whether the content of /proc/PID/stat shows a process that is exiting (PF_EXITING)."""
     return bool(int(stat.rpartition(")")[2].split()[6]) & 4)
 
 
 async def _end_silent(control: Path, clock: Clock) -> None:
-    """Kill a process that listens but does not answer."""
+    """Kill the process that listens on a control socket but does not reply."""
     pid = listener(control)
     if pid is None or pid <= 1:
         return
@@ -264,7 +303,7 @@ async def _end_silent(control: Path, clock: Clock) -> None:
         process = DataProcess(pid, control, clock)
     except (ProcessLookupError, OSError):
         return
-    _log.error("a data process that does not answer is killed", pid=pid)
+    _log.error("killing a data process that does not answer on its control socket", pid=pid)
     await process.end(0.0)
 
 

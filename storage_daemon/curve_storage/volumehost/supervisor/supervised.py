@@ -1,7 +1,6 @@
-"""Something that a data process must always serve: a volume, or a mount of a file system.
+"""Supervise the data process of a volume or mount: monitor it, replace it, adopt it after a restart, upgrade it.
 
-This is what the two share: the process is watched, replaced when it ends, found again by the next host, and upgraded;
-the descriptor of its FUSE connection is with the keeper.
+The keeper holds the descriptor of the FUSE connection, so that each new data process can take the connection over.
 """
 
 from __future__ import annotations
@@ -28,15 +27,23 @@ from curve_storage.volumehost.supervisor.process_handle import DataProcess
 from curve_storage.volumehost.supervisor.warm_spare import Spare
 
 _PING_EVERY = 1.0
-PROBE = 15.0  # seconds for a call on a mount
-CLOSE = 8.0  # seconds a data process may take to close what it serves after the unmount
+# Timeout in seconds for a file system call on a mount.
+PROBE = 15.0
+# Seconds that a data process may take to close its volume or file system after the unmount.
+CLOSE = 8.0
 STOP = 5.0
-_KEEPER = 60.0  # seconds that a keeper which has answered once is waited for
-_SHORT_LIFE = 1.0  # a process that lived less than this many seconds is replaced with a growing delay
-_STALL_AFTER = 15.0  # age in seconds of the oldest request
+# Seconds to wait for a restarting keeper while adopting data processes.
+"""Timeout in seconds for a control request, and for a killed process to exit."""
+_KEEPER = 60.0
+# A process that ran for fewer seconds than this is replaced with exponential backoff.
+_SHORT_LIFE = 1.0
+# A volume counts as stalled when its oldest request is older than this many seconds.
+_STALL_AFTER = 15.0
 
 
 class Condition(Enum):
+    """The health of an attached volume or a mount."""
+
     HEALTHY = "healthy"
     STALLED = "stalled"
     FENCED = "fenced"
@@ -45,7 +52,7 @@ class Condition(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Upgraded:
-    """stall: seconds during which no process read requests."""
+    """The result of a live upgrade. `stall` is the time in seconds during which no process read requests."""
 
     old_pid: int
     new_pid: int
@@ -53,22 +60,30 @@ class Upgraded:
 
 
 async def _go_on(process: DataProcess) -> None:
-    """No successor comes after all: it answers with errors again, or is replaced."""
+    """Return a process to normal operation after a cancelled upgrade, or kill it if it has withheld replies."""
     with suppress(CurveError):
         if not (await process.ask("resume", timeout=STOP)).get("withheld"):
             return
-    process.kill()  # what it has withheld is repeated to the process that takes over
+    # The kernel resends the requests with withheld replies to the process that takes over.
+    process.kill()
 
 
 class Served(ABC):
-    """spare: of the program that serves it. folder: for sockets and the log. where: its name for people. kept: its name
-    at the keeper, empty without a FUSE connection."""
+    """The base class of attachments and mounts, which keeps one data process running for each.
+
+    Args:
+        spare: The warm spare of the program to run.
+        directory: The directory for control sockets and the log.
+        where: The name of the volume or mount in messages.
+        keeper_key: The name of the descriptor at the keeper, or an empty string if there is no FUSE connection.
+    """
 
     def __init__(
         self, config: VolumeHostConfig, keeper: KeeperClient, clock: Clock, spare: Spare,
         *, folder: Path, mount_point: Path, where: str, kept: str,
     ) -> None:  # fmt: skip
-        self.lock = asyncio.Lock()  # held by whoever changes it
+        # Every operation that changes the volume or mount holds this lock.
+        self.lock = asyncio.Lock()
         self.process: DataProcess | None = None
         self._config = config
         self._keeper = keeper
@@ -85,32 +100,35 @@ class Served(ABC):
 
     @abstractmethod
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:
-        """Its generation, which is on the disk now, and the arguments that say what it serves."""
+        """Increment and save the generation, and return it with the arguments for the next data process."""
 
     @abstractmethod
     def _blob(self) -> dict[str, Any]:
-        """What the keeper holds beside the descriptor."""
+        """Return the JSON value that the keeper stores with the descriptor."""
 
     @abstractmethod
     async def _connection_lost(self) -> None:
-        """Data process and keeper have ended together. Sets `_failure`."""
+        """Handle the loss of the FUSE connection after the data process and the keeper both exited.
+
+        The implementation must set `_failure`.
+        """
 
     def _wanted(self) -> bool:
-        """Whether a process that has ended needs a successor."""
+        """Return whether a data process that exits must be replaced."""
         return self._failure is None
 
     @property
     def report(self) -> dict[str, Any]:
-        """The last answer of the present data process."""
+        """The most recent status report of the current data process."""
         return self.process.report if self.process is not None else {}
 
     @property
     def loading(self) -> bool:
-        """A data process is wanted, and none serves yet."""
+        """Whether a data process is needed but has not finished starting."""
         return self.report.get("stage", "opening") == "opening" and self._wanted()
 
     def condition(self) -> tuple[Condition, str]:
-        """With a sentence for people, empty when healthy."""
+        """Return the health and an explanation for users, which is empty if it is healthy."""
         report, process = self.report, self.process
         if self._failure is not None:
             return Condition.FAILED, self._failure
@@ -129,6 +147,7 @@ class Served(ABC):
             self._facts = facts
 
     def _spawn(self, descriptor: int | None, *, takeover: bool, standby: bool = False) -> DataProcess:
+        """Start a data process of the next generation."""
         generation, arguments = self._next_process(after_death=takeover and not standby)
         arguments += ["--node", self._config.node, "--log-level", self._config.log_level]
         if self._config.client is not None:
@@ -146,10 +165,11 @@ class Served(ABC):
             descriptor,
             self._folder / "process.log",
             self._clock,
-            None if standby else self._spare,  # an upgrade wants the program of now
+            # An upgrade must run the currently installed code, and the spare may be older.
+            None if standby else self._spare,
         )
 
-    # -- staying served
+    # -- Supervision
 
     async def _find_processes(self) -> list[DataProcess]:
         return [
@@ -159,7 +179,7 @@ class Served(ABC):
         ]
 
     async def _adopt(self) -> None:
-        """Goes on with the process that a host before this one has left, if there is one."""
+        """Adopt the most advanced data process of the previous volume host, kill the others and start supervising."""
         found = await self._find_processes()
         ranks: dict[Any, int] = {"serving": 0, "opening": 1, "standby": 2}
         best = min(found, key=lambda each: ranks.get(each.report.get("stage"), 3), default=None)
@@ -171,15 +191,21 @@ class Served(ABC):
             if process is not self.process:
                 process.kill()
                 await process.end(STOP)
-        if self.process is not None:  # that host may have been upgrading it
+        # The previous volume host may have been interrupted while upgrading this process.
+        if self.process is not None:
             if self.report.get("prepared"):
                 await _go_on(self.process)
             elif "prepared" not in self.report and len(found) > 1:
-                self.process.kill()  # of the first release: it would answer errors even after it has given way
+                # A process of release 0.1.0 cannot withhold errors, so it would fail requests once its successor has
+                # fenced it.
+                self.process.kill()
         self._supervise()
 
     async def _collect(self, found: list[DataProcess]) -> None:
-        """Before any of them is killed: it may be the last with the descriptor. The first that answers gives it."""
+        """Make sure that the keeper holds the descriptor, fetching it from the first of these processes that replies.
+
+        Call this before killing any of them, because one may hold the last copy.
+        """
         until = self._clock.monotonic() + _KEEPER
         for process in found:
             self.process = process
@@ -194,7 +220,10 @@ class Served(ABC):
         self.process = None
 
     async def _rescued(self) -> bool:
-        """The keeper has no descriptor. While the connection lives, a process that is still starting may have it."""
+        """Try to recover a descriptor that the keeper has lost, and return whether that succeeded.
+
+        While the connection is alive, a process that is still starting may hold a copy.
+        """
         until = self._clock.monotonic() + PROBE
         while self._clock.monotonic() < until:
             if found := await self._find_processes():
@@ -211,26 +240,28 @@ class Served(ABC):
                 continue
             except CurveError:
                 pass
-            break  # the connection has ended, or nothing is mounted there
+            # The probe did not hang, so the connection has ended or nothing is mounted there.
+            break
         return False
 
     def _watched(self, report: dict[str, Any]) -> None:
         self._observe(report)
         if report.get("stage") == "standby" and self.process is not None:
-            self.process.kill()  # no upgrade is under way, so nobody will tell it to go
+            # No upgrade is in progress, so this process would stay on standby forever.
+            self.process.kill()
 
     def _supervise(self) -> None:
         self._supervision = asyncio.get_running_loop().create_task(self._keep_served())
 
     async def release(self) -> None:
-        """Stop watching; the data process goes on."""
+        """Stop supervising. The data process continues to run."""
         if self._supervision is not None:
             self._supervision.cancel()
             await asyncio.wait([self._supervision])
             self._supervision = None
 
     async def _keep_served(self) -> None:
-        """Watch the data process and replace it for as long as one is wanted."""
+        """Monitor the data process, and replace it whenever it exits while one is still needed."""
         clock = self._clock
         delay, born = 0.0, clock.monotonic()
         while self._wanted():
@@ -240,10 +271,12 @@ class Served(ABC):
                 if not self._wanted():
                     return
                 if process.alive:
-                    self._log.error("a data process cannot be killed; another one takes over", pid=process.pid)
+                    self._log.error(
+                        "killed data process has not exited; starting its replacement anyway", pid=process.pid
+                    )
                 served = process.report.get("stage") == "serving" and clock.monotonic() - born > _SHORT_LIFE
                 delay = 0.0 if served else min(5.0, delay * 2 or 0.1)
-                self._log.warning("a data process ended and is replaced", pid=process.pid, status=process.status)
+                self._log.warning("data process exited; starting a replacement", pid=process.pid, status=process.status)
                 self.process = None
                 if delay > 0.1:
                     await asyncio.sleep(delay)
@@ -251,18 +284,20 @@ class Served(ABC):
                 born = clock.monotonic()
                 await self._take_over()
             except (CurveError, OSError) as error:
-                self._log.error("no data process can be started", reason=str(error))
+                self._log.error("failed to start a data process; retrying", reason=str(error))
                 delay = min(5.0, delay * 2 or 0.1)
                 await asyncio.sleep(delay)
 
     async def _take_over(self) -> None:
+        """Start a replacement data process on the descriptor that the keeper holds."""
         descriptor = None
         if self._kept:
             try:
                 descriptor, blob = await self._keeper.get(self._kept)
             except NotFound:
                 if await self._rescued():
-                    return  # the next round starts a process
+                    # The next iteration of the supervision loop starts the process.
+                    return
                 await self._connection_lost()
                 self._log.error(str(self._failure))
                 return
@@ -273,14 +308,19 @@ class Served(ABC):
             if descriptor is not None:
                 os.close(descriptor)
         if self._facts is not None and not SessionFacts.from_dict(self._facts).resend:
-            # Before Linux 6.9: a new request tells the new process which numbers are lost.
+            # Kernels before Linux 6.9 do not resend requests. The ID of a new request tells the new process which
+            # earlier requests were lost.
             try:
                 await probe("statfs", self._mount_point, deadline=PROBE)
             except CurveError as error:
-                self._log.warning("the mount does not answer after a takeover", reason=str(error))
+                self._log.warning("mount does not respond after its data process was replaced", reason=str(error))
 
     async def ensure_kept(self, names: dict[str, Any]) -> None:
-        """After a restart of the keeper: give it the descriptor again, from the process that has it."""
+        """Update the keeper's entry. If the keeper has restarted, restore the descriptor from the data process.
+
+        Args:
+            names: The keeper's current entries.
+        """
         process = self.process
         if not self._kept or process is None or not process.alive or process.report.get("facts") is None:
             return
@@ -290,14 +330,14 @@ class Served(ABC):
                 await self._keeper.store(self._kept, self._blob(), descriptor)
             finally:
                 os.close(descriptor)
-            self._log.warning("the keeper was restarted and has the descriptor again")
+            self._log.warning("restored a FUSE descriptor to the keeper after the keeper restarted")
         elif names[self._kept] != self._blob():
             await self._keeper.store(self._kept, self._blob())
 
-    # -- upgrading
+    # -- Live upgrade
 
     async def upgrade(self) -> Upgraded:
-        """Replace the data process by one of the program installed now, without an error or a lost request."""
+        """Replace the data process with one that runs the currently installed code, without failing any request."""
         old = self._living()
         await self.release()
         descriptor = None
@@ -313,7 +353,10 @@ class Served(ABC):
                 self._supervise()
 
     async def _let_go(self, descriptor: int) -> None:
-        """Closes it when the keeper has it: that may have been restarted, and both data processes may have ended."""
+        """Close our copy of the descriptor once the keeper is known to hold one, or after a timeout.
+
+        The keeper may have restarted and both data processes may have exited, which would make this the last copy.
+        """
         until = self._clock.monotonic() + PROBE
         try:
             while self._clock.monotonic() < until:
@@ -322,11 +365,15 @@ class Served(ABC):
                         await self._keeper.store(self._kept, self._blob(), descriptor)
                     return
                 await asyncio.sleep(0.2)
-            self._log.warning("the keeper has not confirmed that it holds the descriptor")
+            self._log.warning("closing a FUSE descriptor although the keeper has not confirmed that it holds a copy")
         finally:
             os.close(descriptor)
 
     async def _hand_over(self, old: DataProcess, descriptor: int | None) -> Upgraded:
+        """Start a new process on standby, stop the old one, and let the new one serve.
+
+        The old process first starts to withhold errors, because the new one may fence it when it opens the volume.
+        """
         new = None
         try:
             await old.ask("prepare", timeout=STOP)
@@ -342,7 +389,9 @@ class Served(ABC):
         try:
             await old.ask("stop", timeout=STOP)
         except CurveError as error:
-            self._log.warning("the old data process did not stop in order", pid=old.pid, reason=str(error))
+            self._log.warning(
+                "old data process did not stop cleanly during an upgrade; killing it", pid=old.pid, reason=str(error)
+            )
             old.kill()
             await old.end(STOP)
         self.process = new
@@ -353,6 +402,7 @@ class Served(ABC):
         return Upgraded(old.pid, new.pid, stall)
 
     def _living(self) -> DataProcess:
+        """Return the running data process. Raises FailedPrecondition if there is none."""
         if self.process is None or not self.process.alive:
             condition, message = self.condition()
             raise FailedPrecondition(f"{condition.value}: {message}", where=self.where, todo="Try again")

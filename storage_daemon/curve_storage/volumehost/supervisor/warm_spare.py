@@ -1,6 +1,7 @@
-"""A data process started ahead of need: loading the program takes longer than anything else in a takeover.
+"""Keep a data process started in advance, because importing its code is the slowest step of a takeover.
 
-The spare has loaded everything and waits on a socket for its arguments and descriptors. It ends with its host.
+The warm spare has imported everything, and waits on a socket for its arguments and descriptors. It exits with its
+volume host.
 """
 
 from __future__ import annotations
@@ -17,26 +18,34 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc import packet
 
 _log = logs.get("spare")
-_REFILL = 2.0  # seconds after a use: the process that takes over comes first
+# Seconds before a used spare is replaced, so that the process that is taking over gets the CPU first.
+_REFILL = 2.0
 _LOOK_AGAIN = 0.5
 _MOST_LOOKS = 120
 _HOST = "CURVE_HOST_PID"
+"""The environment variable that holds the PID of the volume host."""
 
 
 def child_environment() -> dict[str, str]:
-    """Of a data process, which learns from it who has started it."""
+    """Return the environment for a data process, which includes the PID of this volume host."""
     return {**os.environ, _HOST: str(os.getpid())}
 
 
 def orphaned() -> bool:
-    """In a data process: whether the host that has started it has ended."""
+    """Return whether the volume host that started the current data process has exited."""
     return os.environ.get(_HOST, str(os.getppid())) != str(os.getppid())
 
 
 class Spare:
-    """One spare of a program for the whole host. root: only to tell hosts apart in a list of processes. others_load:
-    whether a data process is still starting. I/O waits for that one, and on a busy node all of them share what
-    little processor time the host's container gets: so the spare waits, for a minute at most."""
+    """The volume host's single warm spare of one program.
+
+    The `root` argument appears on the spare's command line only to distinguish volume hosts in a process list.
+
+    Attributes:
+        is_other_process_starting: Returns whether a data process is still starting. I/O waits for that process, and
+            on a busy node it competes with the spare for the container's CPU share. The start of a spare is
+            therefore postponed, for one minute at most.
+    """
 
     def __init__(self, root: Path, program: str = "curve_storage.volumehost.volume_process") -> None:
         self.program = program
@@ -48,7 +57,7 @@ class Spare:
         self._closed = False
 
     def start(self, looks: int = _MOST_LOOKS) -> None:
-        """Have one from now on."""
+        """Start a spare unless one exists, postponing it while other data processes are starting."""
         if self._refill is not None:
             self._refill.cancel()
         self._refill = None
@@ -65,7 +74,7 @@ class Spare:
                 env=child_environment(),
             )  # fmt: skip
         except OSError as error:
-            _log.warning("no spare data process", reason=str(error))
+            _log.warning("failed to start a spare data process; the next takeover will be slower", reason=str(error))
             ours.close()
             return
         finally:
@@ -74,7 +83,7 @@ class Spare:
         self._socket = ours
 
     def take(self, arguments: Sequence[str], log: int, descriptor: int | None) -> subprocess.Popen[bytes] | None:
-        """Turn the spare into a data process with these arguments; None when there is none."""
+        """Turn the spare into a data process with these arguments. Return None if no spare is available."""
         child, connection = self._child, self._socket
         self._child = self._socket = None
         if self._refill is None and not self._closed:
@@ -85,7 +94,7 @@ class Spare:
         try:
             packet.send(connection, {"arguments": list(arguments)}, descriptors)
         except OSError as error:
-            _log.warning("the spare data process is of no use", reason=str(error))
+            _log.warning("failed to activate the spare data process; starting a new process instead", reason=str(error))
             child.kill()
             child.wait()
             return None
@@ -94,7 +103,7 @@ class Spare:
         return child
 
     def renew(self) -> None:
-        """Replace the spare by one of the program installed now."""
+        """Replace the spare with one that runs the currently installed code."""
         if self._child is not None and self._socket is not None:
             self._socket.close()
             self._child.kill()
@@ -104,7 +113,7 @@ class Spare:
             self._refill = asyncio.get_running_loop().call_later(_REFILL, self.start)
 
     def close(self) -> None:
-        """The spare ends; processes made from spares go on."""
+        """Kill the spare. Data processes that were created from earlier spares continue to run."""
         self._closed = True
         if self._refill is not None:
             self._refill.cancel()
@@ -116,7 +125,10 @@ class Spare:
 
 
 def await_arguments(number: int) -> list[str] | None:
-    """In the spare: its arguments when it is needed, with the log in place; None when its host has ended."""
+    """Wait in the spare until it is activated, redirect its output to the log, and return its arguments.
+
+    Returns None if the volume host has exited.
+    """
     connection = socket.socket(fileno=number)
     try:
         received = packet.receive(connection)

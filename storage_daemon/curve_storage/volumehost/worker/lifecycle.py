@@ -1,7 +1,9 @@
-"""What every data process is, whatever it serves: its stages, its control socket, its command line.
+"""The life cycle, control protocol and command line that all data processes share.
 
-Started by the volume host, in a session of its own. Stages: opening → [standby → on "go":] serving → stopping → end.
-A process that takes over a descriptor asks the kernel to repeat what its predecessor left unanswered.
+The volume host starts each data process in its own session. The process passes through the stages opening, serving and
+stopping. During a live upgrade it waits in the stage standby after opening, until the host sends "go".
+
+A process that takes over a FUSE descriptor asks the kernel to resend the requests that its predecessor left unanswered.
 """
 
 from __future__ import annotations
@@ -35,14 +37,19 @@ from curve_storage.volumehost.ipc.server import ControlServer, Reply
 from curve_storage.volumehost.supervisor.warm_spare import await_arguments, orphaned
 from curve_storage.volumehost.worker.memory_protection import name_process
 
-DRAIN = 1.0  # seconds a predecessor answers what it holds; the rest is repeated to its successor
+# Seconds that a stopping process gets to complete its requests. The kernel resends the rest to the successor.
+DRAIN = 1.0
 _CLOSE = 3.0
+"""Timeout in seconds for closing the volume or file system."""
 _RETRY = 0.5
-_ORPHAN = 20.0  # seconds that a running host has to find a process of its predecessor
+# Seconds that an orphaned process waits to be found while a new volume host is running.
+_ORPHAN = 20.0
 _log = logs.get("serving")
 
 
 class Stage(StrEnum):
+    """The stage of a data process. The values are part of the control protocol."""
+
     OPENING = "opening"
     STANDBY = "standby"
     SERVING = "serving"
@@ -51,7 +58,13 @@ class Stage(StrEnum):
 
 
 class Serving(ABC):
-    """what: "the volume", for messages; where: its name."""
+    """The base class of data processes.
+
+    Args:
+        arguments: The parsed command line.
+        what: The kind of object that is served, for messages, such as "the volume".
+        where: The name of that object.
+    """
 
     def __init__(self, arguments: argparse.Namespace, what: str, where: str) -> None:
         self._arguments = arguments
@@ -70,29 +83,30 @@ class Serving(ABC):
 
     @abstractmethod
     async def _open(self) -> None:
-        """All that can be done while a predecessor still serves. Raises CurveError."""
+        """Do all preparation that is possible while a predecessor is still serving. Raises CurveError."""
 
     @abstractmethod
     async def _serve(self) -> None:
-        """Calls `_serving`, or `_start_session`."""
+        """Start serving I/O. The implementation must call `_mark_serving` or `_start_session`."""
 
     @abstractmethod
     async def _close(self) -> None:
-        """Raises CurveError, OSError."""
+        """Close the volume or file system before the process exits. Raises CurveError or OSError."""
 
     async def _drained(self) -> None:  # noqa: B027
-        """No request is read any more; those that are still in hand are given up after this."""
+        """Run after the process has stopped reading requests, just before the unfinished ones are abandoned."""
 
     async def _stopped(self) -> None:  # noqa: B027
-        """No request is answered any more."""
+        """Run after the process has stopped replying to requests."""
 
     async def run(self) -> int:
-        """The exit status."""
+        """Run the process until it is stopped, and return its exit status."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, lambda: loop.create_task(self._stop()))
         if orphaned() and not _connected(self._arguments.descriptor):
-            return 0  # it has nothing to hand on, and the name of its socket may be another's by now
+            # There is no connection to hand over, and another process may be using the socket's name by now.
+            return 0
         self._control.start()
         opening = loop.create_task(self._stand_aside() if orphaned() else self._begin())
         await self._finished.wait()
@@ -101,16 +115,20 @@ class Serving(ABC):
             async with asyncio.timeout(_CLOSE):
                 await self._close()
         except (CurveError, TimeoutError, OSError) as error:
-            _log.warning(f"{self._what} was not closed in order", reason=repr(error))
+            _log.warning(f"failed to close {self._what} cleanly", reason=repr(error))
         self._control.stop()
         return 1 if self._stage is Stage.FAILED else 0
 
     async def _stand_aside(self) -> None:
-        """The next host may have looked before the socket was there, and started another process. If it has not, it
-        may need the descriptor."""
-        _log.warning("the host has ended before this process could be found; it serves nothing")
+        """Hold the descriptor without serving, because the volume host that started this process has exited.
+
+        The next volume host may have searched before this process had a control socket, and started another one. If
+        not, it may need the descriptor from this process.
+        """
+        _log.warning("volume host exited while this data process was starting; holding the connection without serving")
         self._stage = Stage.STANDBY
-        left, host = _ORPHAN, self._arguments.control.parents[2] / "host.sock"  # see `state` for the folders
+        # The `state` module describes the directory layout.
+        left, host = _ORPHAN, self._arguments.control.parents[2] / "host.sock"
         while left > 0 and _connected(self._arguments.descriptor):
             await asyncio.sleep(_RETRY)
             left = left - _RETRY if _listens(host) else _ORPHAN
@@ -129,17 +147,20 @@ class Serving(ABC):
                 await self._serve()
         except CurveError as error:
             self._fail(error)
-        except Exception as error:  # a defect must not leave the host waiting
+        # Even a bug must be reported, or the volume host would wait until its timeout.
+        except Exception as error:
             _log.exception(f"cannot open {self._what}")
             self._fail(FailedPrecondition(f"cannot open {self._what}: {error!r}", where=self._where))
 
     async def _wait_after(self, error: CurveError) -> None:
-        """Before the next attempt to open it. Raises the error where there is to be none: a successor never gives
-        up."""
+        """Pause before the next attempt to open, or raise the error if it is permanent.
+
+        A process that takes over an existing connection never gives up.
+        """
         if not error.retryable and not self._arguments.takeover:
             raise error
         if self._waiting != str(error):
-            _log.warning(f"{self._what} cannot be opened yet", reason=str(error))
+            _log.warning(f"failed to open {self._what}; retrying", reason=str(error))
         self._waiting = str(error)
         await asyncio.sleep(_RETRY)
 
@@ -163,21 +184,22 @@ class Serving(ABC):
         _log.info("serving", path=self._where, takeover=self._arguments.takeover)
 
     def _fail(self, error: CurveError) -> None:
-        _log.error(f"{self._what} cannot be served", reason=str(error))
+        _log.error(f"failed to start serving {self._what}; the data process exits", reason=str(error))
         self._error = error
         self._stage = Stage.FAILED
         self._ready.set()
-        asyncio.get_running_loop().call_later(10.0, self._finished.set)  # time for the host to ask why
+        # Stay alive long enough for the volume host to fetch the error.
+        asyncio.get_running_loop().call_later(10.0, self._finished.set)
 
     def _give_way(self) -> None:
-        """Ends without failing a request: a successor gets them again."""
+        """Exit without failing any request, so that the kernel resends the unanswered ones to a successor."""
         if self._session is not None:
             self._session.stop_reading()
             self._session.withhold_errors = True
         self._finished.set()
 
     async def _stop(self) -> int:
-        """Hand over: the number of requests left for the successor."""
+        """Stop serving, and return the number of unfinished requests that are left to the successor."""
         if self._stage is Stage.STOPPING:
             return 0
         self._stage = Stage.STOPPING
@@ -192,6 +214,16 @@ class Serving(ABC):
         return left
 
     async def _handle(self, message: dict[str, Any]) -> Reply:
+        """Execute a control request from the volume host.
+
+        - ping: return the status report.
+        - wait_ready: return the report once the process is serving or on standby.
+        - prepare: withhold error replies, because a successor is about to fence this process.
+        - resume: undo `prepare` after a cancelled upgrade.
+        - stop: drain the requests and exit.
+        - go: leave standby and start serving.
+        - descriptor: return a copy of the FUSE descriptor.
+        """
         operation, session = message.get("op"), self._session
         if operation == "ping":
             return self._report(), []
@@ -207,7 +239,8 @@ class Serving(ABC):
             if operation == "prepare":
                 session.withhold_errors = True
             elif session.withheld:
-                self._give_way()  # only a successor gets those requests again
+                # The kernel resends the withheld requests only to a successor.
+                self._give_way()
             elif not self._finished.is_set() and self._stage is not Stage.STOPPING:
                 session.withhold_errors = False
             return {"withheld": session.withheld}, []
@@ -215,25 +248,27 @@ class Serving(ABC):
             return {"left": await self._stop()}, []
         if operation == "go":
             if self._stage is not Stage.STANDBY:
-                raise FailedPrecondition(f"this process is {self._stage}, not on standby")
+                raise FailedPrecondition(f"cannot start serving: the data process is {self._stage}, not on standby")
             if self._finished.is_set():
-                raise FailedPrecondition("this process is ending")
+                raise FailedPrecondition("cannot start serving: the data process is exiting")
             self._stage, self._awaits_go = Stage.OPENING, False
             try:
                 await self._serve()
             except Exception:
-                self._finished.set()  # its predecessor has stopped, and only who has ended is replaced
+                # The predecessor has already stopped, and the volume host replaces this process only if it exits.
+                self._finished.set()
                 raise
             return self._report(), []
         if operation == "descriptor" and self._arguments.descriptor >= 0:
             return {}, [self._arguments.descriptor]
-        raise Unimplemented(f"no operation {operation!r} here")
+        raise Unimplemented(f"the data process does not support the operation {operation!r}")
 
     def _report(self) -> dict[str, Any]:
+        """Return the status report. Its keys are read by volume hosts of other versions."""
         return {
             "pid": os.getpid(),
             "version": __version__,
-            # A new host goes on with the newest that is opening, and would never tell this one to go.
+            # Report standby early. A new volume host would adopt a process that is opening, and never send it "go".
             "stage": Stage.STANDBY if self._awaits_go and self._stage is Stage.OPENING else self._stage,
             "prepared": self._session is not None and self._session.withhold_errors,
             "stalled": self._waiting,
@@ -244,7 +279,7 @@ class Serving(ABC):
 
 
 def _connected(descriptor: int) -> bool:
-    """Whether this is the descriptor of a FUSE connection that has not ended."""
+    """Return whether the descriptor belongs to a FUSE connection that is still alive."""
     if descriptor < 0:
         return False
     poll = select.poll()
@@ -258,29 +293,31 @@ def _listens(path: Path) -> bool:
 
 
 def load_of(source: Any) -> dict[str, Any]:
-    """For a report. source: a FUSE session, an NBD server, or None."""
+    """Return the I/O statistics for a status report. `source` is a FUSE session, an NBD server or None."""
     if source is None:
         return {"inflight": 0, "oldest": 0.0, "statistics": None}
     return {"inflight": source.inflight, "oldest": source.oldest(), "statistics": source.statistics.as_dict()}
 
 
 def parser(program: str, description: str) -> argparse.ArgumentParser:
-    """With the arguments that every data process is given."""
+    """Return a parser with the arguments that all data processes accept."""
     made = argparse.ArgumentParser(prog=program, description=f"{description} Started by curve-volumehost.")
     made.add_argument("--read-only", action="store_true")
     made.add_argument("--config", type=Path, help="client configuration")
     made.add_argument("--control", type=Path, required=True, help="control socket to listen on")
     made.add_argument("--descriptor", type=int, default=-1, help="inherited descriptor of /dev/fuse, mounted")
-    made.add_argument("--takeover", action="store_true", help="another process served the descriptor before")
-    made.add_argument("--standby", action="store_true", help="open it, then wait for the order to serve")
-    made.add_argument("--facts", default="", help="what INIT negotiated (JSON)")
+    made.add_argument("--takeover", action="store_true", help="take over the descriptor from an earlier process")
+    made.add_argument(
+        "--standby", action="store_true", help="open, then wait for the volume host's signal to start serving"
+    )
+    made.add_argument("--facts", default="", help="parameters negotiated by FUSE_INIT, as JSON")
     made.add_argument("--node", default="")
     made.add_argument("--log-level", default="info")
     return made
 
 
 def command_line(load: Callable[[], None]) -> list[str]:
-    """This program's arguments. A spare loads all that it may need, and then waits for them."""
+    """Return the arguments of this process. A warm spare first calls `load`, then waits to receive them."""
     if sys.argv[1:2] != ["--spare"]:
         return sys.argv[1:]
     load()
@@ -292,7 +329,7 @@ def command_line(load: Callable[[], None]) -> list[str]:
 
 
 def serve(arguments: argparse.Namespace, component: str, name: str, make: Callable[[], Serving]) -> None:
-    """Does not return. name: what `ps` shows."""
+    """Run a data process and exit with its status. `name` is the process name that `ps` shows."""
 
     async def run() -> int:
         return await make().run()

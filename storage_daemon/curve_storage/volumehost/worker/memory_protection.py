@@ -1,7 +1,8 @@
-"""A process that serves a block device must not need memory in order to free memory.
+"""Protect a data process against deadlock and OOM kills under memory pressure.
 
-The kernel, short of memory, writes dirty pages to the device and waits for the process that serves it. So that process
-locks what it has, tells the kernel that it is part of the way to the disk, and is the last to be killed.
+To reclaim memory, the kernel writes dirty pages to the block device and waits for the process that serves it. That
+process must therefore not depend on reclaim itself. It locks its memory, marks itself as an I/O flusher
+(PR_SET_IO_FLUSHER) and exempts itself from the OOM killer.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def name_process(name: str) -> None:
-    """What ps and top show; the kernel keeps 15 characters."""
+    """Set the process name that ps and top show. The kernel keeps only 15 characters."""
     _libc.prctl(_PR_SET_NAME, name.encode()[:15], 0, 0, 0)
 
 
 def protect() -> list[str]:
-    """Apply all that is permitted; one sentence for each that is not."""
+    """Apply every protection that the process is permitted to, and return a message for each one that failed."""
     missing = []
-    # On fault for what is still to come: else every thread's whole stack would be made present.
+    # MCL_ONFAULT locks pages only once they are used. Otherwise the whole stack of every thread would become resident.
     if _libc.mlockall(_MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT):
         missing.append(f"memory is not locked ({os.strerror(ctypes.get_errno())}): CAP_IPC_LOCK is missing")
     if _libc.prctl(_PR_SET_IO_FLUSHER, 1, 0, 0, 0):
