@@ -1,5 +1,12 @@
-"""Where the data of file systems lie: objects that are written once, read in ranges, and deleted.
+"""Clients for the object stores that hold the data of file systems.
 
-`api` what a store does · `location` how one is named and opened · `directory`, `s3`, `remote` the kinds ·
-`protocol` what `remote` says to an object server.
+An object is written once, read in ranges, and eventually deleted. `api` defines that interface, and `location` parses
+the name of a store and opens it. There are three implementations:
+
+- `s3` for S3-compatible servers, with `s3_options` and the congestion control in `transfers`;
+- `directory` for a local or shared directory;
+- `objectserver_client` for Curve's own object server, which speaks `protocol`.
+
+Every implementation raises NotFound only if the object is really missing. A store that is merely unreachable raises
+Unavailable, so that an outage is never mistaken for data loss.
 """

@@ -1,6 +1,7 @@
-"""What every store does. Names are relative to the prefix that it was opened with, with at most one slash.
+"""The interface that every object store implements.
 
-All methods raise Unavailable for what may pass (network, credentials, a disk that is away): never NotFound for that.
+Object names are relative to the prefix with which the store was opened, and contain at most one slash. For failures
+that may be temporary (network, credentials, an unmounted disk), all methods raise Unavailable and never NotFound.
 """
 
 from __future__ import annotations
@@ -8,11 +9,11 @@ from __future__ import annotations
 from typing import Final, Protocol
 
 MARK: Final = "filesystem"
-"""The object that says whose the others are: without it this is not the right store."""
+"""The name of the marker object that identifies the file system. A store without it is not the right store."""
 RELEASED: Final = "/released"
-"""The end of the name of an object that marks a mount as released. An object server refuses that mount's token."""
+"""The name suffix of an object that marks a mount as released. An object server refuses that mount's token."""
 VOLUME_LABEL: Final = "object-store"
-"""Of a volume on which object servers keep their objects."""
+"""The label of a block volume on which object servers keep their objects."""
 
 
 def release_marker(session: int) -> str:
@@ -21,30 +22,41 @@ def release_marker(session: int) -> str:
 
 
 class ObjectStore(Protocol):
+    """The objects of one file system."""
+
     where: str
-    """For people; without secrets."""
+    """The location of the store for messages. It contains no secrets."""
 
     async def prepare(self) -> None:
-        """Makes the prefix, where that has to be done."""
+        """Create the prefix, if this kind of store requires that."""
         ...
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
-        """Durable when it returns. May be repeated with the same data, which it does not keep. Raises NoSpace;
-        InvalidArgument if the store refuses this object permanently."""
+        """Store an object durably. The call may be repeated with the same data, and keeps no reference to `data`.
+
+        Raises:
+            NoSpace: The store is full.
+            InvalidArgument: The store refuses this object permanently.
+        """
         ...
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
-        """Fewer bytes where the object ends before. Raises NotFound; Corruption when just this one is unreadable."""
+        """Read a range of an object. The result is shorter if the object ends earlier.
+
+        Raises:
+            NotFound: The object does not exist.
+            Corruption: This object is unreadable, although the store works.
+        """
         ...
 
     async def delete(self, names: list[str]) -> None:
-        """What is not there is fine."""
+        """Delete objects. Names that do not exist are ignored."""
         ...
 
     async def listing(self, after: str) -> list[tuple[str, int]]:
-        """Some of the names that sort after this one, the first ones, each with its size in bytes; none at the end."""
+        """Return the next page of names that sort after `after`, with sizes in bytes. An empty page marks the end."""
         ...
 
     async def clear(self) -> None:
-        """Deletes everything below the prefix."""
+        """Delete everything below the prefix."""
         ...

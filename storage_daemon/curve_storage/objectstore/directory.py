@@ -1,6 +1,6 @@
-"""Objects as files of a directory: for one machine, or for one that all nodes have mounted.
+"""An object store that keeps each object as a file, in a local directory or one that all nodes have mounted.
 
-Not obstore's own kind for this: that one does not sync what it writes.
+The local store of the obstore library is not used, because it does not fsync what it writes.
 """
 
 from __future__ import annotations
@@ -20,13 +20,16 @@ from curve_storage.objectstore.api import MARK
 
 T = TypeVar("T")
 PAGE = 10_000
-"""Names in a listing: for each one whole folders are read."""
+"""The number of names in one page of a listing. It is large because each page rescans whole directories."""
 _DAMAGED = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
-"""A bad sector, and what ext4 and XFS say of their own damaged structures."""
+"""The errors for a bad sector, and those with which ext4 and XFS report damage to their own structures."""
 
 
 class DirectoryStore:
-    """Implements api.ObjectStore. Only `prepare` makes `root`: without it the disk may just not be mounted."""
+    """Implements `ObjectStore` on a directory.
+
+    Only `prepare` creates `root`. Other methods treat a missing `root` as an outage, since its disk may not be mounted.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -44,7 +47,7 @@ class DirectoryStore:
         await self._run(lambda: self._put(f"{self._root}/{name}", memoryview(data)))
 
     def _put(self, path: str, data: memoryview) -> None:
-        """With few system calls: after each, this thread takes the interpreter from the one that serves."""
+        """Write and sync one file, using few system calls because each one makes this thread compete for the GIL."""
         folder, new = os.path.dirname(path), False
         if folder != self.where and folder not in self._folders:
             Path(folder).mkdir(mode=0o700, exist_ok=True)
@@ -53,7 +56,8 @@ class DirectoryStore:
         try:
             try:
                 file, new = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666), True
-            except FileExistsError:  # not emptied first: this may be a late repetition of one that was acknowledged
+            # Do not truncate first: this may be a late retry of a put that was already acknowledged.
+            except FileExistsError:
                 file = os.open(path, os.O_WRONLY)
             try:
                 done = 0
@@ -84,13 +88,15 @@ class DirectoryStore:
             except OSError as error:
                 if error.errno not in _DAMAGED or name == MARK:
                     raise
-                with open(self._root / MARK, "rb") as mark:  # else the whole disk is away, and may come back
+                # If the marker is unreadable too, the whole disk has failed and may recover, so the object is not
+                # reported as corrupt.
+                with open(self._root / MARK, "rb") as mark:
                     os.posix_fadvise(mark.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
                     mark.read(1)
                 raise Corruption(
                     f"the disk cannot read an object: {error.strerror}",
                     where=str(self._root / name),
-                    todo="Restore it in the store",
+                    todo="Restore the object's file from a backup",
                 ) from error
 
         return await self._run(read)
@@ -107,7 +113,8 @@ class DirectoryStore:
         def page() -> list[tuple[str, int]]:
             found: list[tuple[str, int]] = []
             for name in self._names(after):
-                with suppress(FileNotFoundError):  # deleted meanwhile
+                # The object may have been deleted since the directory was read.
+                with suppress(FileNotFoundError):
                     found.append((name, (self._root / name).stat().st_size))
                 if len(found) == PAGE:
                     break
@@ -116,6 +123,7 @@ class DirectoryStore:
         return await self._run(page)
 
     def _names(self, after: str) -> Iterator[str]:
+        """Yield the object names that sort after `after`, in order."""
         with os.scandir(self._root) as entries:
             tops = sorted(entry.name + "/" * entry.is_dir() for entry in entries)
         for top in tops:
@@ -139,6 +147,7 @@ class DirectoryStore:
         await self._run(remove)
 
     async def _run(self, work: Callable[[], T]) -> T:
+        """Run blocking work in a thread, and translate OSError to NoSpace or Unavailable."""
         try:
             return await asyncio.to_thread(work)
         except OSError as error:
@@ -147,7 +156,7 @@ class DirectoryStore:
             raise Unavailable(
                 f"the store cannot be used: {error.strerror}",
                 where=str(error.filename or self.where),
-                todo="Check that this directory is there on this machine, and can be written to",
+                todo="Check that this directory exists on this machine and is writable",
             ) from error
 
 

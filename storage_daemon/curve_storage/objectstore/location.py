@@ -1,4 +1,4 @@
-"""How a store is named: `s3://bucket[/path]`, `curve://host:port`, or a directory by its absolute path."""
+"""Parse and open the location of a store: `s3://bucket[/path]`, `curve://host:port` or an absolute path."""
 
 from __future__ import annotations
 
@@ -15,31 +15,34 @@ _SERVER = "curve://"
 
 
 def server_of(location: str) -> str | None:
-    """host:port, if it names an object server."""
+    """Return host:port if the location names an object server, and None otherwise."""
     return location.removeprefix(_SERVER) if location.startswith(_SERVER) else None
 
 
 def check(location: str) -> None:
-    """Raises InvalidArgument."""
+    """Raise InvalidArgument if the location is malformed."""
     bucket = location.removeprefix(_S3).partition("/")[0]
     if (server := server_of(location)) and "/" not in server:
         split_address(server)
     elif not location.startswith("/") and not (location.startswith(_S3) and bucket):
         raise InvalidArgument(
-            f"{location!r} names no store",
-            todo="Say s3://BUCKET, s3://BUCKET/PATH, curve://HOST:PORT, or a directory's absolute path",
+            f"{location!r} is not a valid object store location",
+            todo="Use s3://BUCKET, s3://BUCKET/PATH, curve://HOST:PORT, or the absolute path of a directory",
         )
 
 
 def open_store(location: str, prefix: str, options: Mapping[str, str]) -> ObjectStore:
-    """The part of it below `prefix`; nothing is sent yet. options: see `S3Store`. Raises InvalidArgument,
-    Unavailable."""
+    """Return a client for the part of an S3 or directory store below `prefix`, without contacting the store.
+
+    `options` are the S3 options (see `s3_options`). Raises InvalidArgument or Unavailable.
+    """
     check(location)
     if server_of(location):
-        raise InvalidArgument("an object server is reached only with a file system's token", where=location)
+        raise InvalidArgument("an object server can be accessed only with a file system's token", where=location)
     if not location.startswith(_S3):
         return DirectoryStore(Path(location) / prefix)
-    from curve_storage.objectstore.s3 import S3Store  # large, and most programs never need it
+    # The S3 library is large, and most programs never need it.
+    from curve_storage.objectstore.s3 import S3Store
 
     bucket, _, path = location.removeprefix(_S3).partition("/")
     return S3Store(bucket, f"{path.strip('/')}/{prefix}".strip("/"), options)

@@ -1,4 +1,4 @@
-"""Objects that a `curve-objectserver` keeps."""
+"""The client for `curve-objectserver`, which follows redirects to the active server (the holder) of a volume."""
 
 from __future__ import annotations
 
@@ -27,19 +27,26 @@ from curve_storage.objectstore.protocol import MOST_NAMES, Ask, address_of, enco
 from curve_storage.wire.channel import Channel, ChannelPool
 
 TIMEOUT = 10.0
-"""Seconds for an answer at first; after each one that was too late twice as many."""
+"""The initial timeout of a request in seconds. It doubles after each timeout."""
 _LONGEST: Final = 160.0
 _HOPS: Final = 5
+"""The maximum number of servers that one attempt contacts."""
 RELAY_SECONDS = 60.0
-"""How long requests go through a standby before the holder is tried again."""
+"""Seconds for which requests are relayed through a standby before the holder is tried directly again."""
 _HOLDER_PING_TIMEOUT: Final = 2.0
 _SERVICE_PING_TIMEOUT: Final = 0.4
 _SERVICE_PINGS: Final = 8
 
 
 class RemoteStore:
-    """Implements api.ObjectStore. address: host:port, looked up for each connection. channels: present the token of
-    `filesystem`, and are the caller's to close. renew: gets a new token."""
+    """Implements `ObjectStore` on an object server.
+
+    Args:
+        address: The host:port of the server or its Service. It is resolved for each connection.
+        filesystem: The ID of the file system.
+        channels: Connections that present the file system's token. The caller must close them.
+        renew: Fetches a new token.
+    """
 
     def __init__(
         self, address: str, filesystem: int, channels: ChannelPool, renew: Callable[[], Awaitable[None]]
@@ -76,7 +83,7 @@ class RemoteStore:
         await self._call(protocol.CLEAR, Ask(self._filesystem), least=_LONGEST)
 
     async def _call(self, kind: int, ask: Ask, payload: bytes | memoryview = b"", *, least: float = 0.0) -> memoryview:
-        """least: seconds that it may take."""
+        """Send a request, renewing an expired token once. `min_timeout` is a lower bound on its timeout in seconds."""
         try:
             try:
                 return await self._attempt(kind, ask, payload, least)
@@ -94,9 +101,10 @@ class RemoteStore:
             ) from error
 
     async def _attempt(self, kind: int, ask: Ask, payload: bytes | memoryview, least: float) -> memoryview:
-        """Follows the servers of a volume to its holder."""
+        """Send a request, following redirects from standbys to the holder."""
         if self._holder and not self._channels.channel(address_of(self._holder)).connected:
-            # It has ended. Its address may be nobody's by now, and a connection to that takes seconds to fail.
+            # The holder has exited. Its address may be unassigned by now, and connecting to it would take seconds to
+            # fail.
             gone, self._holder = self._holder, ""
             await self._channels.drop(address_of(gone))
         holder, hops, named = self._holder, _HOPS, False
@@ -109,26 +117,31 @@ class RemoteStore:
             connected, meta = channel.connected, encode(replace(ask, holder=holder, doubt=self._doubt, relay=relay))
             pinging = named and not connected
             try:
-                if pinging:  # a holder that this client does not reach must not cost the whole timeout
+                # Ping first, so that an unreachable holder does not cost the full timeout.
+                if pinging:
                     await channel.call(protocol.PING, b"", timeout=_HOLDER_PING_TIMEOUT)
                     pinging = False
                 reply = await channel.call(kind, meta, payload, timeout=max(timeout, least))
             except NotLeader as error:
-                if named and not error.leader:  # a new process at its address, or one that cannot open the volume
+                # Another process has the holder's address now, or the holder cannot open the volume.
+                if named and not error.leader:
                     self._doubt = True
-                if holder or not error.leader:  # the next connection may lead to another server
+                # Drop the connection, because a new one may lead to another server.
+                if holder or not error.leader:
                     await self._forget(holder, channel)
                 if not hops:
                     raise
                 holder, named = error.leader, bool(error.leader)
             except (Unavailable, DeadlineExceeded) as error:
-                if error.where != address:  # an answer
+                # The server itself returned this error, so the connection works.
+                if error.where != address:
                     raise
                 self._doubt, late = True, isinstance(error, DeadlineExceeded)
                 if late or named:
                     self._relay_until = asyncio.get_running_loop().time() + RELAY_SECONDS
                 late = late and not pinging
-                if late:  # its machine may be gone without a word, and the name another's by now
+                # The server's machine may have failed silently, and its host name may now resolve to another one.
+                if late:
                     self._timeout = min(2 * timeout, _LONGEST)
                 if late or holder:
                     await self._forget(holder, channel)
@@ -140,9 +153,10 @@ class RemoteStore:
                 return reply.payload
 
     async def _connect_to_service(self) -> None:
-        """Tries new connections in quick succession, because the service may lead to a server that is unreachable.
+        """Try new connections in quick succession, because the Service may route to a server that is unreachable.
 
-        If none answers in time, the caller connects with the normal timeout, which also suits a slow network."""
+        If none answers in time, the caller connects with the normal timeout, which also suits a slow network.
+        """
         loop = asyncio.get_running_loop()
         async with self._connecting:
             if loop.time() < self._next_search:
@@ -155,7 +169,8 @@ class RemoteStore:
                     await channel.call(protocol.PING, b"", timeout=_SERVICE_PING_TIMEOUT)
                 except DeadlineExceeded:
                     await self._channels.drop(self._address, channel)
-                except CurveError:  # the request itself will report it
+                # The actual request will report this error.
+                except CurveError:
                     return
             self._next_search = loop.time() + TIMEOUT
 

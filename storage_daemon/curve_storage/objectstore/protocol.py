@@ -1,4 +1,4 @@
-"""What `remote` asks of an object server. Meta of its requests: `Ask`, as MessagePack."""
+"""The request types of the object server. A client request has an `ObjectRequest` in MessagePack as its metadata."""
 
 from __future__ import annotations
 
@@ -11,28 +11,30 @@ from curve_storage.units import MiB
 from curve_storage.wire import frame
 
 PUT: Final = 80
-"""Payload: the object."""
+"""Store an object. The payload is its data."""
 GET: Final = 81
-"""Payload of the reply: the bytes."""
+"""Read a range of an object. The reply's payload is the data."""
 DELETE: Final = 82
-"""Payload: the names."""
+"""Delete objects. The payload is the list of their names."""
 PREPARE: Final = 83
 CLEAR: Final = 84
 LIST: Final = 85
-"""Payload of the reply: names after `Ask.name`, with their sizes."""
+"""List objects. The reply's payload is the names after `ObjectRequest.name`, with their sizes."""
 PROBE: Final = 86
-"""Between the servers of one volume; meta: a holder's name. Are you that one, and do you serve?
-Payload of the reply: the offsets of the volume that the holder cannot reach, usually none."""
+"""Check that a server is the working holder. Servers of one volume send it, with the holder's name as metadata.
+
+The reply's payload is the list of volume offsets that the holder cannot reach, which is normally empty.
+"""
 RELIEVE: Final = 87
-"""The same. Take the volume from that one, which is leaving."""
+"""Ask a standby to take the volume over from a holder that is stopping. The metadata is that holder's name."""
 PING: Final = 88
-"""Answered immediately by every object server. It shows that the connection works."""
+"""Test the connection. Every object server replies immediately."""
 SUPERSEDED: Final = 89
-"""Between the servers of one volume; meta: a holder's name. Another server has taken the volume from that one."""
+"""Notify a former holder that another server has taken the volume. The metadata is the former holder's name."""
 
 LARGEST_OBJECT: Final = 4 * MiB
 MOST_NAMES: Final = 1000
-"""In one DELETE."""
+"""The maximum number of names in one DELETE request."""
 _HOLDER: Final = "objects@"
 
 for _kind in (PUT, GET, DELETE, LIST, PROBE):
@@ -42,9 +44,15 @@ for _kind in (PREPARE, CLEAR, RELIEVE, PING, SUPERSEDED):
 
 
 class Ask(msgspec.Struct, array_like=True):
-    """checksum: CRC32C of a PUT's payload. holder: the name that a NotLeader has given, when this goes to its address.
-    doubt: the last request had no answer, or the holder that was named does not serve. relay: the client does not
-    reach the holder, so a standby forwards the request. New fields go to the end, with a default."""
+    """The metadata of a client request. It is encoded by position, so new fields go last and need a default.
+
+    Attributes:
+        checksum: The CRC-32C of a PUT's payload.
+        holder: The name of the active server, if the request is sent to its address after a NotLeader redirect.
+        doubt: Whether the client suspects that the holder has failed, because the last request got no reply or the
+            named holder did not serve it.
+        relay: Whether a standby should forward the request, because the client cannot reach the holder.
+    """
 
     filesystem: Annotated[int, Meta(gt=0)]
     name: str = ""
@@ -57,12 +65,12 @@ class Ask(msgspec.Struct, array_like=True):
 
 
 def holder_name(address: str, nonce: str) -> str:
-    """Of the server that has a volume, at the MDS and in a NotLeader. nonce: of its process."""
+    """Return the name that identifies a server process at the MDS and in redirects. `nonce` is unique per process."""
     return f"{_HOLDER}{address}/{nonce}"
 
 
 def address_of(holder: str) -> str:
-    """host:port; empty when that is no object server."""
+    """Return the host:port in a holder's name, or an empty string if the name is not that of an object server."""
     return holder.removeprefix(_HOLDER).partition("/")[0] if holder.startswith(_HOLDER) else ""
 
 

@@ -1,4 +1,4 @@
-"""Objects in a bucket of S3, or of a server that speaks its protocol."""
+"""An object store in a bucket of S3 or of an S3-compatible server."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ from curve_storage.objectstore.transfers import TransferWindow
 from curve_storage.units import MiB
 
 _SAID = 400
-"""Characters of the library's message that are passed on."""
+"""The maximum number of characters of the library's message that an error quotes."""
 _NO_CREDENTIALS = {
-    "/latest/api/token": "none were given, and no role of this machine could be fetched",
-    "/latest/meta-data/iam/": "none were given, and this machine has no role",
-    "Missing AccessKeyId": "the secret key was given without its id",
-    "Missing SecretAccessKey": "the id of a key was given without its secret",
+    "/latest/api/token": "no access key was configured, and this machine's IAM role could not be fetched",
+    "/latest/meta-data/iam/": "no access key was configured, and this machine has no IAM role",
+    "Missing AccessKeyId": "a secret access key was configured without an access key ID",
+    "Missing SecretAccessKey": "an access key ID was configured without a secret access key",
 }
-"""By words of the library, which asks the cloud's metadata service when it has no key."""
+"""Explanations for missing credentials, by a substring of the library's error.
+
+Without a key, the library queries the cloud's metadata service, so its errors mention that service's URLs.
+"""
 _FULL_CODES = frozenset({"QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded", "InsufficientStorage"})
 _PERMANENT_CODES = frozenset(
     {
@@ -38,12 +41,15 @@ _PERMANENT_CODES = frozenset(
         "KMS.KMSInvalidStateException",
     }
 )
-"""The server has accepted the credentials, and a retry gets the same answer."""
+"""Error codes for which the server has accepted the credentials, and a retry would get the same answer."""
 _DEFAULT_TIMEOUT = 30
 _UPLOAD_UNIT = 4 * MiB
-"""A larger upload gets proportionally more time."""
+"""The upload size in bytes that the timeout is meant for. A larger upload gets proportionally more time."""
 _MIN_WINDOWED_BYTES = 256 * 1024
-"""Smaller downloads say little about the speed of the link, and must not wait behind large ones."""
+"""The size below which downloads bypass the transfer window.
+
+They say little about the speed of the link, and must not wait behind large ones.
+"""
 _UNLIMITED = timedelta(days=1)
 REFUSAL_GRACE_SECONDS = 15.0
 """How long a refused upload is retried before it fails. A new key or policy takes some seconds to propagate."""
@@ -148,7 +154,7 @@ class S3Store:
             raise Unavailable(f"the S3 options are invalid: {_describe(error)}", where=self.where) from error
 
     async def prepare(self) -> None:
-        """A prefix need not be made."""
+        """Do nothing, because S3 prefixes need not be created."""
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
         async def upload(seconds: float) -> None:
@@ -215,7 +221,8 @@ class S3Store:
                 raise
             raise NotFound("there is no such object", where=f"{self.where}/{name}") from None
         except BaseError as error:
-            if _status(error) == 416:  # it ends before `offset`
+            # The object ends before `offset`.
+            if _status(error) == 416:
                 return b""
             if _is_timeout(error):
                 raise TimeoutError(_describe(error)) from error
@@ -255,6 +262,7 @@ class S3Store:
 
     @contextmanager
     def _errors(self, *, writing: bool = False) -> Iterator[None]:
+        """Translate errors of the library to NoSpace or Unavailable, with a remedy."""
         try:
             yield
         except (BaseError, OSError) as error:

@@ -10,22 +10,38 @@ from curve_storage.config import ConfigModel, TlsFiles
 
 
 class VolumeConfig(ConfigModel):
-    path: str = Field(pattern="^/.", description="of a volume with the label `object-store`, blank at first")
-    id: int = Field(default=0, ge=0, description="of that volume; if given, no other is taken, whatever has its path")
+    """The block volume that stores the objects, and how to reach the servers that share it."""
+
+    path: str = Field(
+        pattern="^/.",
+        description="Path of the volume; it must have the label `object-store`, and be blank on first use",
+    )
+    id: int = Field(
+        default=0, ge=0, description="ID of the volume; if set, another volume with the same path is never used"
+    )
     mds: list[str] = Field(min_length=1, description="host:port of the MDS members")
     service: str = Field(
-        pattern=r".:\d+$", description="host:port that leads each new connection to any of this volume's servers"
+        pattern=r".:\d+$",
+        description="host:port of a service that routes each new connection to one of this volume's servers",
     )
 
 
 class ObjectServerConfig(ConfigModel):
-    name: str = Field(default="", description="name in logs")
+    """The configuration file of `curve-objectserver`. Exactly one of `data` and `volume` must be set."""
+
+    name: str = Field(default="", description="Name of this server in logs")
     data: Path | None = Field(
-        default=None, description="directory of the objects, which has to exist; they are as safe as its disk"
+        default=None,
+        description="Existing directory that stores the objects; they are not replicated, so they are only as safe as "
+        "its disk",
     )
-    volume: VolumeConfig | None = Field(default=None, description="in place of `data`; several servers may name one")
+    volume: VolumeConfig | None = Field(
+        default=None, description="Block volume that stores the objects instead of `data`; several servers can share it"
+    )
     advertise: str = Field(
-        default="", pattern=r"^$|.:\d+$", description="with `volume`: host:port under which this server is reached"
+        default="",
+        pattern=r"^$|.:\d+$",
+        description="host:port at which clients and other servers reach this server; required with `volume`",
     )
     listen: str = "0.0.0.0:6900"
     http: str = "0.0.0.0:6901"
@@ -36,7 +52,7 @@ class ObjectServerConfig(ConfigModel):
     @model_validator(mode="after")
     def _has_one_place(self) -> ObjectServerConfig:
         if (self.data is None) == (self.volume is None):
-            raise ValueError("give either `data` or `volume`")
+            raise ValueError("set either `data` or `volume`, but not both")
         if self.volume is not None and not self.advertise:
             raise ValueError("`volume` needs `advertise`")
         return self

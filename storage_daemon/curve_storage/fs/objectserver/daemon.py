@@ -1,4 +1,4 @@
-"""An object server assembled: the place of its objects, its data port, its HTTP port."""
+"""Assemble an object server from its storage backend, its data port and its HTTP endpoint."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from curve_storage.wire.server import Server
 from curve_storage.wire.token import Keyring, TokenVerifier
 
 _IN_HAND: Final = 128
-"""Requests; more are answered `overloaded`, and come again."""
+"""The maximum number of requests in progress. Further ones get the error `overloaded`, and the client retries."""
 _IN_HAND_BYTES: Final = 128 * MiB
 
 log = logs.get("objectserver")
 
 
 class ObjectServer:
-    """cluster: makes the connection of a server on a volume."""
+    """One object server. The `cluster` argument creates the cluster connection that the volume backend needs."""
 
     def __init__(self, config: ObjectServerConfig, cluster: Callable[[ClientConfig], Cluster] = Cluster) -> None:
         self._config = config
@@ -44,10 +44,15 @@ class ObjectServer:
         self.http_port = 0
 
     async def start(self) -> None:
-        """Raises CurveError: a directory that is missing or another server's, an address in use."""
+        """Open the backend and start listening.
+
+        Raises:
+            CurveError: The directory is missing or locked by another server, or an address is in use.
+        """
         config = self._config
         keyring = None if config.keyring is None else Keyring.load(config.keyring)
-        clock = ClusterClock(SystemClock())  # a server on a directory has no MDS, and keeps its machine's time
+        # A server with the directory backend has no MDS connection, so this clock stays at the machine's own time.
+        clock = ClusterClock(SystemClock())
         verifier = None if keyring is None else TokenVerifier(keyring, clock)
         server = Server(verifier=verifier, tls=config.tls, max_inflight=_IN_HAND, max_inflight_bytes=_IN_HAND_BYTES)
         place: Place
@@ -66,11 +71,13 @@ class ObjectServer:
             service.register_peers(server, self.holder.answer)
             self._closing.push_async_callback(self.holder.close)
             self.holder.start()
-            text = "1 while this server has the volume"
+            text = "1 while this server is the active one for its volume"
             metrics.gauge("curve_objectserver_holder", text).set_function(lambda: place.space() is not None)
         self.port = await server.start(*split_address(config.listen))
         self._closing.push_async_callback(server.stop)
-        for index, (name, text) in enumerate((("total", "Room for objects"), ("free", "What is left of it"))):
+        for index, (name, text) in enumerate(
+            (("total", "Total space for objects"), ("free", "Free space for objects"))
+        ):
             metrics.gauge(f"curve_objectserver_disk_{name}_bytes", text).set_function(partial(_space, place, index))
         host, port = split_address(config.http)
         http = HttpEndpoint(host, port, metrics.registry(), liveness, readiness)
@@ -87,12 +94,12 @@ class ObjectServer:
         return Holder(cluster, channels, clock, volume=reference, address=address, service=volume.service)
 
     async def hand_over(self) -> None:
-        """Before `stop`, so that no client has to wait."""
+        """Hand the volume over to a standby. Call this before `stop`, so that clients see no outage."""
         if self.holder is not None:
             await self.holder.hand_over()
 
     async def stop(self) -> None:
-        """Safe after a failed start."""
+        """Stop the server and release its resources. This is also safe after a failed `start`."""
         await self._closing.aclose()
 
 

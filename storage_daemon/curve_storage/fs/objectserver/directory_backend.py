@@ -1,4 +1,4 @@
-"""A directory as the place of one object server's objects: those of a file system lie in `<data>/<its id>`."""
+"""The object server backend that stores each file system's objects in the directory `<data>/<file system ID>`."""
 
 from __future__ import annotations
 
@@ -16,35 +16,45 @@ from curve_storage.objectstore.protocol import Ask
 
 
 class Disk:
-    """Implements service.Place."""
+    """Implements `service.StorageBackend` on a local directory that only one server may use."""
 
     def __init__(self, data: Path) -> None:
         self._data = data
         self._stores: dict[int, DirectoryStore] = {}
 
     def lock(self) -> int:
-        """A descriptor, which the caller closes. The directory is not made here: its disk may just not be mounted.
-        Raises ConfigError, InUse."""
+        """Lock the directory against other servers, and return the descriptor that holds the lock until it is closed.
+
+        A missing directory is not created, because its disk may simply not be mounted.
+
+        Raises:
+            ConfigError: The directory cannot be opened.
+            InUse: Another server holds the lock.
+        """
         where = str(self._data)
         try:
             descriptor = os.open(self._data, os.O_RDONLY | os.O_DIRECTORY)
         except OSError as error:
             raise ConfigError(
-                f"`data` is no directory: {error.strerror}", where=where, todo="Make it, or mount its disk"
+                f"cannot open the `data` directory: {error.strerror}",
+                where=where,
+                todo="Create the directory, or mount its disk",
             ) from error
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(descriptor)
             raise InUse(
-                f"it cannot be locked: {error.strerror}", where=where, todo="End the object server that uses it"
+                f"the `data` directory cannot be locked: {error.strerror}",
+                where=where,
+                todo="Stop the other object server that uses it",
             ) from error
         return descriptor
 
     @asynccontextmanager
     async def folder(self, ask: Ask) -> AsyncIterator[ObjectStore]:
         if ask.holder:
-            raise NotLeader("this is not the object server that was meant", where=ask.holder)
+            raise NotLeader("the request is addressed to a different object server", where=ask.holder)
         if ask.filesystem not in self._stores:
             self._stores[ask.filesystem] = DirectoryStore(self._data / str(ask.filesystem))
         yield self._stores[ask.filesystem]
@@ -57,7 +67,10 @@ class Disk:
         return usage.total, usage.free
 
     def trouble(self) -> str | None:
-        """A full disk is none: reading and deleting go on."""
+        """Return why the directory is inaccessible, or None.
+
+        A full disk is healthy, since reads and deletes still work.
+        """
         try:
             self._data.stat()
         except OSError as error:

@@ -1,11 +1,15 @@
-"""Which of the object servers of one volume serves it: the one that it is attached to.
+"""Failover between the object servers that share one volume.
 
-The MDS decides, and fences: whatever is guessed here about who lives, two never write. The others name the holder to
-clients. One of them takes the volume when a client asks and nobody has it, when neither that client nor it reaches the
-holder, or when the holder asks to be relieved; the holder serves on until it is fenced.
+The holder (the active server) is the one to which the MDS has attached the volume. The MDS fences the previous holder
+on every attach, so two servers never write at the same time, even if failure detection is wrong. Standbys redirect
+clients to the holder. A standby takes the volume over when:
 
-A standby also takes the volume when the holder cannot reach it and the standby can (see `reachability`). It forwards
-the requests of a client that does not reach a working holder (see `relay`).
+- a request arrives and the volume has no holder;
+- neither the requesting client nor the standby can reach the holder;
+- the holder requests a handover, in which case it continues to serve until it is fenced;
+- the holder cannot reach the volume but the standby can (see `reachability`).
+
+A standby also forwards the requests of a client that cannot reach a working holder (see `relay`).
 """
 
 from __future__ import annotations
@@ -32,43 +36,51 @@ from curve_storage.telemetry import logs, metrics
 from curve_storage.wire.channel import ChannelPool
 
 LINGER = 4.0
-"""Seconds before a server goes. Meanwhile the service forgets it, and the daemons that go with it, as in a drain, have
-handed over: a takeover needs MDS and chunkservers, serving on does not need the MDS."""
+"""Seconds that a stopping server continues to serve before it requests a handover.
+
+During this time the Service removes it from its endpoints, and other daemons that stop with it, as in a node drain,
+transfer their leadership. A takeover needs both the MDS and the chunkservers, whereas serving does not need the MDS.
+"""
 RELIEF_PATIENCE = 15.0
+"""Seconds that a stopping holder keeps trying to hand the volume over."""
 PROBE_TIMEOUT = 3.0
 POLL_INTERVAL = 1.0
 _MDS_TIMEOUT: Final = 5.0
 _MDS_RETRY_TIMEOUT: Final = 0.5
-"""Seconds that a client's request waits for an MDS that did not answer the last poll. Another server may reach it."""
+"""Seconds that a request waits for an MDS that did not answer the last poll. Another server may reach that MDS."""
 _MDS_POLL_TIMEOUT: Final = 3.0
 _REOPEN_INTERVAL: Final = 30.0
 """Seconds between attempts to open a store whose index is damaged."""
 _UNREADY_AFTER: Final = 15.0
-"""Seconds for which a standby's problem must last. An election or a takeover takes less."""
+"""Seconds for which a standby's problem must last before it becomes unready. Elections and takeovers are shorter."""
 _FENCE_TIMEOUT: Final = 30.0
-"""More than the MDS allows itself: each attempt begins with a new epoch."""
+"""Timeout in seconds for attaching. It exceeds the MDS's own timeout, because each attempt starts a new epoch."""
 _LAST_WORDS: Final = 2.0
+"""Timeout in seconds for best-effort messages: releasing the volume, and notifying a superseded holder."""
 
 log = logs.get("objectserver")
 
 
 @dataclass(frozen=True)
 class _Tenure:
+    """The open volume and object store of one period in which this server is the holder."""
+
     volume: BlockVolume
     objects: VolumeObjects
     watched: WatchedVolume
 
     @property
     def over(self) -> bool:
+        """Whether the term has ended, because this server was fenced or its store failed."""
         return self.volume.fenced or self.objects.broken is not None
 
 
 class Holder:
-    """Implements service.Place.
+    """Implements `service.StorageBackend` on a shared volume, acting as its holder or as a standby.
 
     Args:
         channels: Creates a pool of connections that present a cluster token.
-        clock: Is kept at the time of the MDS from `start` on.
+        clock: Follows the time of the MDS after `start`.
         address: The address of this server.
         service: The address that leads to any server of the volume.
     """
@@ -102,7 +114,7 @@ class Holder:
         self._attachment = pb.Volume()
         """The volume as the last poll of the MDS returned it."""
         self._working_holder = ""
-        """Another server that answered the last probe."""
+        """The name of another server that answered the last probe as the holder."""
         self._unreachable: list[int] = []
         """Offsets at which this holder's I/O is stalled and which it cannot read."""
         self._damage: Corruption | None = None
@@ -115,16 +127,16 @@ class Holder:
         self._relayed = metrics.counter("curve_objectserver_relayed_total", "Requests forwarded to the holder")
 
     def start(self) -> None:
-        """Starts to follow the cluster's time and to monitor the holder."""
+        """Start following the cluster's time and monitoring the holder."""
         loop = asyncio.get_running_loop()
         self._monitors = [loop.create_task(_repeat(step)) for step in (self._poll_mds, self._check_holder)]
 
     def liveness_problem(self) -> str | None:
-        """Returns a problem that a restart would solve. An outage of the cluster is not one."""
+        """Return a problem that a restart would solve, or None. An outage of the cluster is not such a problem."""
         return "the monitoring of the volume has stopped" if any(task.done() for task in self._monitors) else None
 
     def readiness_problem(self) -> str | None:
-        """Returns why this server can neither serve requests nor direct them to the holder, or None."""
+        """Return why this server can neither serve requests nor direct them to the holder, or None."""
         if self._present() is not None:
             return f"volume {self._volume.path} is unreachable from this server" if self._unreachable else None
         if self._damage is not None:
@@ -142,7 +154,7 @@ class Holder:
 
     @property
     def holds(self) -> bool:
-        """Or is about to, as far as it knows."""
+        """Whether this server is the holder or is taking the volume over, as far as it knows."""
         return self._taking or self._present() is not None
 
     def space(self) -> tuple[int, int] | None:
@@ -151,9 +163,14 @@ class Holder:
 
     @asynccontextmanager
     async def folder(self, ask: Ask) -> AsyncIterator[ObjectStore]:
-        """Raises NotLeader, with the holder's name where that is known."""
-        if ask.holder not in ("", self.name):  # its address may even be that of another store's server now
-            raise NotLeader("this is not the object server that was meant", where=ask.holder)
+        """Yield the object store for one request: this server's own, or a relay to the holder.
+
+        Raises:
+            NotLeader: This server cannot serve the request. The error names the holder if it is known.
+        """
+        # The intended server's address may have been reused, even by a server of another store.
+        if ask.holder not in ("", self.name):
+            raise NotLeader("the request is addressed to a different object server", where=ask.holder)
         if ask.doubt and not ask.holder and self._unreachable and self._mds_failing_since is not None:
             raise NotLeader("this object server reaches neither its volume nor the MDS", where=self.name)
         found = await self._route(ask)
@@ -174,7 +191,7 @@ class Holder:
             raise
 
     async def _route(self, ask: Ask) -> _Tenure | str:
-        """Returns this server's tenure, or the name of the holder to which the request is forwarded."""
+        """Return this server's active term, or the name of the holder to which the request must be forwarded."""
         relay = ask.relay and not ask.holder
         if relay and self._working_holder and not ask.doubt and self._present() is None:
             return self._working_holder
@@ -186,11 +203,14 @@ class Holder:
             raise
 
     async def answer(self, kind: int, name: str) -> bytes:
-        """Answers another server: see protocol.PROBE, RELIEVE and SUPERSEDED. Raises NotLeader for no."""
+        """Handle PROBE, RELIEVE or SUPERSEDED from another server (see `objectstore.protocol`).
+
+        Returns the encoded offsets that this server cannot reach, and raises NotLeader to refuse.
+        """
         if kind == protocol.RELIEVE and name != self.name:
             await self._find(relieve=name)
         elif kind == protocol.RELIEVE or name != self.name or not (self.holds or self._damage):
-            raise NotLeader("not this object server", where=self.name)
+            raise NotLeader("this object server is not the holder that the request expects", where=self.name)
         elif kind == protocol.SUPERSEDED:
             self._end()
         return protocol.encode(self._unreachable)
@@ -214,7 +234,7 @@ class Holder:
         return reply.volume
 
     async def _check_holder(self) -> None:
-        """Tests this server's stalled I/O if it is the holder. A standby replaces a holder that is cut off."""
+        """Run one monitoring step: a holder tests its stalled I/O, and a standby replaces a holder that is cut off."""
         other = self._attachment.attached_node
         if (tenure := self._present()) is not None:
             self._working_holder, self._holder_stalled_since = "", None
@@ -224,7 +244,9 @@ class Holder:
             if self._tenure is tenure:
                 self._unreachable = sorted(set(stalled).intersection(tenure.watched.stalled_offsets()))
                 if self._unreachable and self._attachment.epoch > tenure.volume.epoch:
-                    self._end()  # the chunkservers cannot tell it that it has been fenced
+                    # This server has been fenced, but cannot learn that from the chunkservers because it does not reach
+                    # them.
+                    self._end()
         elif self._damage is not None and self._cluster.clock.monotonic() >= self._reopen_at:
             with suppress(NotLeader):
                 await self._find()
@@ -242,18 +264,20 @@ class Holder:
             self._working_holder, self._holder_stalled_since = "", None
 
     async def _can_do_better(self, holder: str, volume_id: int, unreachable: list[int]) -> bool:
+        """Return whether this standby reaches the offsets that the holder still cannot reach."""
         if not await can_reach(self._cluster, volume_id, [0, *unreachable]):
             return False
-        # An outage of both may have ended just now. The holder gets the time to notice that.
+        # An outage that affected both servers may have just ended, so give the holder time to notice.
         await asyncio.sleep(POLL_INTERVAL)
         return bool(await self._probe(holder))
 
     async def _probe(self, holder: str) -> list[int] | None:
-        """Returns the offsets that the holder cannot reach, or None if it does not answer as the holder."""
+        """Return the offsets that the holder cannot reach, or None if it does not answer as the holder."""
         channel = self._peers.channel(protocol.address_of(holder))
         try:
             reply = await channel.call(protocol.PROBE, holder.encode(), timeout=PROBE_TIMEOUT)
-        except Overloaded:  # any other server would be just as busy
+        # The holder is alive, and any other server would be just as busy.
+        except Overloaded:
             return []
         except CurveError:
             await self._peers.drop(channel.address, channel)
@@ -261,7 +285,7 @@ class Holder:
         return protocol.decode_offsets(reply.payload)
 
     async def hand_over(self) -> None:
-        """Returns when another has the volume, or none would take it."""
+        """Ask a standby to take the volume, and return when one has taken it or the attempt has timed out."""
         self._leaving = True
         await asyncio.sleep(LINGER)
         with suppress(TimeoutError):
@@ -270,7 +294,7 @@ class Holder:
                     await asyncio.sleep(0.2)
 
     async def close(self) -> None:
-        """What is under way fails."""
+        """Stop monitoring and release the volume. Requests in progress fail."""
         self._leaving, held = True, self.holds
         for task in self._monitors:
             task.cancel()
@@ -282,11 +306,13 @@ class Holder:
         await asyncio.gather(*self._closings)
         await self._peers.close()
         await self._relays.close()
-        if held:  # so that the next one need not find out that this one is gone
+        # Releasing the volume spares the next holder from having to detect that this one is gone.
+        if held:
             with suppress(CurveError):
                 await self._release(self.name, _LAST_WORDS)
 
     def _present(self) -> _Tenure | None:
+        """Return the current term if this server is the holder, ending the term first if it is over."""
         if self._tenure is not None and self._tenure.over:
             log.info("volume_lost", volume=self._volume.path, reason=str(self._tenure.objects.broken or "fenced"))
             self._end()
@@ -303,7 +329,15 @@ class Holder:
         task.add_done_callback(self._closings.discard)
 
     async def _find(self, *, doubt: bool = False, relieve: str = "") -> _Tenure:
-        """All who ask meanwhile share one search."""
+        """Return the active term, taking the volume over if appropriate. Concurrent callers share one attempt.
+
+        Args:
+            doubt: Whether to probe the current holder, and to replace it if it does not answer.
+            relieve: The name of a holder to replace without probing it.
+
+        Raises:
+            NotLeader: Another server holds the volume, or this one failed to take it.
+        """
         if (tenure := self._present()) is not None:
             return tenure
         if self._search is None or self._search.done():
@@ -315,6 +349,7 @@ class Holder:
         return search.result()
 
     async def _look(self, doubt: bool, relieve: str) -> _Tenure:
+        """Look up the holder at the MDS, and take the volume unless a working holder exists."""
         try:
             if self._mds_failing_since is not None and self._working_holder and not relieve:
                 raise _Elsewhere(self._working_holder)
@@ -323,7 +358,7 @@ class Holder:
             if other not in ("", self.name, relieve):
                 address = protocol.address_of(other)
                 if not address:
-                    raise InUse(f"it is attached to node {other}", todo="Detach it there")
+                    raise InUse(f"the volume is attached to node {other}", todo="Detach it there")
                 if not doubt or await self._probe(other) is not None:
                     raise _Elsewhere(other)
             if self._leaving:
@@ -331,19 +366,25 @@ class Holder:
             if self._damage is not None and self._cluster.clock.monotonic() < self._reopen_at:
                 raise self._damage.with_traceback(None)
             tenure = await self._take(other)
-            if other not in ("", self.name):  # if it is cut off, its clients would wait for their timeout
+            # Notify the previous holder. If it is cut off from the volume, its clients would otherwise wait for their
+            # timeout.
+            if other not in ("", self.name):
                 self._in_background(self._says_yes(protocol.address_of(other), protocol.SUPERSEDED, other, _LAST_WORDS))
             return tenure
         except _Elsewhere as found:
             raise NotLeader("another object server has the volume", leader=str(found), where=self.name) from None
-        except CurveError as error:  # also NotFound and NoSpace, which a client would take for its object's
+        # This includes NotFound and NoSpace, which a client would wrongly attribute to its own object.
+        except CurveError as error:
             log.warning("volume_not_taken", volume=self._volume.path, error=str(error))
             what = f"volume {self._volume.path} cannot be taken: {error.what}"
             raise NotLeader(what, where=error.where, todo=error.todo) from error
 
     async def _take(self, other: str) -> _Tenure:
-        """Not by force, so that of two who try one wins. Released first also from itself: only a new epoch makes sure
-        that no write of an earlier tenure lands later."""
+        """Attach the volume to this server and open the store.
+
+        The attach is not forced, so only one of two competing servers succeeds. The volume is released first even if
+        this server held it, because only a new epoch guarantees that no write of an earlier term arrives later.
+        """
         began, volume = self._cluster.clock.monotonic(), None
         self._taking = True
         try:
@@ -370,7 +411,7 @@ class Holder:
         return tenure
 
     async def _open(self, watched: WatchedVolume, volume_id: int, epoch: int) -> VolumeObjects:
-        """Opens the store. Meanwhile, probes report the offsets that this server cannot reach."""
+        """Open the store. Meanwhile, replies to probes report the offsets that this server cannot reach."""
 
         async def test() -> None:
             stalled = watched.stalled_offsets()
@@ -388,7 +429,7 @@ class Holder:
             testing.cancel()
             self._unreachable = []
         if opening.cancelled():
-            raise Unavailable("another server took it while this one could not reach it")
+            raise Unavailable("another object server took the volume while this one could not reach it")
         return opening.result()
 
     async def _release(self, holder: str, timeout: float) -> None:
@@ -396,7 +437,10 @@ class Holder:
         await self._cluster.mds.namespace.ReleaseVolume(request, timeout=timeout)
 
     async def _says_yes(self, address: str, kind: int, name: str, timeout: float) -> bool:
-        """On a connection of its own: the service may then lead to another server."""
+        """Send a peer request and return whether it was accepted.
+
+        Each call uses a new connection, so that the Service can route a retry to a different server.
+        """
         channels = self._channels()
         try:
             await channels.channel(address).call(kind, name.encode(), timeout=timeout)
@@ -414,7 +458,11 @@ async def _repeat(step: Callable[[], Awaitable[None]]) -> None:
 
 
 class _Elsewhere(Exception):
-    """The holder's name. No CurveError: the MDS's own NotLeader names an MDS."""
+    """Carries the name of the server that holds the volume.
+
+    It is not a CurveError, so that it cannot be confused with a NotLeader error from the MDS, which names an MDS
+    member.
+    """
 
 
 async def _close(volume: BlockVolume, objects: VolumeObjects | None) -> None:

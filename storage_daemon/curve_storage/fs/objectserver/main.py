@@ -1,5 +1,7 @@
-"""`curve-objectserver --config FILE`. Exit codes: 0 stopped by a signal, 1 could not start, 78 the configuration is
-wrong."""
+"""`curve-objectserver --config FILE`: the entry point of the object server.
+
+The exit status is 0 after a signal, 78 for an invalid configuration, and 1 for any other failure to start.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +21,11 @@ from curve_storage.fs.objectserver.daemon import ObjectServer
 from curve_storage.telemetry import logs
 
 _IO_THREADS = 32
-"""Syncs that wait together are one commit of the disk's journal."""
+"""The number of disk I/O threads. Concurrent syncs share one journal commit of the local file system."""
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="curve-objectserver", description="Keeps the data of Curve file systems")
+    parser = argparse.ArgumentParser(prog="curve-objectserver", description="Store the data of Curve file systems.")
     parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/reference/configuration.md")
     arguments = parser.parse_args()
     try:

@@ -1,4 +1,4 @@
-"""Takes the volume from its object servers for a check or a rebuild of the index."""
+"""Take a volume away from its object servers, in order to check or rebuild its index."""
 
 from __future__ import annotations
 
@@ -15,19 +15,23 @@ from curve_storage.objectstore.protocol import address_of
 from curve_storage.proto import mds_pb2 as pb
 
 _NODE: Final = "store-maintenance-"
+"""The prefix of the node name under which a maintenance command attaches the volume."""
 _FENCE_TIMEOUT: Final = 30.0
 
 
 @asynccontextmanager
 async def exclusive(cluster: Cluster, path: str) -> AsyncIterator[BlockVolume]:
-    """Fences the holder and opens the volume. Object servers leave it alone, and their clients wait, until the end.
+    """Fence the holder and open the volume. Object servers and their clients wait until the context exits.
 
-    Raises FailedPrecondition for a volume that is no object store, and InUse for one that is attached to a node."""
+    Raises:
+        FailedPrecondition: The volume is not an object store.
+        InUse: The volume is attached to a node.
+    """
     namespace = cluster.mds.namespace
     known = (await namespace.GetVolume(pb.GetVolumeRequest(volume=pb.VolumeRef(path=path)))).volume
     if VOLUME_LABEL not in known.labels:
         raise FailedPrecondition(
-            f"the volume is no object store: it lacks the label {VOLUME_LABEL}",
+            f"the volume is not an object store: it lacks the label {VOLUME_LABEL}",
             where=path,
             todo="Look up the store's volume with `curve volume list`",
         )

@@ -1,7 +1,7 @@
-"""Finds out where I/O to the store's volume is stalled, and whether this machine can reach those places.
+"""Detect where I/O to the store's volume is stalled, and test whether this machine can reach those offsets.
 
-The holder and a standby run the same test. The volume moves only if the holder fails it and the standby passes it, so
-a fault that affects both (a full pool, a copyset without a majority, an outage of the MDS) causes no takeover.
+The holder and a standby run the same test. The volume moves only if the holder fails it and the standby passes it, so a
+fault that affects both (a full pool, a copyset without a majority, an outage of the MDS) causes no takeover.
 """
 
 from __future__ import annotations
@@ -22,18 +22,20 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 T = TypeVar("T")
 STALL_SECONDS: Final = 2.0
 TEST_TIMEOUT: Final = 3.0
-"""Seconds. It is long enough for the client library to route around a single unreachable chunkserver."""
+"""Timeout of the test in seconds. It lets the client library route around a single unreachable chunkserver."""
 _MAX_OFFSETS: Final = 16
 
 
 class WatchedVolume:
-    """Implements volume.device.Blocks, and records which operations are in progress."""
+    """Implements `volume_backend.device.BlockIO`, and records which operations are in progress."""
 
     def __init__(self, volume: BlockVolume, clock: Clock) -> None:
         self._volume = volume
         self._clock = clock
         self._pending: dict[object, tuple[float, int, int]] = {}
-        self._corrupt = metrics.counter("curve_objectserver_corrupt_reads_total", "Reads without a good replica")
+        self._corrupt = metrics.counter(
+            "curve_objectserver_corrupt_reads_total", "Reads from the volume for which no replica had intact data"
+        )
 
     @property
     def size(self) -> int:
@@ -49,7 +51,7 @@ class WatchedVolume:
         await self._watch(offset, length, self._volume.discard(offset, length))
 
     def stalled_offsets(self) -> list[int]:
-        """Returns the byte offsets of the chunks for which operations have waited longer than STALL_SECONDS."""
+        """Return the byte offsets of the chunks for which operations have waited longer than STALL_SECONDS."""
         limit = self._clock.monotonic() - STALL_SECONDS
         offsets = {
             chunk
@@ -71,12 +73,13 @@ class WatchedVolume:
 
 
 async def can_reach(cluster: Cluster, volume_id: int, offsets: list[int]) -> bool:
-    """Returns whether the MDS opens the volume for reading and the chunkservers answer at all these byte offsets."""
+    """Return whether the MDS opens the volume for reading and the chunkservers answer at all these byte offsets."""
     volume: BlockVolume | None = None
     try:
         async with asyncio.timeout(TEST_TIMEOUT):
             volume = await BlockVolume.open(cluster, volume_id=volume_id, read_only=True)
-            with suppress(Corruption):  # that is an answer, too
+            # A corruption error also proves that the chunkservers are reachable.
+            with suppress(Corruption):
                 await together([volume.read(offset, BLOCK_SIZE) for offset in offsets])
     except (TimeoutError, CurveError):
         return False

@@ -1,4 +1,4 @@
-"""Forwards requests from a standby to the holder, for clients that do not reach the holder themselves."""
+"""Forward requests from a standby to the holder, for clients that cannot reach the holder themselves."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from curve_storage.wire.channel import ChannelPool
 
 
 class RelayStore(RemoteStore):
-    """The objects of one file system at one holder.
+    """A client for one file system's objects that sends every request to one particular holder.
 
-    `channels` present the cluster's token, so the standby must have checked the client's rights."""
+    `channels` present the cluster's token, so the standby must already have checked the client's permissions.
+    """
 
     def __init__(self, holder: str, filesystem: int, channels: ChannelPool) -> None:
         super().__init__(protocol.address_of(holder), filesystem, channels, lambda: asyncio.sleep(0))

@@ -1,7 +1,10 @@
-"""The data port of an object server.
+"""The request handlers of the object server, with access control and admission limits.
 
-A token reaches the folder of its own file system. A mount makes objects under its own session alone, and touches
-neither folder nor mark. Where the mark is missing nothing is said about any object: the disk may be another one.
+A token grants access only to the objects of its own file system. A mount may create objects only under its own session
+ID. It may not list, prepare or clear the store, or write marker objects.
+
+Each file system has a marker object (`MARKER_NAME`). If it is missing, requests fail with Unavailable rather than
+NotFound, because the server may have been started on the wrong disk.
 """
 
 from __future__ import annotations
@@ -37,13 +40,18 @@ from curve_storage.wire.token import CLUSTER_SCOPE
 
 _NAME: Final = re.compile(r"[0-9a-f]{16}/[0-9a-z_]{1,128}", re.ASCII)
 _OWED_TO_ALL: Final = 128 * MiB
-"""Bytes that are being read, or wait for their peer to take them. Beyond that comes `overloaded`."""
+"""The limit in bytes on replies that are being read or not yet sent. Reads beyond it get the error `overloaded`."""
 _OWED_TO_ONE: Final = 64 * MiB
+"""The same limit for a single connection."""
 _ALWAYS_GRANTED: Final = 8 * MiB
-"""To each connection: those that do not read hold up no other."""
+"""The reply bytes that every connection may have pending, so that slow readers cannot starve other clients."""
 _PUTS: Final = 96
 _PUT_BYTES: Final = 112 * MiB
-"""Less than the server takes in hand: while puts wait, as for a full pool, reading and deleting go on."""
+"""The limit on the bytes of puts in progress.
+
+The put limits are below the server's overall limits, so that reads and deletes continue while puts are blocked, for
+example by a full pool.
+"""
 
 Work = Callable[[Request, Ask, ObjectStore], Awaitable[bytes | None]]
 
@@ -51,19 +59,19 @@ log = logs.get("objectserver")
 
 
 class Place(Protocol):
-    """Where a server has its objects."""
+    """The storage in which a server keeps its objects: a directory or a volume."""
 
     def folder(self, ask: Ask) -> AbstractAsyncContextManager[ObjectStore]:
-        """Of that file system, for one request."""
+        """Return a context that yields the object store of the request's file system, for one request."""
         ...
 
     def space(self) -> tuple[int, int] | None:
-        """Total and free bytes; None: not known here."""
+        """Return the total and free bytes, or None if this server does not know them."""
         ...
 
 
 class ObjectService:
-    """The server bounds what is in hand."""
+    """Handles the object requests of a wire `Server`, which limits the total number of requests in progress."""
 
     def __init__(self, place: Place) -> None:
         self._place = place
@@ -71,7 +79,7 @@ class ObjectService:
         self._putting: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
         self._puts = self._put_bytes = 0
         self._reading: dict[ServerConnection, int] = {}
-        """Bytes. Not by weak references: one to a compiled class ends the process."""
+        """The bytes being read for each connection. It avoids weak references, which crash with compiled classes."""
 
     def register(self, server: Server) -> None:
         routes: dict[int, Work] = {
@@ -83,7 +91,7 @@ class ObjectService:
         server.handle(protocol.PING, _ping, scope=SCOPE)
 
     def register_peers(self, server: Server, answer: Callable[[int, str], Coroutine[Any, Any, bytes]]) -> None:
-        """answer: gets the type of a request of another server, and the name in it."""
+        """Route requests from other object servers to `handler`, which receives the request type and the holder's name."""
 
         def begin(request: Request) -> None:
             self._start(request, answer(request.type, bytes(request.meta).decode(errors="replace")))
@@ -92,7 +100,7 @@ class ObjectService:
             server.handle(kind, begin, scope=CLUSTER_SCOPE)
 
     async def finish(self) -> None:
-        """Waits for what is in hand."""
+        """Wait for the requests in progress."""
         await asyncio.gather(*self._tasks)
 
     def _begin(self, work: Work, request: Request) -> None:
@@ -120,16 +128,24 @@ class ObjectService:
         else:
             _check_name(ask.name)
             if (session := _session(request)) and not ask.name.startswith(f"{session:016x}/"):
-                raise PermissionDenied("this name is another mount's", where=ask.name)
+                raise PermissionDenied("the object name belongs to another mount's session", where=ask.name)
             await _check_mark(store)
         if crc32c(request.payload) != ask.checksum:
-            raise Unavailable("an object was damaged on its way", where=ask.name, todo="Check the network")
+            raise Unavailable(
+                "an object was corrupted in transit: its checksum does not match",
+                where=ask.name,
+                todo="Check the network",
+            )
         size = len(request.payload)
         if self._puts >= _PUTS or self._put_bytes + size > _PUT_BYTES:
-            raise Overloaded(f"{self._puts} objects wait to be written", todo="If that lasts, see `curve status`")
+            raise Overloaded(
+                f"the object server is overloaded: {self._puts} objects are waiting to be written",
+                todo="If this persists, check `curve status`",
+            )
         self._puts, self._put_bytes = self._puts + 1, self._put_bytes + size
         try:
-            # One that fails removes its file, which a repetition beside it may have acknowledged.
+            # Serialize puts of the same name. A failed put removes its file, which a concurrent retry may already have
+            # acknowledged.
             async with self._putting.setdefault((ask.filesystem, ask.name), asyncio.Lock()):
                 await store.put(ask.name, request.payload)
         finally:
@@ -145,7 +161,9 @@ class ObjectService:
         if owed > _ALWAYS_GRANTED and (
             owed > _OWED_TO_ONE or ask.length + sum(n + each.unsent for each, n in reading.items()) > _OWED_TO_ALL
         ):
-            raise Overloaded("earlier replies have not been read yet", todo="Retry in a moment")
+            raise Overloaded(
+                "the object server is overloaded: earlier replies have not been read yet", todo="Retry in a moment"
+            )
         reading[connection] += ask.length
         try:
             return await store.get(ask.name, ask.offset, ask.length)
@@ -153,7 +171,8 @@ class ObjectService:
             await _check_mark(store)
             raise
         finally:
-            reading[connection] = reading.get(connection, 0) - ask.length  # one of no bytes does not keep it
+            # A zero-length read does not keep its entry alive, so the entry may have been removed meanwhile.
+            reading[connection] = reading.get(connection, 0) - ask.length
 
 
 async def _answer(request: Request, work: Awaitable[bytes | None]) -> None:
@@ -162,9 +181,9 @@ async def _answer(request: Request, work: Awaitable[bytes | None]) -> None:
     except CurveError as error:
         request.fail(error)
     except STRUCTURE_ERRORS as error:
-        request.fail(InvalidArgument(f"a malformed request: {error}", todo="Upgrade the client"))
+        request.fail(InvalidArgument(f"the object request is malformed: {error}", todo="Upgrade the client"))
     except Exception as error:
-        log.exception("a request failed", type=request.type)
+        log.exception("object request failed with an unexpected exception", type=request.type)
         request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
     else:
         request.reply(b"", result or b"")
@@ -203,17 +222,20 @@ async def _clear(request: Request, ask: Ask, store: ObjectStore) -> None:
 
 
 def _session(request: Request) -> int:
-    """0: an administrator, or a cluster without tokens."""
+    """Return the session ID of the calling mount, or 0 for an administrator or a cluster without tokens."""
     return 0 if request.identity is None or request.identity.cluster else request.identity.epoch
 
 
 def _administrators_only(request: Request) -> None:
     if _session(request):
-        raise PermissionDenied("a mount's token does not allow this", todo="Use `curve fs`")
+        raise PermissionDenied("this operation needs an administrator's token, not a mount's", todo="Use `curve fs`")
 
 
 async def _refuse_released(store: ObjectStore, session: int) -> None:
-    """The marker is kept with the objects, so the refusal survives restarts and does not need the MDS."""
+    """Raise PermissionDenied if the mount was released.
+
+    The release marker is stored with the objects, so the refusal survives restarts and does not need the MDS.
+    """
     where = f"mount {session:x}"
     try:
         await store.get(release_marker(session), 0, 0)
@@ -229,15 +251,17 @@ async def _refuse_released(store: ObjectStore, session: int) -> None:
 
 def _check_name(name: str) -> None:
     if not _NAME.fullmatch(name):
-        raise InvalidArgument(f"{name[:200]!r} is no name of an object", todo="Upgrade the client")
+        raise InvalidArgument(f"{name[:200]!r} is not a valid object name", todo="Upgrade the client")
 
 
 async def _check_mark(store: ObjectStore) -> None:
+    """Raise Unavailable if the file system's marker object is missing or unreadable."""
     try:
         await store.get(MARK, 0, 0)
     except (NotFound, Unavailable) as error:
         raise Unavailable(
             f"the object server does not find this file system in {store.where}",
             where=error.where,
-            todo="Give it the disk or volume that it had when the file system was made, and check that it can read it",
+            todo="Start the server on the disk or volume on which the file system was created, and check that it "
+            "is readable",
         ) from error

@@ -1,6 +1,16 @@
-"""Objects on a block volume, kept by one writer that may be fenced or killed at any moment.
+"""An object store on a block volume, with a single writer that may be fenced or killed at any moment.
 
-From the top: `objects` (the order of steps), `index` (tables of objects and free space), `database` (SQLite on pages in
-memory), `pages` (their journal and their homes), `device` (the volume and its errors). `layout` and `extents` are pure.
-`footer` (also pure) describes each object in its own blocks, and `repair` checks and rebuilds the index from that.
+Object data is written to free blocks first, and then recorded in an SQLite index that is stored on the same volume.
+Acknowledged data is never overwritten in place. The layers are, from the top:
+
+- `store` orders the steps of each operation.
+- `index` holds the tables of objects and free space.
+- `database` runs SQLite on pages in memory.
+- `page_journal` makes those pages durable, first in a journal and later at their home addresses.
+- `device` wraps the volume and its errors.
+
+Every object ends with a `footer` that describes it, so that `repair` can check or rebuild the index. `layout`,
+`extents` and `footer` perform no I/O.
+
+The objects of one file system form a namespace, which the index schema calls a folder.
 """

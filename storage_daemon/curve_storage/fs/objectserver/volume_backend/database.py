@@ -1,5 +1,8 @@
-"""SQLite on `Pages`, in the event loop. It never waits: a transaction that needs a page from the volume is rolled
-back, and run again when that has been read. What makes it atomic and durable is the journal of `Pages`."""
+"""Run SQLite on the event loop, on top of the in-memory pages of `PageJournal`.
+
+SQLite never blocks here. A transaction that needs a page from the volume is rolled back, and runs again once the page
+has been loaded. Atomicity and durability come from the page journal, not from SQLite's own journal.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from curve_storage.units import BLOCK_SIZE
 
 T = TypeVar("T")
 
-# Without spilling, pages are written by COMMIT alone. No other file is ever opened.
+# With cache spilling off, only COMMIT writes pages. These settings also keep SQLite from opening any other file.
 _SETTINGS: Final = f"""
     PRAGMA page_size = {BLOCK_SIZE}; PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = MEMORY;
     PRAGMA temp_store = MEMORY; PRAGMA cache_spill = OFF; PRAGMA synchronous = OFF; PRAGMA secure_delete = OFF;
@@ -26,12 +29,14 @@ _SETTINGS: Final = f"""
 
 
 class _Missing(Exception):
+    """Aborts a transaction that needs a page which is not in memory."""
+
     def __init__(self, page: int) -> None:
         self.page = page
 
 
 class _File:
-    """The methods of apsw.VFSFile."""
+    """The database file as SQLite sees it. It implements the methods of `apsw.VFSFile`."""
 
     def __init__(self, pages: Pages) -> None:
         self._pages = pages
@@ -49,7 +54,7 @@ class _File:
     def xWrite(self, data: memoryview, offset: int) -> None:
         self.writes += 1
         if len(data) != BLOCK_SIZE or offset % BLOCK_SIZE:
-            raise apsw.IOError("not a whole page")
+            raise apsw.IOError("SQLite wrote less than a whole page")
         self._pages.set(offset // BLOCK_SIZE, bytes(data))
 
     def xFileSize(self) -> int:
@@ -65,6 +70,8 @@ class _File:
 
 
 class _OneFile(apsw.VFS):
+    """An SQLite virtual file system that contains only the main database file."""
+
     def __init__(self, file: _File) -> None:
         self.name = uuid.uuid4().hex
         self._file = file
@@ -72,7 +79,7 @@ class _OneFile(apsw.VFS):
 
     def xOpen(self, name: object, flags: list[int]) -> Any:
         if not flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
-            raise apsw.CantOpenError("there are no other files")
+            raise apsw.CantOpenError("only the main database file can be opened")
         flags[1] = flags[0]
         return self._file
 
@@ -84,7 +91,11 @@ class _OneFile(apsw.VFS):
 
 
 class Database:
-    """The first page, if there is one, has to be loaded. Raises Corruption when it is none of SQLite."""
+    """An SQLite connection to the index.
+
+    The first page, if one exists, must already be loaded. The constructor raises Corruption if it is not a valid SQLite
+    page.
+    """
 
     def __init__(self, device: Device, pages: Pages) -> None:
         self._device = device
@@ -99,9 +110,14 @@ class Database:
             raise Corruption(f"the index is damaged: {error}", where=device.where, todo=REBUILD_HINT) from error
 
     async def run(self, work: Callable[[], T]) -> T:
-        """One transaction, durable after the next `Pages.settle`. `work` may be called several times, and must have no
-        effect but on `sql`. Nothing else runs between its last call and the return. Raises what it raises, and
-        Unavailable for an index that cannot be read."""
+        """Run `work` as one transaction, which becomes durable with the next `PageJournal.sync`.
+
+        `work` may be called several times, so it must have no side effects except on `sql`. No other task runs between
+        its last call and the return of this method.
+
+        Raises:
+            Unavailable: The index cannot be read. Exceptions from `work` are passed on.
+        """
         needed: list[int] = []
         try:
             while True:
@@ -110,9 +126,11 @@ class Database:
                     return self._attempt(work)
                 except _Missing as missing:
                     needed.append(missing.page)
-                self._pages.pinned[needed[-1]] += 1  # else one may push out the other for ever
+                # Pin the page, or the pages that one transaction needs could evict each other forever.
+                self._pages.pinned[needed[-1]] += 1
                 await self._pages.load(needed[-1])
-        except (apsw.Error, Corruption) as error:  # not Corruption, which would say that one object is lost
+        # Corruption would tell the client that a single object is lost, so raise Unavailable.
+        except (apsw.Error, Corruption) as error:
             what = f"the store cannot be used: its index is damaged: {error}"
             raise Unavailable(what, where=self._device.where, todo=REBUILD_HINT) from error
         finally:
@@ -120,7 +138,7 @@ class Database:
                 self._pages.pinned -= Counter(needed)
 
     async def change(self, work: Callable[[], T]) -> T:
-        """`run`, once the journal's next record has room."""
+        """Run a modifying transaction like `run`, after waiting until the next journal record has space for it."""
         while True:
             while self._pages.crowded:
                 await self._pages.settle()
@@ -135,7 +153,8 @@ class Database:
             result = work()
             self.sql.execute("COMMIT")
         except BaseException as error:
-            if self._file.writes != writes:  # half a transaction must not reach the journal
+            # A partly written transaction must never reach the journal, so stop using the store.
+            if self._file.writes != writes:
                 self._device.end(self._device.unusable(error))
             if self.sql.in_transaction:
                 self.sql.execute("ROLLBACK")

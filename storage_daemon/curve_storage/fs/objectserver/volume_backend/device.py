@@ -1,4 +1,4 @@
-"""The volume, in blocks, with errors that a store may pass on; and the end of all work on it."""
+"""Block-addressed access to the volume, with error translation and a way to fail all operations at once."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ T = TypeVar("T")
 
 
 class Blocks(Protocol):
-    """Offsets and lengths are bytes, in whole blocks of 4 KiB. A write is durable when it returns, and atomic for each
-    block. Once another writer has the volume, reads and writes raise Fenced. `client.volume.BlockVolume` is one."""
+    """The volume interface that the store needs. `BlockVolume` implements it.
+
+    Offsets and lengths are in bytes, and are multiples of 4 KiB. A write is durable when it returns, and is atomic for
+    each block. After another writer has taken the volume, reads and writes raise Fenced.
+    """
 
     @property
     def size(self) -> int:
-        """May grow."""
+        """The size in bytes. It may grow at any time."""
         ...
 
     async def read(self, offset: int, length: int) -> bytes | bytearray | memoryview: ...
@@ -29,7 +32,14 @@ class Blocks(Protocol):
 
 
 class Device:
-    """Addresses and counts are blocks. Raises Fenced, NoSpace, Corruption and Unavailable, never NotFound."""
+    """A volume whose addresses and counts are in blocks.
+
+    Operations raise only Fenced, NoSpace, Corruption and Unavailable. They never raise NotFound, which a client would
+    attribute to its object.
+
+    Attributes:
+        broken: The error that permanently ended the use of the device, or None.
+    """
 
     def __init__(self, blocks: Blocks, where: str) -> None:
         self._blocks = blocks
@@ -45,7 +55,7 @@ class Device:
         return memoryview(await self._call(lambda: self._blocks.read(start * BLOCK_SIZE, count * BLOCK_SIZE)))
 
     async def read_around_damage(self, start: int, count: int) -> tuple[memoryview, set[int]]:
-        """Reads the blocks, with zeros in place of corrupt ones. Also returns their positions, counted from `start`."""
+        """Read blocks, with zeros in place of corrupt ones, whose positions relative to `start` are returned too."""
         try:
             return await self.read(start, count), set()
         except Corruption:
@@ -75,14 +85,16 @@ class Device:
             raise self.unusable(error) from error
 
     def unusable(self, cause: BaseException) -> Unavailable:
+        """Return the error that clients receive for an unexpected failure."""
         return Unavailable(f"the store cannot be used: {cause}", where=self.where, todo="See `curve status`")
 
     def check(self) -> None:
+        """Raise the permanent error if the device has failed."""
         if self.broken is not None:
             raise self.broken.with_traceback(None)
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
-        """Runs `work` to its end also if the future is cancelled: only `end` stops it half-way."""
+        """Run `work` in a task that continues even if the returned future is cancelled. Only `fail` interrupts it."""
         if self.broken is not None:
             work.close()
             self.check()
@@ -93,7 +105,8 @@ class Device:
         return answer
 
     def _done(self, task: asyncio.Task[Any]) -> None:
-        if task.cancelled():  # from below, as when the volume is closed: nobody knows what has been written
+        # A lower layer cancelled the task, for example by closing the volume, so it is unknown what was written.
+        if task.cancelled():
             self.end(Unavailable("the volume was closed", where=self.where, todo="Retry in a moment"))
         answer = self._running.pop(task)
         error = None if task.cancelled() else task.exception()
@@ -105,7 +118,7 @@ class Device:
             answer.set_exception(error)
 
     def end(self, error: CurveError) -> None:
-        """For good: what runs and all that comes later raises the first such error. Waits for nothing."""
+        """Permanently fail all running and future operations, without waiting. Only the first error is kept."""
         if self.broken is None:
             self.broken = error
             for task, answer in self._running.items():
@@ -115,7 +128,7 @@ class Device:
 
 
 async def together(parts: Sequence[Awaitable[T]]) -> list[T]:
-    """All have ended when it returns or raises."""
+    """Await all operations concurrently, and return their results or raise the first error once all have finished."""
     if len(parts) == 1:
         return [await parts[0]]
     results: list[T] = []

@@ -1,4 +1,4 @@
-"""Runs of blocks, and what is computed from lists of them."""
+"""Encode and combine extents, which are runs of consecutive blocks."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 Extent = tuple[int, int]
-"""The first block, and how many."""
+"""The address of the first block, and the number of blocks."""
 
 _EXTENT: Final = struct.Struct("<QI")
 ENCODED_SIZE: Final = _EXTENT.size
@@ -22,7 +22,7 @@ def decode(data: bytes) -> list[Extent]:
 
 
 def without(free: Iterable[Extent], held: list[Extent]) -> Iterator[Extent]:
-    """The parts of `free` outside of `held`. Both are sorted; those in `held` may overlap."""
+    """Yield the parts of `free` that are not in `held`. Both must be sorted; extents in `held` may overlap."""
     at = 0
     for start, count in free:
         end = start + count
@@ -32,14 +32,15 @@ def without(free: Iterable[Extent], held: list[Extent]) -> Iterator[Extent]:
                 yield start, first - start
             start = max(start, last)
             if last >= end:
-                break  # it may reach into the next one, too
+                # This held extent may also overlap the next free extent, so keep it.
+                break
             at += 1
         if start < end:
             yield start, end - start
 
 
 def window(extents: Iterable[Extent], skip: int, count: int) -> list[Extent]:
-    """`count` of their blocks after the first `skip`; fewer where they end before."""
+    """Return the extents that cover `count` blocks after the first `skip`, or fewer if the input ends earlier."""
     found: list[Extent] = []
     for start, length in extents:
         if (taken := min(length - skip, count)) > 0:
@@ -52,7 +53,7 @@ def window(extents: Iterable[Extent], skip: int, count: int) -> list[Extent]:
 
 
 def whole_chunks(free: Extent, freed: Extent, chunk: int) -> list[Extent]:
-    """The aligned runs of `chunk` blocks that lie within `free` and that `freed` touches."""
+    """Return the aligned runs of `chunk` blocks that are entirely within `free` and overlap `freed`."""
     first = max(-(-free[0] // chunk), freed[0] // chunk)
     end = min((free[0] + free[1]) // chunk, -(-(freed[0] + freed[1]) // chunk))
     return [(number * chunk, chunk) for number in range(first, end)]

@@ -20,16 +20,21 @@ from curve_storage.units import BLOCK_SIZE
 
 MAGIC: Final = b"CURVEFTR"
 _FIELDS: Final = struct.Struct("<QQQQII")
-"""Folder, epoch, serial number, size, checksum and length of the name. The name and the extents follow."""
+"""The namespace, epoch, serial number, size, checksum and name length. The name and the extents follow."""
 _SUMMARY: Final = struct.Struct("<I16s")
-"""Length and digest of the description. With the MAC and MAGIC, this is the seal."""
+"""The length and digest of the description. Together with the MAC and MAGIC, they form the seal."""
 _MAC_SIZE: Final = 16
 _SEAL_SIZE: Final = _SUMMARY.size + _MAC_SIZE + len(MAGIC)
 _ADDRESS_SIZE: Final = 8
 
 
 class Footer(NamedTuple):
-    """order: the writer's epoch and a serial number. Of two objects that claim a block, the later one has it."""
+    """The description of an object that is stored in its last blocks.
+
+    Attributes:
+        namespace: The ID of the object's file system.
+        order: The writer's epoch and a serial number. If two objects claim a block, the later one owns it.
+    """
 
     folder: int
     name: str
@@ -38,18 +43,18 @@ class Footer(NamedTuple):
 
 
 def blocks_needed(size: int, name: str, extent_count: int) -> int:
-    """Returns how many blocks an object of `size` bytes takes with its footer."""
+    """Return how many blocks an object of `size` bytes occupies with its footer."""
     length = _FIELDS.size + len(name.encode()) + extents.ENCODED_SIZE * extent_count
     return -(-(size + length + _ADDRESS_SIZE * _earlier_blocks(length) + _SEAL_SIZE) // BLOCK_SIZE)
 
 
 def address(entry: Entry) -> int:
-    """Returns the address of the block that holds the seal."""
+    """Return the address of the block that holds the seal."""
     return sum(entry.extents[-1]) - 1
 
 
 def append(key: bytes, data: bytes, footer: Footer) -> bytes:
-    """Returns the content of all blocks of the object."""
+    """Return the content of all blocks of the object: its data, the padding and the footer."""
     entry, name = footer.entry, footer.name.encode()
     fields = _FIELDS.pack(footer.folder, *footer.order, entry.size, entry.checksum, len(name))
     description = fields + name + extents.encode(entry.extents)
@@ -62,7 +67,7 @@ def append(key: bytes, data: bytes, footer: Footer) -> bytes:
 
 
 def earlier_addresses(key: bytes, at: int, block: bytes) -> list[int] | None:
-    """Returns the other blocks of the footer that ends in `block`, or None if it has no valid seal for address `at`."""
+    """Return the other blocks of the footer that ends in `block`, or None if it has no valid seal for address `at`."""
     if not block.endswith(MAGIC):
         return None
     earlier = _earlier_blocks(_SUMMARY.unpack_from(block, BLOCK_SIZE - _SEAL_SIZE)[0])
@@ -73,7 +78,10 @@ def earlier_addresses(key: bytes, at: int, block: bytes) -> list[int] | None:
 
 
 def decode(blocks: bytes) -> Footer | None:
-    """Decodes the blocks that `earlier_addresses` named, followed by the last one. None: some were overwritten."""
+    """Decode a footer from the blocks that `earlier_addresses` named and the last block.
+
+    Returns None if some of them were overwritten.
+    """
     length, digest = _SUMMARY.unpack_from(blocks, len(blocks) - _SEAL_SIZE)
     end = len(blocks) - _SEAL_SIZE - _ADDRESS_SIZE * _earlier_blocks(length)
     description = blocks[end - length : end]
@@ -85,7 +93,7 @@ def decode(blocks: bytes) -> Footer | None:
 
 
 def without_seal(block: bytes) -> bytes:
-    """Returns an object's last block with its seal erased. Its data stay, because they may still be being read."""
+    """Return an object's last block with its seal erased. The data is kept, because a read may be in progress."""
     return block[:-_SEAL_SIZE] + bytes(_SEAL_SIZE)
 
 

@@ -1,7 +1,7 @@
-"""The tables: which objects there are and where, and what is free. Each method is a part of a `Database` transaction.
+"""The SQL tables of objects and free space. Every method must run inside a `Database` transaction.
 
-Every block for data below `end` is in exactly one object or one row of `free`. Blocks that are being written are still
-free here, so a crash leaves nothing to tidy up.
+Each data block below the high-water mark (`end`, stored as `used_up_to`) belongs to exactly one object or one row of
+the table `free`. Blocks that are being written still count as free here, so no cleanup is needed after a crash.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _SCHEMA: Final = """
 
 
 class Entry(NamedTuple):
-    """size: bytes; checksum: CRC-32C of them all."""
+    """The index entry of an object: its size in bytes, the CRC-32C of its data, and its extents."""
 
     size: int
     checksum: int
@@ -35,6 +35,8 @@ class Entry(NamedTuple):
 
 
 class Index:
+    """Queries and updates of the index tables."""
+
     def __init__(self, sql: apsw.Connection) -> None:
         self._sql = sql
 
@@ -45,15 +47,15 @@ class Index:
         self._rows(_SCHEMA)
 
     def totals(self) -> tuple[int, int]:
-        """`end`, and the free blocks below it."""
+        """Return the high-water mark and the number of free blocks below it."""
         ((end, free),) = self._rows("SELECT used_up_to, free FROM totals")
         return end, free
 
     def spare_pages(self) -> int:
-        """Those within the index's length that hold nothing."""
+        """Return the number of unused pages within the SQLite database."""
         return int(self._rows("PRAGMA freelist_count")[0][0])
 
-    # ---- folders and objects
+    # ---- Namespaces and objects
 
     def has_folder(self, folder: int) -> bool:
         return bool(self._rows("SELECT 1 FROM folders WHERE id = ?", folder))
@@ -69,11 +71,12 @@ class Index:
         return Entry(rows[0][0], rows[0][1], extents.decode(rows[0][2])) if rows else None
 
     def names(self, folder: int, after: str, limit: int) -> list[tuple[str, int]]:
+        """Return the names and sizes of up to `limit` objects that sort after `after`."""
         statement = "SELECT name, size FROM objects WHERE folder = ? AND name > ? ORDER BY name LIMIT ?"
         return self._rows(statement, folder, after, limit)
 
     def entries(self) -> list[tuple[int, str, Entry]]:
-        """Returns the folder, name and entry of every object."""
+        """Return the namespace, name and entry of every object."""
         rows = self._rows("SELECT folder, name, size, checksum, extents FROM objects")
         return [(folder, name, Entry(size, crc, extents.decode(runs))) for folder, name, size, crc, runs in rows]
 
@@ -81,14 +84,14 @@ class Index:
         return [text for (text,) in self._rows("PRAGMA integrity_check") if text != "ok"]
 
     def add(self, folder: int, name: str, entry: Entry) -> None:
-        """Its extents have to be free, and the name too."""
+        """Insert an object. Its extents must be free, and its name must be unused."""
         for extent in entry.extents:
             self._take(extent)
         values = folder, name, entry.size, entry.checksum, extents.encode(entry.extents)
         self._rows("INSERT INTO objects VALUES (?, ?, ?, ?, ?)", *values)
 
     def remove(self, folder: int, name: str) -> list[Extent]:
-        """What has become free; nothing if there is no such object."""
+        """Remove an object, and return the extents that became free. A missing object frees nothing."""
         entry = self.find(folder, name)
         if entry is None:
             return []
@@ -97,24 +100,24 @@ class Index:
             self._give(extent)
         return entry.extents
 
-    # ---- free space
+    # ---- Free space
 
     def all_free(self) -> list[Extent]:
         return self._rows("SELECT start, count FROM free")
 
     def lowest_free(self, count: int, held: list[Extent]) -> list[Extent]:
-        """The first `count` free blocks outside of `held` (sorted); fewer if there are no more."""
+        """Return the lowest `count` free blocks that are not in the sorted list `held`, or fewer if space runs out."""
         with closing(self._sql.cursor()) as cursor:
             free: Any = cursor.execute("SELECT start, count FROM free ORDER BY start")
             return extents.window(extents.without(free, held), 0, count)
 
     def free_run(self, block: int) -> Extent:
-        """The last run of free blocks that begins at `block` or before; (0, 0) if there is none."""
+        """Return the last free extent that starts at or before `block`, or (0, 0) if there is none."""
         rows = self._rows("SELECT start, count FROM free WHERE start <= ? ORDER BY start DESC LIMIT 1", block)
         return rows[0] if rows else (0, 0)
 
     def extend(self, extent: Extent) -> None:
-        """Takes it into use: it is the next one after `end`."""
+        """Add the next data extent above the high-water mark to the free space, and advance the mark."""
         self._give(extent)
         self._rows("UPDATE totals SET used_up_to = ?", sum(extent))
 
@@ -123,7 +126,7 @@ class Index:
         first, length = self.free_run(start)
         rest = first + length - start - count
         if rest < 0:
-            raise Internal(f"the {count} blocks from {start} on are not free")
+            raise Internal(f"cannot allocate {count} blocks at address {start}: they are not free")
         if first < start:
             self._rows("UPDATE free SET count = ? WHERE start = ?", start - first, first)
         else:
@@ -136,7 +139,7 @@ class Index:
         start, end = extent[0], sum(extent)
         first, length = self.free_run(end - 1)
         if first + length > start:
-            raise Internal(f"some of the {extent[1]} blocks from {start} on are free already")
+            raise Internal(f"cannot free {extent[1]} blocks at address {start}: some of them are already free")
         if first + length == start:
             start = first
         for (following,) in self._rows("SELECT count FROM free WHERE start = ?", end):

@@ -1,11 +1,13 @@
-"""Where things lie on the volume, and the superblock that says so. Addresses and lengths are in blocks of 4 KiB.
+"""The layout of the store on its volume, and the superblock that records it.
 
-    stripe 0:     | superblock | journal | pages of the index | backup of the superblock | data |
-    later ones:   | copy of the superblock | pages of the index | data |
+Addresses and lengths are in blocks of 4 KiB. The volume is divided into stripes:
 
-Stripes are taken into use one after the other, so the volume stays thin and can grow. The backup is kept up to date,
-and is used when the superblock is unreadable. The copies are not: they show that a volume which has lost its beginning
-is not blank, and they keep the key for a rebuild of the index.
+    stripe 0:       | superblock | journal | index pages | backup of the superblock | data |
+    later stripes:  | copy of the superblock | index pages | data |
+
+Stripes are put into use one after another, so the volume stays thinly provisioned and can grow. The backup is kept up
+to date, and is used when the superblock is unreadable. The copies are not updated. They show that a volume whose
+beginning was lost is not blank, and they preserve the key that a rebuild of the index needs.
 """
 
 from __future__ import annotations
@@ -28,15 +30,17 @@ _SUPERBLOCK: Final = struct.Struct("<8sI5I16sQ16s?")
 
 @dataclass(frozen=True)
 class Layout:
+    """The sizes of the store's regions in blocks, and the address calculations that follow from them."""
+
     stripe: int = SEGMENT_SIZE // BLOCK_SIZE
     index: int = 32 * MiB // BLOCK_SIZE
-    """Pages in each stripe."""
+    """The number of index pages in each stripe."""
     head: int = 16 * MiB // BLOCK_SIZE
-    """Superblock, its backup and the journal: room for the largest transaction."""
+    """The combined size of the superblock, its backup and the journal. The largest transaction must fit."""
     lap: int = 2 * MiB // BLOCK_SIZE
-    """The part of the journal that is used otherwise, and read at opening."""
+    """The part of the journal that is normally used, and that is read when the store opens."""
     chunk: int = CHUNK_SIZE // BLOCK_SIZE
-    """What a discard gives back."""
+    """The smallest unit that a discard returns to the cluster."""
 
     @property
     def journal(self) -> int:
@@ -49,36 +53,41 @@ class Layout:
         return self.data(0) - 1
 
     def home(self, page: int) -> int:
-        """The address of a page of the index; they count from 0."""
+        """Return the permanent address of an index page. Pages are numbered from 0."""
         stripe, within = divmod(page, self.index)
         return stripe * self.stripe + (1 if stripe else 1 + self.journal) + within
 
     def data(self, stripe: int) -> int:
-        """The address at which the data of a stripe begin."""
+        """Return the address at which the data region of a stripe begins."""
         return self.home(stripe * self.index) + self.index + (0 if stripe else 1)
 
     def next_data(self, end: int, size: int) -> Extent | None:
-        """The first room for data from `end` on, in a volume of `size`; None: there is no more."""
+        """Return the next data region at or after `end` in a volume of `size` blocks, or None if there is none."""
         stripe = end // self.stripe
         start, stop = max(end, self.data(stripe)), min(size, (stripe + 1) * self.stripe)
         return (start, stop - start) if start < stop else None
 
     def capacity(self, size: int) -> int:
-        """Blocks for data below the address `size`."""
+        """Return the number of data blocks below the address `size`."""
         whole = size // self.stripe
         below = whole * (self.stripe - self.index - 1) - (self.head - 1) if whole else 0
         return below + max(0, size - self.data(whole))
 
     def pages(self, end: int) -> int:
-        """Pages of the index in the stripes that are in use up to `end`."""
+        """Return the number of index pages in the stripes that are in use up to `end`."""
         return -(-end // self.stripe) * self.index
 
 
 @dataclass(frozen=True)
 class Superblock:
-    """lap: 16 random bytes that the valid records of the journal bear; pages: the index's length without those.
+    """The first block of the volume.
 
-    key: authenticates the footers of objects. rebuilding: the index is incomplete, and must not be used."""
+    Attributes:
+        lap: The 16 random bytes that identify the valid records of the journal.
+        pages: The length of the index before those records are applied.
+        key: The key that authenticates the footers of objects.
+        rebuilding: Whether a rebuild is in progress, so that the index is incomplete and must not be used.
+    """
 
     layout: Layout
     lap: bytes
@@ -93,17 +102,23 @@ class Superblock:
 
     @classmethod
     def decode(cls, block: bytes, where: str) -> Superblock:
-        """Raises FailedPrecondition for what is not one, NewerVersion, Corruption."""
+        """Parse and verify a superblock.
+
+        Raises:
+            FailedPrecondition: The block is not a superblock, or has an obsolete format.
+            NewerVersion: The format is newer than this version supports.
+            Corruption: The checksum does not match.
+        """
         magic, version, *layout, lap, pages, key, rebuilding = _SUPERBLOCK.unpack_from(block)
         if magic != _MAGIC:
             raise FailedPrecondition(
-                "the volume is not blank, and does not begin like a store of objects; it is left as it is",
+                "the volume is not blank, and does not contain an object store; it was not modified",
                 where=where,
                 todo="Check volume.path; a new store needs a new volume",
             )
         if version > VERSION:
             raise NewerVersion(
-                f"the objects are kept in format {version}, this version knows {VERSION}",
+                f"the object store has format {version}, but this version supports only format {VERSION}",
                 where=where,
                 todo="Upgrade the object server",
             )

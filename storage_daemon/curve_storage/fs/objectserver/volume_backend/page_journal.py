@@ -1,9 +1,12 @@
-"""The pages of the index: changed in memory, made durable together by one write to a journal, later moved home.
+"""Keep the pages of the index in memory, and make changes durable through a write-ahead journal.
 
-A record of the journal is a header (checksum, the lap's name, the number of pages that the index has, and which ones
-follow), those pages, and a trailer block with the lap's name. The trailer tells a record whose header is unreadable
-from an unreadable block after the last record. One is written at a time, so only the last can be torn. When a lap is
-full its pages go to their homes, and then the superblock names a new lap: all records so far are void.
+All changed pages are written together as one journal record, and are copied to their home addresses later. A record
+consists of a header (checksum, lap ID, length of the index, page numbers), the pages, and a trailer block with the lap
+ID. The trailer distinguishes a record with an unreadable header from an unreadable block after the last record. Only
+one record is written at a time, so only the last one can be torn.
+
+A lap is one pass through the journal. When it is full, its pages are written to their home addresses. The superblock
+then gets a new lap ID, which invalidates all earlier records.
 """
 
 from __future__ import annotations
@@ -25,14 +28,22 @@ from curve_storage.fs.objectserver.volume_backend.layout import REBUILD_HINT, La
 from curve_storage.units import BLOCK_SIZE
 
 CACHED: Final = 8192
-"""Pages that are kept as they are at home."""
+"""The maximum number of clean pages in the cache."""
 _READ_TOGETHER: Final = 16
+"""The number of adjacent pages that one read loads."""
 _STRIPES_PROBED: Final = 16
+"""The number of stripes whose first block is checked before a volume counts as blank."""
 _HEADER: Final = struct.Struct("<I16sQI")
 
 
 class Pages:
-    """Made by `open`. count: the length of the index. A failed write ends the device."""
+    """The page cache and journal of the index. Create it with `open`.
+
+    A failed journal write permanently fails the device.
+
+    Attributes:
+        count: The length of the index in pages.
+    """
 
     def __init__(self, device: Device, superblock: Superblock) -> None:
         self._device = device
@@ -46,15 +57,19 @@ class Pages:
         self._journaled_count = superblock.pages
         self._cached: OrderedDict[int, bytes] = OrderedDict()
         self.pinned = Counter([0])
-        """These stay in memory once they are there. SQLite may want the first in the middle of a commit."""
+        """Pages that are never evicted. Page 0 is always pinned, because SQLite may read it in the middle of a commit.
+        """
         self._used = 0
-        """Blocks of the journal."""
+        """The number of journal blocks that the current lap has used."""
         self._waiting: list[asyncio.Future[None]] = []
         self._settling = False
 
     @classmethod
     async def open(cls, device: Device, layout: Layout) -> Pages:
-        """Writes only to a blank volume, which gets `layout`. Raises as Superblock.decode and the device do."""
+        """Read the superblock and replay the journal. A blank volume is formatted with `layout`.
+
+        No other volume is written to. Raises the errors of `Superblock.decode` and of the device.
+        """
         first, unreadable = await device.read_around_damage(0, 1) if device.size else (bytes(BLOCK_SIZE), set())
         block = bytes(first)
         if unreadable:
@@ -68,12 +83,13 @@ class Pages:
         pages = cls(device, superblock)
         await pages._replay()
         if unreadable or bytes((await device.read_around_damage(superblock.layout.backup, 1))[0]) != block:
-            pages._used = max(pages._used, pages.layout.lap)  # the next change begins a lap, which writes both
+            # Make the next change start a new lap, which rewrites both the superblock and its backup.
+            pages._used = max(pages._used, pages.layout.lap)
         return pages
 
     @classmethod
     async def begin_rebuild(cls, device: Device, old: Superblock) -> Pages:
-        """Discards the index. The store does not open until `finish_rebuild` has returned."""
+        """Discard the index. The store cannot be opened until `finish_rebuild` has returned."""
         superblock = replace(old, lap=os.urandom(16), pages=0, rebuilding=True)
         await _write_superblock(device, old.layout, superblock.encode())
         return cls(device, superblock)
@@ -84,13 +100,14 @@ class Pages:
         await self._begin_lap()
 
     async def _replay(self) -> None:
-        """Applies the journal's records. Raises Corruption only if an unreadable block belongs to one of them."""
+        """Apply the journal's records. Raises Corruption only if an unreadable block belongs to one of them."""
         journal, unreadable = await self._device.read_around_damage(1, self.layout.lap)
         while (at := self._used * BLOCK_SIZE) < len(journal):
             if self._used in unreadable:
                 if self._superblock.lap in bytes(journal[at:]) or self._used + 1 in unreadable:
                     raise self._damaged_journal()
-                if not self._used:  # the first record may be longer than a lap
+                # The first record may be longer than a lap.
+                if not self._used:
                     journal, _ = await self._device.read_around_damage(1, self.layout.journal)
                     if self._superblock.lap in bytes(journal):
                         raise self._damaged_journal()
@@ -106,7 +123,7 @@ class Pages:
             if crc32c(journal[at + 4 : end]) != checksum:
                 if unreadable.intersection(range(self._used, self._used + blocks - 1)):
                     raise self._damaged_journal()
-                # No more in this lap: a part of another record in this place could complete the torn one.
+                # Close this lap. If another record were written here, a part of it could complete the torn one.
                 self._used = self.layout.lap
                 return
             for n, number in enumerate(struct.unpack_from(f"<{changed}I", journal, at + _HEADER.size)):
@@ -118,33 +135,35 @@ class Pages:
         return Corruption("a record of the index's journal is unreadable", where=self._device.where, todo=REBUILD_HINT)
 
     def get(self, number: int) -> bytes | None:
-        """None: it has to be loaded."""
+        """Return a page, or None if it must be loaded first."""
         page = self._dirty.get(number) or self._writing.get(number) or self._journaled.get(number)
         if page is None and (page := self._cached.get(number)) is not None:
             self._cached.move_to_end(number)
         return page
 
     def set(self, number: int, page: bytes) -> None:
-        """What is set without a wait between becomes durable as a whole or not at all."""
+        """Change a page in memory. Pages that are set without an `await` in between become durable atomically."""
         self._dirty[number] = page
         self.count = max(self.count, number + 1)
 
     @property
     def crowded(self) -> bool:
-        """Further changes should wait for `settle`."""
+        """Whether so many pages are dirty that further changes should wait for `sync`."""
         return len(self._dirty) >= self.layout.lap // 4
 
     async def load(self, number: int) -> None:
-        """Reads it and its neighbours. Now and then in vain: ask `get`."""
+        """Read a page and its neighbors into the cache. A new lap can void the read, so check with `get` afterwards."""
         within = number % self.layout.index
         before, first = self._superblock, number - within % _READ_TOGETHER
         count = min(_READ_TOGETHER, self.layout.index - first % self.layout.index)
         try:
             data = await self._device.read(self.layout.home(first), count)
-        except Corruption:  # the damaged block may be a neighbour
+        # The corrupt block may be one of the neighbors, so read this page alone.
+        except Corruption:
             first, count = number, 1
             data = await self._device.read(self.layout.home(first), count)
-        if self._superblock is before:  # else their homes have been written meanwhile
+        # If a new lap has begun, the home addresses were rewritten during the read and the data may be stale.
+        if self._superblock is before:
             self._keep({first + n: bytes(data[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE]) for n in range(count)})
 
     def _keep(self, pages: dict[int, bytes]) -> None:
@@ -154,15 +173,17 @@ class Pages:
             del self._cached[number]
 
     async def settle(self) -> None:
-        """When it returns, the pages as they were at the call are durable, and no other writer had the volume then."""
+        """Make all changes so far durable, and confirm that this writer had not been fenced at the time of the call."""
         self._device.check()
         if not self._settling:
             self._settling = True
-            self._device.start(self._serve()).cancel()  # its answer, which nobody waits for
+            # This cancels only the result future, which has no waiter. The task continues.
+            self._device.start(self._serve()).cancel()
         self._waiting.append(waiter := asyncio.get_running_loop().create_future())
         await waiter
 
     async def _serve(self) -> None:
+        """Commit the dirty pages for all current waiters at once, until no waiter is left."""
         while self._waiting:
             waiting, self._waiting = self._waiting, []
             failure: CurveError | None = None
@@ -179,7 +200,7 @@ class Pages:
         self._settling = False
 
     async def _check_not_fenced(self) -> None:
-        """Any read is refused to a writer that has been fenced."""
+        """Read one block, which raises Fenced if another writer has taken the volume."""
         try:
             await self._device.read(0, 1)
         except Corruption:
@@ -202,6 +223,7 @@ class Pages:
         self._used += blocks
 
     async def _begin_lap(self) -> None:
+        """Write the journaled pages to their home addresses, then invalidate the journal with a new lap ID."""
         await together([self._device.write(self.layout.home(n), page) for n, page in self._journaled.items()])
         superblock = replace(self._superblock, lap=os.urandom(16), pages=self._journaled_count)
         await _write_superblock(self._device, self.layout, superblock.encode())
@@ -209,12 +231,15 @@ class Pages:
         self._superblock, self._journaled, self._used = superblock, {}, 0
 
     async def begin_stripe(self, stripe: int) -> None:
-        """Before anything else is written to it."""
+        """Write the superblock copy of a stripe. Call this before anything else is written to the stripe."""
         await self._device.write(stripe * self.layout.stripe, self._superblock.encode())
 
 
 async def _write_superblock(device: Device, layout: Layout, block: bytes) -> None:
-    """No record of the new lap is written before both are, so either of them leads to the same index."""
+    """Write the superblock and its backup.
+
+    No record of the new lap is written until both are complete, so either one leads to the same index.
+    """
     await device.write(0, block)
     await device.write(layout.backup, block)
 
@@ -234,12 +259,12 @@ def _record(lap: bytes, count: int, pages: dict[int, bytes]) -> bytes:
 
 
 async def _blank(device: Device, layout: Layout) -> bool:
-    """Zeros wherever a store, or another kind of content, would have left a trace."""
+    """Return whether the volume has zeros wherever a store or other content would have left a trace."""
     if layout.next_data(0, device.size) is None:
         raise FailedPrecondition(
             f"the volume is too small for objects: it needs more than {layout.data(0) * BLOCK_SIZE} bytes",
             where=device.where,
-            todo="Extend it",
+            todo="Extend the volume",
         )
     stripes = range(layout.stripe, device.size, layout.stripe)[:_STRIPES_PROBED]
     places = [(0, layout.lap), (layout.home(0), 1), (layout.backup, 2), *((start, 1) for start in stripes)]

@@ -1,4 +1,4 @@
-"""Checks the index against the objects' footers, and rebuilds it from them. The caller must be the only writer."""
+"""Check the index against the objects' footers, or rebuild it from them. The caller must be the only writer."""
 
 from __future__ import annotations
 
@@ -45,9 +45,10 @@ class Report:
 
 
 async def check(blocks: Blocks, where: str, layout: Layout = _STANDARD, *, data: bool = True) -> Report:
-    """Checks the index and, with `data`, reads every object and its footer. Writes nothing.
+    """Check the index and, with `data`, read every object and its footer. This writes nothing.
 
-    Raises FailedPrecondition if the volume holds no store."""
+    Raises FailedPrecondition if the volume holds no store.
+    """
     device = Device(blocks, where)
     key = (await _find_superblock(device, layout)).key
     try:
@@ -58,7 +59,8 @@ async def check(blocks: Blocks, where: str, layout: Layout = _STANDARD, *, data:
             await store.close()
     except (Corruption, FailedPrecondition, Unavailable) as error:
         if isinstance(error, Unavailable) and not isinstance(error.__cause__, (Corruption, apsw.Error)):
-            raise  # the volume did not answer, which says nothing about the index
+            # The volume did not answer, which says nothing about the state of the index.
+            raise
         return Report(index_problems=[error.what])
     report = Report(len(entries), problems)
 
@@ -86,11 +88,12 @@ async def rebuild(
     marks: Mapping[int, bytes],
     progress: Callable[[int], None] = lambda scanned: None,
 ) -> Report:
-    """Replaces the index by one of all intact objects on the volume. If it is interrupted, it can be repeated.
+    """Replace the index with one of all intact objects on the volume. An interrupted rebuild can be repeated.
 
     Args:
         epoch: The caller's epoch as the volume's writer.
-        marks: The content of each file system's mark, by its ID. It is written if the mark is lost and objects remain.
+        marks: The content of each file system's marker object, by file system ID. A lost marker is rewritten if
+            other objects of that file system remain.
         progress: Receives the number of bytes scanned so far.
 
     Raises:
@@ -142,9 +145,10 @@ async def _scan(
 
 
 async def _select(device: Device, candidates: list[Footer], report: Report) -> list[Footer]:
-    """Returns the newest intact object of each name, unless a newer object has taken some of its blocks.
+    """Return the newest intact object of each name, unless a newer object has taken some of its blocks.
 
-    Outdated footers exist where a server crashed between writing an object and the index, or the other way round."""
+    Outdated footers remain where a server crashed between updating an object's blocks and updating the index.
+    """
     chosen: dict[tuple[int, str], Footer] = {}
     damaged: set[tuple[int, str]] = set()
     taken: list[Extent] = []
@@ -165,7 +169,7 @@ async def _select(device: Device, candidates: list[Footer], report: Report) -> l
 
 
 def _overlaps(taken: list[Extent], extent: Extent) -> bool:
-    """`taken` is sorted, and its extents are disjoint."""
+    """Return whether `extent` overlaps any of the sorted, disjoint extents in `taken`."""
     after = bisect_left(taken, (sum(extent), 0))
     return after > 0 and sum(taken[after - 1]) > extent[0]
 

@@ -1,11 +1,13 @@
-"""The objects of file systems on one volume.
+"""Store the objects of file systems on one volume.
 
-Data go to free blocks first, then the index names them: nothing acknowledged is ever overwritten. Blocks that the index
-calls free are *held* in memory, and given to no put, while they are being written, read or discarded, and until the
-delete that freed them is durable. What is answered from the index alone waits for `Pages.settle`: a writer that was
-fenced without noticing has an old one.
+A put writes its data to free blocks first, and then records them in the index, so acknowledged data is never
+overwritten. Some blocks that are free in the index are *held* in memory and not allocated: while they are being
+written, read or discarded, and until the delete that freed them is durable.
 
-Each object ends with a footer. It is erased when the object is removed, so that a rebuild does not bring it back.
+A reply that is based on the index alone first waits for `PageJournal.sync`, because a writer that was fenced without
+noticing has a stale index.
+
+Each object ends with a footer. It is erased when the object is removed, so that a rebuild does not restore the object.
 """
 
 from __future__ import annotations
@@ -33,16 +35,22 @@ from curve_storage.units import BLOCK_SIZE
 
 T = TypeVar("T")
 PAGE: Final = 2000
-"""Names in a listing."""
+"""The maximum number of names in one page of a listing."""
 _BATCH: Final = 128
-"""Objects that are deleted before others get their turn."""
+"""The number of objects that are deleted in one batch, before other operations get to run."""
 _AT_ONCE: Final = 32
-"""Extents of one object. It may have a thousand, and so many requests of each would hold up the event loop."""
+"""The maximum number of concurrent I/Os for one object.
+
+An object can have a thousand extents, and that many simultaneous requests would stall the event loop.
+"""
 _STANDARD: Final = Layout()
 
 
 class VolumeObjects:
-    """Made by `open`. A call that is cancelled goes on to its end by itself."""
+    """The object store on a volume. Create it with `open`.
+
+    An operation runs to completion even if its caller is cancelled.
+    """
 
     def __init__(self, device: Device, pages: Pages, epoch: int) -> None:
         self._epoch = epoch
@@ -58,10 +66,14 @@ class VolumeObjects:
 
     @classmethod
     async def open(cls, blocks: Blocks, where: str, layout: Layout = _STANDARD, *, epoch: int = 0) -> VolumeObjects:
-        """Formats a blank volume, with `layout`; writes to no other. Every earlier writer must have been fenced,
-        and must have had a lower `epoch`.
+        """Open the store. A blank volume is formatted with `layout`; any other volume is not written to.
 
-        Raises FailedPrecondition for a volume with other content, NewerVersion, Corruption, Fenced, Unavailable."""
+        Every earlier writer must have been fenced, and must have had a lower `epoch`.
+
+        Raises:
+            FailedPrecondition: The volume contains something else.
+            CurveError: NewerVersion, Corruption, Fenced or Unavailable.
+        """
         device, store = Device(blocks, where), None
         try:
             pages = await Pages.open(device, layout)
@@ -77,7 +89,7 @@ class VolumeObjects:
 
     @classmethod
     async def rebuild(cls, device: Device, old: Superblock, found: list[footer.Footer], epoch: int) -> VolumeObjects:
-        """Replaces the index by one of these objects, whose names and blocks must be distinct."""
+        """Replace the index with one that contains these objects, whose names and blocks must be distinct."""
         store = cls(device, await Pages.begin_rebuild(device, old), epoch)
         try:
             await store._begin()
@@ -103,13 +115,15 @@ class VolumeObjects:
         await self._change(add)
 
     async def read_index(self) -> tuple[list[tuple[int, str, Entry]], list[str]]:
-        """Returns all entries, and what is inconsistent in the index. Raises Unavailable if it cannot be read.
+        """Return all entries and the inconsistencies in the index. Raises Unavailable if it cannot be read.
 
-        The whole index stays in memory afterwards, so this is not for a store that serves clients."""
+        The whole index stays in memory afterwards, so do not call this on a store that serves clients.
+        """
         for number in range(self._pages.count):
             self._pages.pinned[number] += 1
             if self._pages.get(number) is None:
-                with suppress(Corruption):  # it may be unused
+                # The corrupt page may be unused. If it is needed, the transaction below fails.
+                with suppress(Corruption):
                     await self._pages.load(number)
         index = self._index
         problems, entries, free = await self._database.run(
@@ -129,30 +143,31 @@ class VolumeObjects:
         self._end, self._free = await self._database.run(self._index.totals)
         if self._end > self._device.size:
             raise Corruption(
-                f"the volume is smaller than the {self._end * BLOCK_SIZE} bytes that it has had",
+                f"the volume is smaller than the {self._end * BLOCK_SIZE} bytes that the object store already uses",
                 where=self._device.where,
-                todo="Give it its size again: curve volume extend",
+                todo="Restore its size with `curve volume extend`",
             )
 
     @property
     def broken(self) -> CurveError | None:
-        """What every call raises since the volume was fenced (Fenced), a write to the index failed, or `close`."""
+        """The error that every call raises after fencing, a failed index write or `close`; None while the store works."""
         return self._device.broken
 
     def folder(self, filesystem: int) -> ObjectStore:
+        """Return the view of the store that contains one file system's objects."""
         return _Folder(self, self._device, filesystem)
 
     def space(self) -> tuple[int, int]:
-        """Total and free bytes for objects, each of which takes whole blocks of 4 KiB with its footer."""
+        """Return the total and free bytes for objects. Each object and its footer occupy whole blocks of 4 KiB."""
         total = self._layout.capacity(self._device.size)
         return total * BLOCK_SIZE, (total - self._layout.capacity(self._end) + self._free) * BLOCK_SIZE
 
     async def close(self) -> None:
-        """Writes nothing and waits for nothing; calls under way raise Unavailable. Idempotent."""
+        """Close the store without writing or waiting. Calls in progress raise Unavailable. This is idempotent."""
         self._device.end(Unavailable("the store has been closed", where=self._device.where, todo="Retry in a moment"))
         self._database.close()
 
-    # ---- the operations; each runs by Device.start
+    # ---- Operations, each of which runs through Device.start
 
     async def _prepare(self, folder: int) -> None:
         await self._change(partial(self._index.add_folder, folder))
@@ -174,7 +189,8 @@ class VolumeObjects:
                     await self._erase_footers([extents])
         except NoSpace:
             with suppress(NotFound, Corruption):
-                if await self._get(folder, name, 0, len(data) + 1) == data:  # a repetition needs no room
+                # A retry of a put that already succeeded needs no space.
+                if await self._get(folder, name, 0, len(data) + 1) == data:
                     return await self._pages.settle()
             raise
         with self._holding(replaced or []):
@@ -195,7 +211,8 @@ class VolumeObjects:
             raise NotFound("there is no such object", where=self._where(folder, name))
         end = min(entry.size, offset + length)
         if end <= offset:
-            if name != MARK or length:  # that is asked before other calls, which find out for themselves
+            # An empty read of the marker precedes another call, which detects fencing itself.
+            if name != MARK or length:
                 await self._pages.settle()
             return b""
         first, within = divmod(offset, BLOCK_SIZE)
@@ -209,9 +226,9 @@ class VolumeObjects:
             if len(data) == entry.size and crc32c(data) != entry.checksum:
                 await self._pages.settle()
                 raise Corruption(
-                    "an object is not as it was written",
+                    "an object is corrupt: its checksum does not match",
                     where=self._where(folder, name),
-                    todo="Replace the files that `curve fs fsck --data` names",
+                    todo="Replace the files that `curve fs fsck --data` lists",
                 )
         except Corruption as error:
             if name == MARK:
@@ -234,7 +251,8 @@ class VolumeObjects:
                 finally:
                     await self._pages.settle()
                     await self._erase_footers(removed)
-            with suppress(CurveError):  # they are deleted all the same
+            # The objects are deleted even if the discard fails.
+            with suppress(CurveError):
                 await self._discard(freed)
 
     async def _listing(self, folder: int, after: str) -> list[tuple[str, int]]:
@@ -257,23 +275,27 @@ class VolumeObjects:
             try:
                 await self._delete(folder, names)
             except Unavailable:
-                if await self._database.run(partial(self._index.has_folder, folder)):  # else another call was faster
+                # If the namespace is gone, a concurrent call has already cleared it.
+                if await self._database.run(partial(self._index.has_folder, folder)):
                     raise
         await self._pages.settle()
 
-    # ---- transactions
+    # ---- Transactions
 
     async def _change(self, work: Callable[[], T]) -> T:
         result, (self._end, self._free) = await self._database.change(lambda: (work(), self._index.totals()))
         return result
 
     def _find(self, folder: int, name: str) -> tuple[Entry | None, bool]:
-        """The object, and whether its folder is there."""
+        """Return the object's entry or None, and whether its namespace exists."""
         entry = self._index.find(folder, name)
         return entry, entry is not None or self._index.has_folder(folder)
 
     def _choose(self, name: str, size: int) -> list[Extent]:
-        """The footer lists the extents, so more extents may need one more block."""
+        """Choose free extents for an object.
+
+        This iterates, because more extents can make the footer need another block.
+        """
         extents: list[Extent] = []
         count = 0
         while (needed := footer.blocks_needed(size, name, len(extents) or 1)) > count:
@@ -283,21 +305,21 @@ class VolumeObjects:
         return extents
 
     def _replace(self, folder: int, name: str, entry: Entry) -> list[Extent] | None:
-        """The extents that the name had before; None: there is no such folder."""
+        """Insert an object and return the extents of the one that it replaced, or None if the namespace is missing."""
         if not self._index.has_folder(folder):
             return None
-        # The last quarter is for deletes: each may add rows of free space.
+        # Reserve the last quarter of the index for deletes, each of which may add rows of free space.
         allowed = self._layout.pages(self._end) * 3 // 4
         if self._pages.count >= allowed and self._pages.count - self._index.spare_pages() >= allowed:
-            raise self._full("the store's index is full: it has very many small objects")
+            raise self._full("the store's index is full because it holds too many small objects")
         replaced = self._index.remove(folder, name)
         self._index.add(folder, name, entry)
         return replaced
 
-    # ---- space
+    # ---- Space management
 
     async def _with_room(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Takes more of the volume into use for as long as `attempt` raises NoSpace."""
+        """Run `attempt`, putting more of the volume into use for as long as it raises NoSpace."""
         while True:
             end = self._end
             try:
@@ -308,7 +330,7 @@ class VolumeObjects:
                         raise
 
     async def _extend(self) -> bool:
-        """Takes the next part of the volume into use. Returns False if there is none."""
+        """Put the next data region of the volume into use. Return False if there is none."""
         end = self._end
         extent = self._layout.next_data(end, self._device.size)
         if extent is None:
@@ -320,6 +342,7 @@ class VolumeObjects:
 
     @contextmanager
     def _holding(self, extents: list[Extent]) -> Iterator[None]:
+        """Keep these extents from being allocated for the duration of the context."""
         self._held[key := object()] = extents
         try:
             yield
@@ -333,7 +356,9 @@ class VolumeObjects:
         try:
             await together(operations)
         except BaseException:
-            self._held[object()] = extents  # it may yet land, until the next writer has fenced this one
+            # Hold these blocks permanently: the failed write may still be applied until the next writer fences this
+            # one.
+            self._held[object()] = extents
             raise
 
     async def _write(self, extents: list[Extent], data: memoryview) -> None:
@@ -343,9 +368,10 @@ class VolumeObjects:
             await self._overwrite(extents, [self._device.write(*part) for part in parts[at : at + _AT_ONCE]])
 
     async def _erase_footers(self, objects: list[list[Extent]]) -> None:
-        """Erases the footers of objects that the durable index does not have. The caller holds their extents.
+        """Erase the footers of objects that are not in the durable index. The caller must hold their extents.
 
-        A failure is ignored: at worst, a rebuild of the index brings back an object that no file refers to."""
+        Failures are ignored: at worst, a rebuild of the index restores an object that no file refers to.
+        """
 
         async def erase(address: int) -> None:
             with suppress(CurveError):
@@ -357,7 +383,7 @@ class VolumeObjects:
             await together([erase(address) for address in addresses[at : at + _AT_ONCE]])
 
     async def _discard(self, freed: list[Extent]) -> None:
-        """Gives back the chunks that have become free with these extents."""
+        """Discard the chunks that became entirely free with these extents, returning their space to the cluster."""
 
         def unused() -> list[Extent]:
             runs = ((self._index.free_run(extent[0]), extent) for extent in freed)
@@ -368,7 +394,7 @@ class VolumeObjects:
         with self._holding(chunks):
             await self._overwrite(chunks, [self._device.discard(*chunk) for chunk in chunks])
 
-    # ---- errors
+    # ---- Errors
 
     def _where(self, folder: int, name: str = "") -> str:
         return f"{self._device.where}/{folder}/{name}".rstrip("/")
@@ -379,14 +405,14 @@ class VolumeObjects:
 
     def _no_folder(self, folder: int) -> Unavailable:
         return Unavailable(
-            "the volume has no folder of this file system",
+            "the volume does not contain this file system",
             where=self._where(folder),
-            todo="Check that it is the volume which the file system was made with",
+            todo="Check that this is the volume on which the file system was created",
         )
 
 
 class _Folder:
-    """Implements api.ObjectStore. Only `prepare` makes it, and `clear` removes it."""
+    """Implements `ObjectStore` for one file system. Only `prepare` creates the namespace, and `clear` removes it."""
 
     def __init__(self, store: VolumeObjects, device: Device, folder: int) -> None:
         self._store = store
@@ -402,7 +428,11 @@ class _Folder:
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
         if offset < 0 or length < 0:
-            raise InvalidArgument(f"{length} bytes from {offset} on", where=name, todo="Upgrade the client")
+            raise InvalidArgument(
+                f"cannot read an invalid range of {length} bytes at offset {offset}",
+                where=name,
+                todo="Upgrade the client",
+            )
         return await self._start(self._store._get(self._folder, name, offset, length))
 
     async def delete(self, names: list[str]) -> None:
