@@ -1,4 +1,4 @@
-"""`curve-csi controller|node|all`: serves the CSI services of one driver on a unix socket."""
+"""`curve-csi controller|node|all`: serve the CSI services of one driver on a Unix socket."""
 
 from __future__ import annotations
 
@@ -38,12 +38,13 @@ log = logs.get("curve_csi.main")
 
 
 def socket_of(endpoint: str) -> str:
+    """Return the socket path in a `unix:` endpoint."""
     path = endpoint.removeprefix("unix:")
     return "/" + path.lstrip("/") if path.startswith("//") else path
 
 
 class Driver:
-    """Everything of one process, started and stopped together."""
+    """The servers, clients and background tasks of one driver process, which start and stop together."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
@@ -105,6 +106,7 @@ class Driver:
         log.info("serving", role=options.role, endpoint=options.endpoint, driver=options.driver)
 
     def _lacking(self) -> str | None:
+        """Return why the pod is not ready, or None. Only a missing node certificate makes it unready."""
         return self._certificate.problem if self._certificate is not None else None
 
     async def _segments(self) -> dict[str, str]:
@@ -117,7 +119,7 @@ class Driver:
             if self._host is not None:
                 await self._host.info(PROBE_DEADLINE)
         except CurveError as error:
-            log.warning("not ready", error=str(error))
+            log.warning("driver is not ready: the MDS or the volume host is unreachable", error=str(error))
             return False
         return True
 
@@ -139,6 +141,7 @@ class Driver:
 
 
 async def serve(options: Options) -> None:
+    """Run the driver until SIGTERM or SIGINT."""
     driver = Driver(options)
     await driver.start()
     ended = asyncio.Event()

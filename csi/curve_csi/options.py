@@ -13,7 +13,7 @@ KINDS = ("block", "fs")
 
 @dataclass(frozen=True)
 class Options:
-    """As given on the command line; see `curve-csi --help`."""
+    """The parsed command line. `curve-csi --help` describes each option."""
 
     role: str
     endpoint: str
@@ -38,10 +38,13 @@ class Options:
 
 
 def parse(arguments: list[str]) -> Options:
+    """Parse and validate the command line. Raises ConfigError for an invalid combination of options."""
     parser = argparse.ArgumentParser(prog="curve-csi", description="The CSI drivers of Curve")
     parser.add_argument("role", choices=("controller", "node", "all"))
     parser.add_argument("--endpoint", required=True, help="unix:///path of the CSI socket")
-    parser.add_argument("--kind", choices=KINDS, default=Options.kind, help="volumes, or the shared file system")
+    parser.add_argument(
+        "--kind", choices=KINDS, default=Options.kind, help="driver to run: block volumes or the shared file system"
+    )
     parser.add_argument("--driver-name", default="", help="default: KIND.csi.curve.io")
     parser.add_argument("--client", type=Path, help="client configuration of the storage cluster (controller)")
     parser.add_argument("--volumehost", default=Options.volumehost, help="socket of the node's volume host (node)")
@@ -50,38 +53,52 @@ def parse(arguments: list[str]) -> Options:
     )
     parser.add_argument("--node-id", default="", help="name of this node (node)")
     parser.add_argument(
-        "--max-volumes", type=int, default=0, help="volumes that this node may have attached; 0: by its memory (node)"
+        "--max-volumes",
+        type=int,
+        default=0,
+        help="maximum number of attached volumes; 0 derives it from the node's memory (node)",
     )
     parser.add_argument(
         "--registration-dir", type=Path, action="append", default=[],
-        help="the kubelet's plugins_registry folder; repeated where it is not the same on all nodes (node)",
+        help="the kubelet's plugins_registry directory; repeat the option if it differs between nodes (node)",
     )  # fmt: skip
     parser.add_argument("--kubelet-dir", type=Path, default=Options.kubelet)
     parser.add_argument("--kubelet-endpoint", default="", help="the CSI socket's path as the kubelet sees it")
     parser.add_argument(
-        "--certificate-signer", default="", help="get this node's certificate from that signer; needs --client (node)"
+        "--certificate-signer",
+        default="",
+        help="request this node's certificate from this signer; requires --client (node)",
     )
-    parser.add_argument("--certificate-dir", type=Path, default=Options.certificate, help="where it is kept (node)")
     parser.add_argument(
-        "--publish-to-nodes", action="store_true", help="let nodes mount what their pods claim (fs controller)"
+        "--certificate-dir", type=Path, default=Options.certificate, help="directory of the node's certificate (node)"
+    )
+    parser.add_argument(
+        "--publish-to-nodes",
+        action="store_true",
+        help="allow each node to mount the file systems that its pods use (fs controller)",
     )
     parser.add_argument("--http", default="", help="host:port of /metrics, /healthz and /readyz")
     parser.add_argument(
-        "--node", action="append", default=[], metavar="NAME[=ZONE]", help="a known node; default: ask Kubernetes"
+        "--node",
+        action="append",
+        default=[],
+        metavar="NAME[=ZONE]",
+        help="a known node; by default, nodes are looked up in Kubernetes",
     )
     parser.add_argument(
         "--recover",
         action="append",
         default=[],
         metavar="KIND=DRIVER",
-        help="look after the pods and attachments of this driver: dead mounts, forgotten holders (controller)",
+        help="recreate pods with dead mounts and release orphaned attachments of this driver (controller)",
     )
     parser.add_argument(
         "--node-loss-after",
         type=float,
         default=0.0,
         metavar="SECONDS",
-        help="with --recover: move pods off a node that is not ready and was silent for so long; 0: never",
+        help="with --recover: move pods off a node that is not ready and has missed heartbeats for this long; 0 "
+        "disables this",
     )
     parser.add_argument("--log-level", default="info")
     found = parser.parse_args(arguments)
@@ -109,9 +126,15 @@ def parse(arguments: list[str]) -> Options:
         node_loss_after=found.node_loss_after,
     )
     if any(kind not in KINDS or not name for kind, name in options.recover.items()):
-        raise ConfigError("that is no kind with a driver's name", where="--recover", todo="Use block=NAME or fs=NAME")
+        raise ConfigError(
+            "the value must be a driver kind and a driver name", where="--recover", todo="Use block=NAME or fs=NAME"
+        )
     if options.node_loss_after < 0 or (options.node_loss_after and not options.recover):
-        raise ConfigError("it needs a positive time and --recover", where="--node-loss-after", todo="Pass both")
+        raise ConfigError(
+            "the option requires a positive number of seconds and --recover",
+            where="--node-loss-after",
+            todo="Pass both",
+        )
     if options.role in ("controller", "all") and options.client is None:
         raise ConfigError("the controller needs --client", where="curve-csi", todo="Pass the client configuration")
     if options.role in ("node", "all") and not options.node:
@@ -119,5 +142,7 @@ def parse(arguments: list[str]) -> Options:
     if options.signer and (options.client is None or not options.node):
         raise ConfigError("--certificate-signer needs --client and --node-id", where="curve-csi", todo="Pass both")
     if not options.endpoint.startswith("unix:"):
-        raise ConfigError(f"endpoint {options.endpoint} is no unix socket", where="--endpoint", todo="Use unix:///PATH")
+        raise ConfigError(
+            f"endpoint {options.endpoint} is not a unix socket", where="--endpoint", todo="Use unix:///PATH"
+        )
     return options

@@ -1,4 +1,4 @@
-"""What a driver gives to the process that serves it."""
+"""The interface between a driver and the process that runs it."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from curve_csi.proto import csi_pb2_grpc
 from curve_storage.client.cluster import Cluster
 
 Chore = Callable[[], Coroutine[Any, Any, None]]
-"""Runs beside the calls until it is cancelled."""
+"""A coroutine function that runs alongside the gRPC server until it is cancelled."""
 
 
 @dataclass(frozen=True)
 class Services:
-    """topology: whether its nodes name segments."""
+    """The factories for a driver's controller and node services, each of which also returns background tasks.
+
+    `topology` says whether the driver's nodes report topology segments.
+    """
 
     controller: Callable[[Options, Cluster, NodeDirectory], tuple[csi_pb2_grpc.ControllerServicer, list[Chore]]]
     node: Callable[[Options, VolumeHost, NodeDirectory], tuple[csi_pb2_grpc.NodeServicer, list[Chore]]]

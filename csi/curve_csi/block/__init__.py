@@ -1,1 +1,9 @@
-"""The driver block.csi.curve.io: a claim is a volume, attached to one node at a time."""
+"""The CSI driver block.csi.curve.io: each PVC is a block volume that is attached to one node at a time.
+
+The `controller` service manages volumes at the MDS through `backend`. Publishing a volume to a node yields an attach
+epoch, which fences all earlier nodes. The `node` service has the volume host attach the volume with that epoch, and
+then formats, checks, mounts and resizes its file system (`filesystem`, `mkfs`). A device is formatted only if
+`blank_check` has proven that it holds no data.
+
+`volume_id`, `parameters`, `capabilities` and `limits` perform no I/O, and `driver` assembles the services.
+"""

@@ -1,4 +1,4 @@
-"""The controller's view of the storage cluster: volumes by id and by name, attachments, capacity. Over the MDS API."""
+"""The MDS calls of the block controller: create, find, attach, extend, list and delete volumes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size
 
 DEADLINE = 25.0
-DEFAULT_POOLSET = "default"  # where the MDS makes a volume that names none
+# The MDS uses this poolset for a volume that does not name one.
+"""Timeout in seconds for each MDS call."""
+DEFAULT_POOLSET = "default"
 NAME_LABEL = "csi.name"
 CREATOR_LABEL = "csi.driver"
 FILESYSTEM_LABEL = "csi.fstype"
@@ -20,14 +22,14 @@ FILESYSTEM_LABEL = "csi.fstype"
 
 @dataclass(frozen=True)
 class Capacity:
-    """Bytes left for new volumes, and the largest size that one can have."""
+    """The bytes available for new volumes, and the maximum size of a single volume."""
 
     available: int
     maximum: int
 
 
 class BlockBackend:
-    """`cluster_id` is asked once; ids of another cluster are refused with NotFound."""
+    """Manages block volumes at the MDS by their CSI volume IDs. IDs of another cluster raise NotFound."""
 
     def __init__(self, client: MdsClient, driver: str) -> None:
         self._client = client
@@ -35,6 +37,7 @@ class BlockBackend:
         self._cluster = ""
 
     async def cluster(self) -> str:
+        """Return the cluster's ID, which is fetched once and then cached."""
         if not self._cluster:
             status = await self._client.admin.GetStatus(mds.Empty(), timeout=DEADLINE)
             self._cluster = status.cluster_id
@@ -44,23 +47,33 @@ class BlockBackend:
         return volume_id.make(await self.cluster(), volume.poolset or DEFAULT_POOLSET, volume.id)
 
     async def get(self, text: str) -> mds.Volume:
-        """The live volume of an id. Raises InvalidArgument (empty) or NotFound."""
+        """Return the volume with this CSI volume ID.
+
+        Raises:
+            InvalidArgument: The ID is empty.
+            NotFound: The volume does not exist, is in the recycle bin, or belongs to another cluster.
+        """
         wanted = volume_id.parse(text)
         if wanted.cluster != await self.cluster():
             raise NotFound(
-                f"the volume belongs to cluster {wanted.cluster}", where=text, todo="Ask the driver of that cluster"
+                f"the volume belongs to cluster {wanted.cluster}", where=text, todo="Use the driver of that cluster"
             )
         reply = await self._client.namespace.GetVolume(
             mds.GetVolumeRequest(volume=mds.VolumeRef(id=wanted.number)), timeout=DEADLINE
         )
         if reply.volume.deleted_ms:
-            raise NotFound("the volume is in the recycle bin", where=text, todo="`curve volume recover` brings it back")
+            raise NotFound(
+                "the volume is in the recycle bin", where=text, todo="Restore it with `curve volume recover`"
+            )
         return reply.volume
 
     async def create(
         self, name: str, size: int, limit: int, *, poolset: str, owner: str, labels: dict[str, str]
     ) -> mds.Volume:
-        """Creates the volume of a request name, or finds it. Raises AlreadyExists when the found one differs."""
+        """Create the volume for a request name, or return it if it already exists.
+
+        Raises AlreadyExists if the existing volume has an incompatible size or poolset.
+        """
         path = volume_id.path_for(name)
         try:
             reply = await self._client.namespace.CreateVolume(
@@ -91,10 +104,10 @@ class BlockBackend:
         return found
 
     async def delete(self, volume: mds.Volume, *, purge: bool) -> None:
-        """Idempotent. Raises InvalidArgument for a volume that the driver has not made."""
+        """Delete a volume, ignoring one that is already gone. Raises InvalidArgument if this driver did not create it."""
         if volume.labels.get(CREATOR_LABEL) != self._driver:
             raise InvalidArgument(
-                f"volume {volume.path} was not made by this driver",
+                f"cannot delete volume {volume.path}: it was not created by this driver",
                 where=volume.path,
                 todo="Delete it with `curve volume delete`",
             )
@@ -114,7 +127,7 @@ class BlockBackend:
         )
 
     async def release(self, text: str, node: str) -> None:
-        """Idempotent: unknown volume, other holder or none at all is success."""
+        """Release a volume from a node. This also succeeds if the volume is unknown or not attached to that node."""
         try:
             volume = await self.get(text)
             await self._client.namespace.ReleaseVolume(
@@ -130,7 +143,7 @@ class BlockBackend:
         return reply.volume
 
     async def page(self, limit: int, after: str) -> tuple[list[mds.Volume], str]:
-        """Volumes under the driver's folder in order of path, after path `after`; the path to go on with, or ''."""
+        """Return the driver's volumes whose paths sort after `after`, and the last path if more follow, else ''."""
         try:
             reply = await self._client.namespace.ListDirectory(
                 mds.ListDirectoryRequest(path=volume_id.FOLDER, limit=limit, start_after=after), timeout=DEADLINE
@@ -141,11 +154,12 @@ class BlockBackend:
         return volumes, reply.entries[-1].path if reply.more else ""
 
     async def capacity(self, poolset: str) -> Capacity:
-        """Of a poolset, '' for the default one, by the rule of the MDS that decides on creation."""
+        """Return the capacity of a poolset ('' for the default), as the MDS calculates it when creating volumes."""
         reply = await self._client.topology.ListPools(mds.Empty(), timeout=DEADLINE)
         if reply.pools and not reply.poolsets:
             raise Unavailable(
-                "the MDS does not say how much is left", todo="Update the cluster to the driver's version"
+                "cannot get the capacity: the MDS is too old to report it",
+                todo="Upgrade the cluster to the driver's version",
             )
         poolset = poolset or DEFAULT_POOLSET
         for found in reply.poolsets:
@@ -154,7 +168,7 @@ class BlockBackend:
         raise InvalidArgument(
             f"there is no pool in poolset {poolset!r}",
             where="parameters.poolset",
-            todo="`curve pool list` shows those there are",
+            todo="List the existing pools with `curve pool list`",
         )
 
     async def health(self) -> mds.StatusReply:

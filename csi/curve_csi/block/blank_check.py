@@ -1,15 +1,15 @@
-"""Whether a device holds anything at all, and whether what it holds is only a file system that was never finished.
+"""Decide whether a device is blank, or holds only the remains of an interrupted mkfs.
 
-Only what has been read and is zero counts as blank. Reads pass the page cache by and a failed one is an error: tools
-that look for signatures take it for "nothing found".
+A region counts as blank only if it was read successfully and contains zeros. Reads bypass the page cache, and a failed
+read is an error. Tools such as blkid would report it as "no signature found".
 
-mkfs is not atomic: killed half-way it leaves a device that is neither blank nor a file system, and looks like data that
-somebody has damaged. So a mark is written before it and taken away when there is a file system, at the end of the first
-GiB, where neither mkfs.ext4 nor mkfs.xfs writes. It survives the node and stays in its place when the volume grows.
+mkfs is not atomic. If it is killed, the device is neither blank nor a file system, and looks like damaged user data.
+The driver therefore writes a marker before mkfs and removes it afterwards. The marker is near the end of the first GiB,
+where neither mkfs.ext4 nor mkfs.xfs writes. It survives the loss of the node, and stays in place when the volume grows.
 
-The mark alone proves nothing, for somebody else may have written to the volume since. So what is there counts as
-unfinished only when it has no signature, begins with zeros (where mkfs puts its superblock last), and is zero wherever
-mkfs does not write on a device of the sizes that the mark names.
+The marker alone proves nothing, because something else may have written to the volume since. The content counts as an
+interrupted mkfs only if it has no signature, starts with zeros (mkfs writes the superblock last), and has zeros
+wherever mkfs does not write on a device of the sizes that the marker records.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ from curve_csi.host.commands import run
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.units import GiB, KiB, MiB
 
-# Every signature that blkid knows lies in the first 4 MiB + 4 KiB (the second header of LUKS2) or the last MiB.
+# Every signature that blkid knows is within the first 4 MiB + 4 KiB (the second LUKS2 header) or the last MiB.
 EDGE = 8 * MiB
 FIRST_LOOK = 64 * KiB
+"""The size in bytes of the first read, which is enough to detect a file system."""
 DEADLINE = 60.0
 STANDSTILL = 600.0
+"""Seconds without progress after which a scan of the device is aborted."""
 MARK_SIZE = 4 * KiB
 MARK = b"curve-csi: mkfs has begun on this volume and has not ended. Bytes of the volume then: %b\n"
 _MARK = re.compile(MARK.replace(b"%b", rb"([\d ]+)") + rb"\0*")
@@ -39,7 +41,7 @@ _XFS_VERSION, _XFS_SECTOR, _XFS_IN_PROGRESS, _XFS_CRC = slice(100, 102), slice(1
 
 
 def size_of(device: str) -> int:
-    """Bytes."""
+    """Return the size of a device in bytes."""
     descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
     try:
         return os.lseek(descriptor, 0, os.SEEK_END)
@@ -48,19 +50,26 @@ def size_of(device: str) -> int:
 
 
 async def write(device: str, offset: int, data: bytes) -> None:
-    """Durable when it returns."""
+    """Write to the device with direct I/O. The data is durable when this returns."""
     command = ["dd", f"of={device}", f"bs={len(data)}", f"seek={offset}", "status=none"]
     options = ["iflag=fullblock", "oflag=direct,seek_bytes", "conv=notrunc,fsync"]
     await run([*command, *options], deadline=DEADLINE, given=data)
 
 
 async def is_blank(device: str, *, everywhere: bool, but: Iterable[tuple[int, int]] = ()) -> bool:
-    """Whether all of it reads as zeros, except for a mark and what lies in `but`: (start, end) in multiples of 4 KiB.
-    Without `everywhere` only where signatures are, which is enough for a volume that was never written. Raises
-    Unavailable when any part of that cannot be read."""
+    """Return whether the device contains only zeros, apart from the mkfs marker and the excluded ranges.
+
+    Args:
+        everywhere: Whether to scan the whole device. Otherwise only the regions that can hold signatures are read,
+            which is enough for a volume that was never written.
+        exclude: Ranges to skip, as (start, end) in multiples of 4 KiB.
+
+    Raises:
+        Unavailable: A part of the device could not be read.
+    """
     size = size_of(device)
     place = mark_place(size)
-    # a file system shows itself in the first piece, so a volume in use costs one small read
+    # The empty range splits off a small first read. It reveals a file system, so a volume in use costs only that read.
     skipped = [*but, (FIRST_LOOK, FIRST_LOOK), (place, place + MARK_SIZE), (size, size)]
     if not everywhere and size > 2 * EDGE:
         skipped.append((EDGE, size - EDGE))
@@ -75,7 +84,8 @@ async def is_blank(device: str, *, everywhere: bool, but: Iterable[tuple[int, in
 
 
 async def _zeros(device: str, ranges: Sequence[int]) -> bool:
-    # isolated and without site packages: it takes no time to start
+    """Return whether the ranges, given as alternating start and end offsets, contain only zeros."""
+    # Isolated mode without site packages makes the interpreter start quickly.
     command = [sys.executable, "-I", "-S", zero_scan.__file__, device]
     given = " ".join(map(str, ranges)).encode()
     found = (await run(command, deadline=STANDSTILL, standstill=True, given=given)).out.strip()
@@ -85,40 +95,46 @@ async def _zeros(device: str, ranges: Sequence[int]) -> bool:
 
 
 async def read_edges(device: str) -> None:
-    """Raises Unavailable when signatures may be there that cannot be read."""
+    """Read the regions that can hold signatures, and raise Unavailable if that fails."""
     size = size_of(device)
     for offset in (0, max(0, size - EDGE)):
         await read(device, offset, min(EDGE, size))
 
 
 async def read(device: str, offset: int, length: int) -> bytes:
-    """From the storage itself. Raises Unavailable when any part of it cannot be read. Multiples of 4 KiB."""
+    """Read a range aligned to 4 KiB, bypassing the page cache. Raises Unavailable if any part is unreadable."""
     command = ["dd", f"if={device}", "bs=1M", f"skip={offset}", f"count={length}", "status=none"]
     try:
         data = (await run([*command, "iflag=direct,fullblock,skip_bytes,count_bytes"], deadline=DEADLINE)).data
     except CurveError as error:
         raise _unreadable(device, f"{offset}: {error.what}") from error
     if len(data) != length:
-        raise _unreadable(device, f"{offset}: only {len(data)} bytes of {length} came")
+        raise _unreadable(device, f"{offset}: only {len(data)} of {length} bytes were read")
     return data
 
 
 def _unreadable(device: str, reason: str) -> Unavailable:
     return Unavailable(
-        f"the volume cannot be read, so nobody knows what it holds: at byte {reason}",
+        f"the volume cannot be read, so its content is unknown: at byte {reason}",
         where=device,
-        todo="Nothing was written to it. See the volume's health; it is tried again",
+        todo="Nothing was written to the volume. Check its health; the operation is retried automatically",
     )
 
 
 def mark_place(size: int) -> int:
-    """Its offset in a device of `size` bytes. mkfs.ext4 clears the last 64 KiB of a device, mkfs.xfs the last 128."""
+    """Return the offset of the mkfs marker on a device of `size` bytes.
+
+    It avoids the end of the device, of which mkfs.ext4 clears 64 KiB and mkfs.xfs 128 KiB.
+    """
     return min(size, GiB) - MiB
 
 
 def xfs_in_progress(start: bytes, *, marked: bool) -> bool:
-    """sb_inprogress in an undamaged superblock (struct xfs_dsb): mkfs.xfs clears it with its last write, and the kernel
-    never mounts it before. Version 4 has no checksum, so there the mark has to say the same."""
+    """Return whether an intact XFS superblock (struct xfs_dsb) has the flag sb_inprogress set.
+
+    mkfs.xfs clears the flag with its last write, and the kernel refuses to mount before that. A version 4 superblock
+    has no checksum, so there the mkfs marker must confirm the flag.
+    """
     sector = bytearray(start[: int.from_bytes(start[_XFS_SECTOR], "big")])
     if len(sector) < _XFS_CRC.stop or sector[_XFS_IN_PROGRESS] != 1:
         return False
@@ -130,15 +146,17 @@ def xfs_in_progress(start: bytes, *, marked: bool) -> bool:
 
 
 async def marked(device: str) -> list[int]:
-    """The device's bytes at each mkfs that has begun since there was a file system; none without a mark. Raises
-    Unavailable."""
+    """Return the device size at each unfinished mkfs attempt, or an empty list if there is no marker.
+
+    Raises Unavailable if the marker cannot be read.
+    """
     size = size_of(device)
     found = _MARK.fullmatch(await read(device, mark_place(size), MARK_SIZE))
     return [then for then in map(int, found.group(1).split()) if then <= size] if found else []
 
 
 async def begin(device: str) -> None:
-    """Before mkfs. What an interrupted one has left at the start is cleared, for mkfs refuses to overwrite it."""
+    """Write the marker before mkfs, and clear the first MiB, because mkfs refuses to overwrite an earlier attempt."""
     size = size_of(device)
     sizes = " ".join(map(str, sorted({*await marked(device), size})))
     await write(device, mark_place(size), (MARK % sizes.encode()).ljust(MARK_SIZE, b"\0"))
@@ -146,6 +164,6 @@ async def begin(device: str) -> None:
 
 
 async def end(device: str) -> None:
-    """After mkfs, and before anybody else writes: the place of the mark is theirs from now on."""
+    """Remove the marker. Call this after mkfs and before any other write, since its block then belongs to the user."""
     if await marked(device):
         await write(device, mark_place(size_of(device)), bytes(MARK_SIZE))

@@ -1,4 +1,4 @@
-"""Which volume capabilities the driver serves, and what it advertises. Pure."""
+"""The volume capabilities that the block driver supports, and the service capabilities that it advertises."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ NODE = (
 
 
 def problem(capability: csi.VolumeCapability) -> str | None:
-    """Why the driver cannot serve this capability, as a sentence; None when it can."""
+    """Return why the driver does not support this capability, or None if it does."""
     kind = capability.WhichOneof("access_type")
     if kind is None:
         return "the capability names neither mount nor block"
@@ -60,25 +60,31 @@ def problem(capability: csi.VolumeCapability) -> str | None:
 
 
 def check(capabilities: Iterable[csi.VolumeCapability]) -> None:
-    """Raises InvalidArgument when there is none, or one that cannot be served."""
+    """Raise InvalidArgument if there is no capability, or if one is unsupported."""
     found = list(capabilities)
     if not found:
         raise InvalidArgument(
-            "no volume capability given", where="volume_capabilities", todo="Name an access mode and mount or block"
+            "no volume capability given",
+            where="volume_capabilities",
+            todo="Specify an access mode, and either mount or block",
         )
     for capability in found:
         reason = problem(capability)
         if reason is not None:
-            raise InvalidArgument(reason, where="volume_capabilities", todo="Change the StorageClass or the claim")
+            raise InvalidArgument(reason, where="volume_capabilities", todo="Change the StorageClass or the PVC")
 
 
 def one(capability: csi.VolumeCapability) -> csi.VolumeCapability:
+    """Check a single capability and return it."""
     check([capability])
     return capability
 
 
 def filesystem(capability: csi.VolumeCapability, context_type: str = "") -> str:
-    """The capability's, else the one of the volume's attributes. Raises InvalidArgument for one that is not served."""
+    """Return the file system type from the capability, else from the volume attributes, else the default.
+
+    Raises InvalidArgument if it is unsupported.
+    """
     kind = capability.mount.fs_type or context_type or DEFAULT_FILESYSTEM
     if kind not in FILESYSTEMS:
         raise InvalidArgument(

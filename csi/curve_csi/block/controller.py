@@ -1,4 +1,4 @@
-"""The controller service: volumes created, attached with an epoch, grown, listed and deleted through the MDS."""
+"""The CSI controller service of the block driver, which manages volumes and their attachments at the MDS."""
 
 from __future__ import annotations
 
@@ -20,10 +20,13 @@ from curve_storage.proto import mds_pb2 as mds
 
 EPOCH = "epoch"
 PATH = "path"
-WRITTEN = "written"  # "false": no space was allocated to the volume when it was attached, so it is blank
+# This key is "false" if the volume had no allocated space when it was attached, which means that it is blank.
+WRITTEN = "written"
 
 
 class ControllerService(csi_pb2_grpc.ControllerServicer):
+    """Implements the CSI controller service for block volumes, with one operation per volume at a time."""
+
     def __init__(self, backend: BlockBackend, nodes: NodeDirectory, driver: str) -> None:
         self._backend = backend
         self._nodes = nodes
@@ -84,8 +87,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
                 raise NotFound("there is no such node", where=request.node_id, todo="Check the node's name")
             if volume.attached_node == request.node_id and volume.read_only_attach != read_only:
                 raise AlreadyExists(
-                    f"the volume is attached to node {request.node_id} "
-                    f"{'read-only' if volume.read_only_attach else 'for writing'} already",
+                    f"the volume is already attached to node {request.node_id} "
+                    f"{'read-only' if volume.read_only_attach else 'for writing'}",
                     where=request.volume_id,
                     todo="Detach it first",
                 )
@@ -95,8 +98,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
                 raise InUse(
                     error.what,
                     where=volume.path,
-                    todo="Wait until its pods there have ended, or the node is found lost. If it was attached by hand: "
-                    f"`curve volume release {volume.path}`",
+                    todo="Wait until its pods on that node have terminated, or the node is declared lost. If it "
+                    f"was attached manually, run `curve volume release {volume.path}`",
                 ) from error
         return csi.ControllerPublishVolumeResponse(
             publish_context={
@@ -123,7 +126,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             raise InvalidArgument("the volume id is empty", where="volume_id", todo="Pass the volume's id")
         if not request.volume_capabilities:
             raise InvalidArgument(
-                "no volume capability given", where="volume_capabilities", todo="Name those to be validated"
+                "no volume capability given", where="volume_capabilities", todo="Specify the capabilities to validate"
             )
         await self._backend.get(request.volume_id)
         for capability in request.volume_capabilities:
@@ -211,7 +214,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         if not request.volume_id:
             raise InvalidArgument("the volume id is empty", where="volume_id", todo="Pass the volume's id")
         if not request.HasField("capacity_range"):
-            raise InvalidArgument("no capacity range given", where="capacity_range", todo="Name the size wanted")
+            raise InvalidArgument("no capacity range given", where="capacity_range", todo="Specify the requested size")
         size = sizes.choose(request.capacity_range)
         with self._locks.hold(request.volume_id, "ControllerExpandVolume"):
             volume = await self._backend.get(request.volume_id)

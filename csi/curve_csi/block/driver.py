@@ -1,4 +1,4 @@
-"""The block driver, put together."""
+"""Assemble the controller and node services of the block driver."""
 
 from __future__ import annotations
 

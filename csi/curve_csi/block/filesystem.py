@@ -1,4 +1,4 @@
-"""File systems on an attached device: probed, made only on a blank one, checked, grown."""
+"""Probe, create, check and resize the file system on an attached device. Only a blank device is formatted."""
 
 from __future__ import annotations
 
@@ -16,38 +16,49 @@ from curve_csi.server.status_codes import GrowsOnlyUnmounted
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Internal
 
 PROBE_DEADLINE = 30.0
-# Checking and growing take as long as the volume is large. So only a tool that has stood still for so many seconds is
-# ended.
+# Checking and resizing take time in proportion to the volume's size. A tool is therefore killed only after this many
+# seconds without progress.
 STANDSTILL = 600.0
-SUPERBLOCK = 2048  # it lies within so many bytes, and nothing else of mkfs does, whatever its block size
-# Where ext4 says it was mounted last, while it grows unmounted: ended half-way, resize2fs leaves what only a full
-# repair mends. The superblock keeps its place when the volume grows once more.
+# The superblock is within this many bytes, and mkfs writes nothing else there, whatever the block size.
+SUPERBLOCK = 2048
+# This text is stored in ext4's "last mounted on" field during an offline resize, because an interrupted resize2fs needs
+# a full repair. The superblock stays in place even if the volume grows again.
 GROWING = "curve-csi: resize2fs has not ended"
-LAST_MOUNTED = slice(1024 + 136, 1024 + 200)  # s_last_mounted of struct ext4_super_block, on the device
-FEATURES = 1024 + 92  # s_feature_compat, then s_feature_incompat
+# The position on the device of s_last_mounted in struct ext4_super_block.
+LAST_MOUNTED = slice(1024 + 136, 1024 + 200)
+# The position of s_feature_compat, which is followed by s_feature_incompat.
+FEATURES = 1024 + 92
 FAST_COMMIT, NEEDS_RECOVERY = 0x400, 0x4
 WIPE = (
-    "Use volumeMode Block for it. If nobody needs what is there: attach the volume to a machine and clear all of it "
-    "with `blkdiscard` (`wipefs` clears only signatures)"
+    "Use volumeMode Block for this volume. If its data is not needed, attach the volume to a machine and erase all "
+    "of it with `blkdiscard` (`wipefs` clears only signatures)"
 )
 
 
 async def probe(device: str, kind: str = "ext4", words: Sequence[str] = (), *, written: bool = True) -> str:
-    """The file system's name, '' where one may be made: on a blank device, or when an interrupted mkfs is all there is.
+    """Return the type of the file system on the device, or an empty string if the device may be formatted.
 
-    Raises FailedPrecondition for anything else (a partition table, data without a signature), because formatting it
-    could destroy somebody's data, and Unavailable when the device cannot be read. written=False: the volume had no
-    space allocated when it was attached, so it is known to be blank where nobody looks. kind, words: what mkfs is
-    called for, by which an interrupted one is known.
+    It may be formatted if it is blank or holds only the remains of an interrupted mkfs.
+
+    Args:
+        kind: The file system type that mkfs would create, for recognizing an interrupted run.
+        words: The user's mkfs options, for the same purpose.
+        written: False if the volume had no allocated space when it was attached, so that a full scan is unnecessary.
+
+    Raises:
+        FailedPrecondition: The device holds something else, such as a partition table or data without a signature,
+            which formatting could destroy.
+        Unavailable: The device cannot be read.
     """
     if await blank_check.is_blank(device, everywhere=written):
         return ""
     facts = await _signature(device)
     if not facts:
-        await blank_check.read_edges(device)  # raises if this is why blkid has found nothing
+        # This raises if blkid found nothing only because of a read error.
+        await blank_check.read_edges(device)
         facts = await _signature(device)
     if facts.get("USAGE") == "filesystem" and "TYPE" in facts:
-        # only xfs says of itself that it was never finished
+        # Only XFS records in its superblock that mkfs did not finish.
         unfinished = facts["TYPE"] == "xfs" and blank_check.xfs_in_progress(
             await blank_check.read(device, 0, blank_check.FIRST_LOOK), marked=bool(await blank_check.marked(device))
         )
@@ -59,7 +70,7 @@ async def probe(device: str, kind: str = "ext4", words: Sequence[str] = (), *, w
 
 
 async def _is_unfinished(device: str, kind: str, words: Sequence[str], written: bool) -> bool:
-    """Whether what has no signature is all by an interrupted mkfs. Raises Unavailable."""
+    """Return whether all content of a device without a signature came from an interrupted mkfs. Raises Unavailable."""
     sizes = await blank_check.marked(device)
     if not sizes or any((await blank_check.read(device, 0, blank_check.MARK_SIZE))[:SUPERBLOCK]):
         return False
@@ -68,8 +79,11 @@ async def _is_unfinished(device: str, kind: str, words: Sequence[str], written: 
 
 
 async def _signature(device: str) -> dict[str, str]:
-    """What blkid tells of it. Nothing: there is no signature, or it could not be read. A signature that is not the only
-    one has no TYPE."""
+    """Return the properties that blkid reports for the device.
+
+    The result is empty if there is no signature or the device is unreadable. It has no TYPE if there are several
+    signatures.
+    """
     result = await run(["blkid", "-p", "-o", "export", device], deadline=PROBE_DEADLINE, ok=(0, 2, 8))
     facts = dict(line.split("=", 1) for line in result.out.splitlines() if "=" in line)
     return {"AMBIVALENT": "1"} if result.code == 8 else facts
@@ -85,29 +99,41 @@ async def prepare(
     strict: bool = True,
     doing: Callable[[str], None] = lambda step: None,
 ) -> str:
-    """Makes `kind` on a blank device; else checks what is there. Returns the kind that is there then. `written` as for
-    `probe`; `doing` is told of steps that can take long. Raises AlreadyExists when another kind is there; strict=False
-    takes any that is served."""
+    """Format a blank device, or check the existing file system, and return the file system's type.
+
+    Args:
+        written: See `probe`.
+        strict: Whether an existing file system must be of type `kind`. Otherwise any supported type is accepted.
+        report_step: Receives a description of each step that can take long.
+
+    Raises:
+        AlreadyExists: The device holds a file system of another type.
+    """
     words = mkfs_words(options)
-    doing("looking at what the volume holds")
+    doing("inspecting the volume's content")
     found = await probe(device, kind, words, written=written)
     if not found:
         if read_only:
             raise FailedPrecondition(
-                "the volume is blank and attached read-only", where=device, todo="Write to it first, from one pod"
+                "cannot format the volume: it is blank and attached read-only",
+                where=device,
+                todo="Mount it read-write in one pod first",
             )
-        doing("making the file system")
+        doing("creating the file system")
         await blank_check.begin(device)
         await run([*mkfs.command(kind, words), device], deadline=STANDSTILL, standstill=True)
         await blank_check.end(device)
         return kind
     if found != kind and (strict or found not in FILESYSTEMS):
         raise AlreadyExists(
-            f"the volume holds {found}, but {kind} was asked for", where=device, todo="Ask for the one that is there"
+            f"the volume holds {found}, but {kind} was requested",
+            where=device,
+            todo="Request the file system type that the volume holds",
         )
     if read_only:
         return found
-    await blank_check.end(device)  # it was interrupted when all but this was done
+    # An earlier call may have been interrupted after mkfs but before it removed the marker.
+    await blank_check.end(device)
     if found == "ext4":
         doing("checking the file system")
         if await _replayed(device):
@@ -116,8 +142,10 @@ async def prepare(
 
 
 async def _replayed(device: str) -> bool:
-    """Has the kernel replay fast commits; whether none are left. The mount is in this container's own TMPDIR, and ends
-    with it."""
+    """Let the kernel replay ext4 fast commits by mounting the device, and return whether none are left.
+
+    The mount is in this container's private TMPDIR, so it disappears with the container.
+    """
     if not has_fast_commits(await blank_check.read(device, 0, 4096)):
         return True
     folder = tempfile.mkdtemp(prefix="replay-")
@@ -130,27 +158,31 @@ async def _replayed(device: str) -> bool:
 
 
 def has_fast_commits(start: bytes) -> bool:
-    """Whether ext4 with the feature fast_commit was not unmounted; start: its first 4 KiB. Only the kernel may replay
-    that journal: e2fsck 1.47.0 leaves a superblock with a wrong checksum, which nothing opens any more. Pure."""
+    """Return whether an ext4 file system with fast_commit needs journal recovery, given its first 4 KiB.
+
+    Only the kernel may replay such a journal. e2fsck 1.47.0 leaves a superblock with a wrong checksum, which makes the
+    file system unusable.
+    """
     compatible, incompatible = struct.unpack_from("<II", start, FEATURES)
     return bool(compatible & FAST_COMMIT and incompatible & NEEDS_RECOVERY)
 
 
 async def _check(device: str) -> None:
-    """ext4; after an interrupted growth everything is repaired. Raises Corruption when a person has to decide."""
+    """Run e2fsck, with a full repair after an interrupted resize. Raises Corruption if manual repair is needed."""
     interrupted = await growing(device)
     how = ["-f", "-y"] if interrupted else ["-p"]
     result = await run(["e2fsck", *how, device], deadline=STANDSTILL, standstill=True, ok=(0, 1, 2, 4, 8))
     text = (result.out + result.err).strip().splitlines()
-    if result.code == 8:  # an operational error: it says nothing of the file system
+    # Exit code 8 is an operational error, which says nothing about the file system.
+    if result.code == 8:
         raise FailedPrecondition(
             f"e2fsck cannot check the file system: {' / '.join(text[-3:])}",
             where=device,
-            todo="See the message; it is tried again",
+            todo="Fix the cause that e2fsck reports; the check is retried automatically",
         )
     if result.code >= 4:
         raise Corruption(
-            f"e2fsck cannot repair the file system by itself: {' / '.join(text[-3:])}",
+            f"e2fsck cannot repair the file system automatically: {' / '.join(text[-3:])}",
             where=device,
             todo="Attach the volume to a machine, copy it if you can, and repair it with `e2fsck -fy`",
         )
@@ -159,35 +191,45 @@ async def _check(device: str) -> None:
 
 
 async def growing(device: str) -> bool:
-    """Whether ext4 began to grow unmounted and has not ended."""
+    """Return whether an offline resize of ext4 was started and did not finish."""
     return (await blank_check.read(device, 0, 4096))[LAST_MOUNTED].rstrip(b"\0") == GROWING.encode()
 
 
 async def _note(device: str, text: str) -> None:
+    """Set the "last mounted on" field of an ext4 superblock."""
     await run(["tune2fs", "-M", text, device], deadline=PROBE_DEADLINE)
 
 
 async def grow(device: str, target: str, kind: str) -> None:
-    """To the device's size, online; a no-op when it has that size already. Raises GrowsOnlyUnmounted where the kernel
-    refuses online growth of ext4: it demands CAP_SYS_RESOURCE, which not every node grants."""
+    """Grow a mounted file system to the size of its device, if it is smaller.
+
+    Raises:
+        OfflineResizeRequired: The kernel refuses to resize ext4 online, because the node does not grant
+            CAP_SYS_RESOURCE.
+    """
     if kind == "ext4":
         result = await run(["resize2fs", device], deadline=STANDSTILL, standstill=True, ok=range(256))
         if result.code != 0 and "Permission denied" in result.err:
             raise GrowsOnlyUnmounted(
                 "this node does not grant CAP_SYS_RESOURCE, so ext4 cannot grow while it is mounted",
                 where=device,
-                todo="Restart the pod: the file system grows when the volume is staged again; xfs grows anywhere",
+                todo="Restart the pod: the file system grows when the volume is staged again. XFS does not have "
+                "this restriction",
             )
         if result.code != 0:
             text = (result.err or result.out).strip().splitlines()
-            raise Internal(f"resize2fs: {' / '.join(text[-3:])}", where=device, todo="See the message")
+            raise Internal(
+                f"resize2fs: {' / '.join(text[-3:])}", where=device, todo="Fix the cause that resize2fs reports"
+            )
     elif kind == "xfs":
         await run(["xfs_growfs", target], deadline=STANDSTILL, standstill=True)
 
 
 async def grow_unmounted(device: str) -> None:
-    """ext4 where it cannot grow while it is mounted; needs no privilege beyond the device. Ended half-way, the next
-    `prepare` repairs it."""
+    """Grow an unmounted ext4 file system, which needs no privilege beyond access to the device.
+
+    If this is interrupted, the next `prepare` repairs the file system.
+    """
     listed = await run(["dumpe2fs", "-h", device], deadline=PROBE_DEADLINE)
     blocks = re.search(r"^Block count:\s+(\d+)$", listed.out, re.MULTILINE)
     size = re.search(r"^Block size:\s+(\d+)$", listed.out, re.MULTILINE)
@@ -195,7 +237,7 @@ async def grow_unmounted(device: str) -> None:
         return
     if blank_check.size_of(device) < (int(blocks.group(1)) + 1) * int(size.group(1)):
         return
-    # resize2fs insists on a full check just before
+    # resize2fs requires a full check immediately before an offline resize.
     await run(["e2fsck", "-f", "-p", device], deadline=STANDSTILL, standstill=True, ok=(0, 1))
     await _note(device, GROWING)
     try:

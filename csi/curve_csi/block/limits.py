@@ -1,16 +1,16 @@
-"""How many volumes a node may have attached, for the scheduler. Pure."""
+"""Calculate the number of volumes that the scheduler may place on a node."""
 
 from __future__ import annotations
 
 from curve_storage.units import MiB
 
 VOLUME_MEMORY = 96 * MiB
-"""An attached volume is a process: 37 MB idle, 90 MB under load."""
+"""The memory budget of one attached volume. Its data process uses 37 MB when idle and 90 MB under load."""
 SHARE = 4
-"""One part in so many of a node's memory may go to volumes; pods need the rest."""
+"""Volumes may use the node's memory divided by this number. The rest is left for pods."""
 LEAST, MOST = 8, 256
 
 
 def volumes_per_node(memory: int) -> int:
-    """memory: the node's, in bytes."""
+    """Return the volume limit for a node with `memory` bytes of RAM."""
     return max(LEAST, min(MOST, memory // SHARE // VOLUME_MEMORY))

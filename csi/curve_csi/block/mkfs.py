@@ -1,4 +1,4 @@
-"""The command that makes a file system, and where on a volume it writes."""
+"""Build the mkfs command line, and determine which parts of a device it writes."""
 
 from __future__ import annotations
 
@@ -13,50 +13,57 @@ from curve_csi.host.commands import run
 from curve_storage.errors import Internal
 from curve_storage.units import format_size
 
-# Making takes as long as the volume is large, and begins anew when it is ended. So only a tool that has stood still for
-# so many seconds is.
+# mkfs takes time in proportion to the volume's size, and starts over after an interruption. It is therefore killed only
+# after this many seconds without progress.
 STANDSTILL = 600.0
-# mke2fs(8); the last -E counts, and -R is its old name
+# The getopt string of mke2fs(8). Only the last -E takes effect, and -R is its old name.
 _EXT4_OPTIONS = "b:ce:g:i:jl:m:no:qr:s:t:d:vC:DE:FG:I:J:KL:M:N:O:R:ST:U:Vz:"
 
 
 def command(kind: str, words: Sequence[str]) -> list[str]:
-    """Without the device. Blocks never written read as zeros, so there is nothing to discard and no table to clear
-    beforehand; `words` are the user's options, which go before the driver's except for `discard`. Pure."""
+    """Return the mkfs command without the device. The user's options `words` override the driver's, except discard.
+
+    Unwritten blocks read as zeros, so there is no need to discard the device or to initialize tables in advance.
+    """
     if kind == "xfs":
         return ["mkfs.xfs", "-q", "-K", *words]
     extended, others = ["lazy_itable_init=1", "lazy_journal_init=1"], []
     try:
         pairs, rest = getopt.getopt(list(words), _EXT4_OPTIONS)
     except getopt.GetoptError:
-        pairs, rest = [], list(words)  # mkfs says itself what is wrong
+        # Pass invalid options on, so that mkfs reports the error.
+        pairs, rest = [], list(words)
     for option, value in pairs:
         if option in ("-E", "-R"):
             extended.append(value)
         else:
             others += [option, value] if f"{option[1]}:" in _EXT4_OPTIONS else [option]
-    # discarding would take the mark away under which an interrupted mkfs is known
+    # A discard would erase the marker by which an interrupted mkfs is recognized.
     return ["mkfs.ext4", "-q", "-m", "0", "-E", ",".join([*extended, "nodiscard"]), *others, *rest]
 
 
 async def written(kind: str, words: Sequence[str], size: int) -> list[tuple[int, int]]:
-    """(start, end) of every part that mkfs writes on a device of `size` bytes, in multiples of 4 KiB: found by letting
-    it write to a sparse file. Raises Internal when it does not."""
+    """Return the (start, end) ranges, aligned to 4 KiB, that mkfs writes on a device of `size` bytes.
+
+    They are found by running mkfs on a sparse file. Raises Internal if that fails.
+    """
     with _sparse_file(size) as image:
         path = f"/proc/{os.getpid()}/fd/{image}"
         try:
             await run([*command(kind, words), path], deadline=STANDSTILL, standstill=True)
         except Internal as error:
             raise Internal(
-                f"a trial of mkfs, which shows what an interrupted one has left on the volume, fails: {error.what}",
+                "cannot check the volume for the remains of an interrupted mkfs: a trial run of mkfs failed: "
+                f"{error.what}",
                 where=f"a sparse file of {format_size(size)} in {tempfile.gettempdir()}",
-                todo="See the message: it is about mkfsOptions or the space there",
+                todo="Check mkfsOptions, and the free space in that directory",
             ) from error
         found, end = [], 0
         while end < size:
             try:
                 start = os.lseek(image, end, os.SEEK_DATA)
-            except OSError:  # ENXIO: no data follow
+            # ENXIO means that no data follows.
+            except OSError:
                 break
             end = os.lseek(image, start, os.SEEK_HOLE)
             found.append((start & -4096, end + 4095 & -4096))
@@ -65,8 +72,11 @@ async def written(kind: str, words: Sequence[str], size: int) -> list[tuple[int,
 
 @contextmanager
 def _sparse_file(size: int) -> Iterator[int]:
-    """Its descriptor. It is in memory only where the disk's file system has no file as large (ext4: above 16 TiB), for
-    mkfs can write 2 GiB."""
+    """Yield the descriptor of a temporary sparse file of `size` bytes.
+
+    mkfs can write 2 GiB, so the file is kept in memory only if the disk's file system does not support that size (above
+    16 TiB for ext4).
+    """
     with tempfile.TemporaryFile() as on_disk, os.fdopen(os.memfd_create("curve-csi-mkfs"), "wb") as in_memory:
         image = on_disk.fileno()
         try:

@@ -1,5 +1,7 @@
-"""The node service: stage (attach, format, mount), publish (bind), statistics, health, growth. It keeps no state:
-everything is found again from mountinfo and the volume host, so the plugin may be restarted at any moment."""
+"""The CSI node service of the block driver: stage (attach, format, mount), publish (bind), report and resize.
+
+It keeps no state. Everything is read from mountinfo and the volume host, so the plugin can restart at any time.
+"""
 
 from __future__ import annotations
 
@@ -38,20 +40,23 @@ USAGE_DEADLINE = 5.0
 
 
 async def undo(step: Awaitable[None], where: str) -> None:
-    """A step back after a failure, which stays the news: another one on the way back is only logged."""
+    """Run a cleanup step, and only log its failure, so that it does not mask the original error."""
     try:
         await step
     except Exception as error:
-        log.warning("what a failed call has begun cannot be undone", volume=where, reason=str(error))
+        log.warning("a cleanup step failed while staging a volume; continuing", volume=where, reason=str(error))
 
 
 def _dead(attachment: host.Attachment, epoch: str) -> bool:
-    """epoch: of the publish context. A device that does no I/O learns only seconds later that it was fenced."""
+    """Return whether the attachment is fenced, or older than the `epoch` of the publish context.
+
+    The epoch is compared too because an idle device learns only after some seconds that it was fenced.
+    """
     return attachment.health == host.HEALTH_FENCED or (epoch.isdigit() and int(epoch) > attachment.epoch > 0)
 
 
 class NodeService(csi_pb2_grpc.NodeServicer):
-    """max_volumes: how many the scheduler may have on this node; 0 for no limit."""
+    """Implements the CSI node service for block volumes. `max_volumes` is the scheduler's limit, or 0 for none."""
 
     def __init__(
         self, volumes: VolumeHost, nodes: NodeDirectory, node: str, driver: str, *, max_volumes: int = 0
@@ -75,6 +80,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     async def _attach_and_stage(
         self, request: Staging, staging: str, capability: csi.VolumeCapability, doing: Callable[[str], None]
     ) -> host.Attachment:
+        """Attach the volume and mount its file system at the staging path, replacing a fenced attachment first."""
         number = volume_id.parse(request.volume_id).number
         epoch = request.publish_context.get(EPOCH, "")
         if not epoch.isdigit():
@@ -88,7 +94,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 raise Unavailable(
                     f"the volume was fenced on this node, and a pod still has the dead mount: {users[0]}",
                     where=request.volume_id,
-                    todo="It is tried again. A pod with an owner is made anew by itself; delete any other",
+                    todo="The operation is retried. Pods with a controller are recreated automatically; delete "
+                    "any other pod manually",
                 )
             await mounts.unmount(staging)
             if not block:
@@ -98,30 +105,41 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             try:
                 await self._stage(attachment, staging, capability, request, doing)
             except BaseException as error:
-                # Whatever it was: the kubelet never unstages what it has seen fail for good. What is mounted
-                # already (an earlier call's work) keeps its device.
+                # Detach after any failure, because the kubelet never unstages a volume after a final error. A volume
+                # that an earlier call has mounted keeps its device.
                 if mounts.at(staging) is None:
                     await self._give_back(number, error, request.volume_id)
                 elif isinstance(error, Exception):
                     raise Unavailable(
-                        f"{error} (and the volume is still mounted)", where=staging, todo="It is tried again"
+                        f"{error} (and the volume is still mounted)",
+                        where=staging,
+                        todo="The operation is retried automatically",
                     ) from error
                 raise
         elif not read_only:
-            # whoever writes now, it is not mkfs; the mark matters only to a file system
+            # The volume is now used as a raw block device, so the marker of an interrupted mkfs is obsolete.
             await undo(blank_check.end(attachment.device), request.volume_id)
         return attachment
 
     async def _give_back(self, number: int, reason: BaseException, where: str) -> None:
-        """Raises Unavailable with the reason of the failure when the volume stays attached: then the kubelet comes
-        again, or unstages it."""
+        """Detach a volume after staging has failed.
+
+        Raises:
+            Unavailable: The volume is still attached. This code makes the kubelet retry or unstage the volume.
+        """
         try:
             await self._host.detach(number)
         except Exception as error:
-            log.warning("a volume that could not be staged is still attached", volume=where, reason=str(error))
+            log.warning(
+                "failed to detach a volume after staging failed; the volume is still attached",
+                volume=where,
+                reason=str(error),
+            )
             if isinstance(reason, Exception):
                 raise Unavailable(
-                    f"{reason} (and the volume is still attached: {error})", where=where, todo="It is tried again"
+                    f"{reason} (and the volume is still attached: {error})",
+                    where=where,
+                    todo="The operation is retried automatically",
                 ) from reason
 
     async def _stage(
@@ -139,7 +157,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         if present is not None and present.number == mounts.device_number(device):
             return
         if present is not None:
-            await mounts.unmount(staging)  # of a device that is gone: the node has been rebooted or fenced since
+            # This mount belongs to a device that no longer exists, because the node was rebooted or fenced.
+            await mounts.unmount(staging)
             mounts.remove_folder(staging)
         Path(staging).mkdir(parents=True, exist_ok=True)
         kind = await filesystem.prepare(
@@ -153,7 +172,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         )
         options = list(capability.mount.mount_flags)
         if kind == "xfs":
-            options.append("nouuid")  # so that copies of a volume mount on one node
+            # This allows copies of a volume, which share a UUID, to be mounted on the same node.
+            options.append("nouuid")
         doing("mounting the file system")
         if read_only:
             await mounts.mount_read_only(device, staging, kind, options)
@@ -164,23 +184,36 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     async def _grow_staged(
         self, device: str, staging: str, kind: str, options: list[str], doing: Callable[[str], None]
     ) -> None:
-        """The claim may have grown while nobody had it mounted. A file system that does not grow is still one."""
+        """Grow the file system, in case the PVC was expanded while it was not mounted.
+
+        A failure is only logged, because the file system remains usable at its old size.
+        """
         mount = mounts.at(staging)
         if mount is None or mount.read_only:
             return
         doing("growing the file system")
         try:
             await filesystem.grow(device, staging, kind)
-        except FailedPrecondition:  # not while it is mounted, on this node
+        # This node does not permit an online resize.
+        except FailedPrecondition:
             await mounts.unmount(staging)
             try:
                 await filesystem.grow_unmounted(device)
             except CurveError as error:
-                log.error("the file system has not grown with its volume", volume=device, reason=str(error))
+                log.error(
+                    "failed to grow the file system to the size of its volume; it keeps its old size",
+                    volume=device,
+                    reason=str(error),
+                )
             await mounts.mount(device, staging, kind, options)
         except CurveError as error:
-            log.error("the file system has not grown with its volume", volume=device, reason=str(error))
-        except BaseException:  # the call was given up: the next one goes on
+            log.error(
+                "failed to grow the file system to the size of its volume; it keeps its old size",
+                volume=device,
+                reason=str(error),
+            )
+        # The call was cancelled. Unmount, so that the next call repeats the resize.
+        except BaseException:
             await undo(mounts.unmount(staging), device)
             raise
 
@@ -210,7 +243,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         number = volume_id.parse(request.volume_id).number
         with self._locks.hold(request.volume_id, "NodePublishVolume") as doing:
             attachment = await self._host.find(number)
-            # The kubelet stages once, and not again while any pod of the node wants the volume.
+            # Restage here if necessary. The kubelet stages only once while any pod on the node needs the volume.
             epoch = request.publish_context.get(EPOCH, "")
             block = capability.WhichOneof("access_type") == "block"
             if epoch and (attachment is None or _dead(attachment, epoch) or not (block or mounts.at(staging))):
@@ -236,17 +269,19 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     def _check_single(
         self, capability: csi.VolumeCapability, attachment: host.Attachment, staging: str, target: str, block: bool
     ) -> None:
+        """Raise FailedPrecondition if a ReadWriteOncePod volume is already published at another target."""
         if capability.access_mode.mode != Mode.SINGLE_NODE_SINGLE_WRITER:
             return
         for other in self._targets(attachment, staging, block):
             if other != os.path.normpath(target):
                 raise FailedPrecondition(
-                    f"the volume is in use by one pod already, at {other}",
+                    f"the volume is already in use by another pod, at {other}",
                     where=target,
-                    todo="ReadWriteOncePod allows one pod at a time: wait for that one to end",
+                    todo="ReadWriteOncePod allows one pod at a time: wait for the other pod to terminate",
                 )
 
     def _targets(self, attachment: host.Attachment, staging: str, block: bool) -> list[str]:
+        """Return the paths at which the volume is published to pods."""
         table = mountinfo.mounts()
         if block:
             name = f"/{os.path.basename(attachment.device)}"
@@ -311,7 +346,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             try:
                 reply.usage.extend(await usage_of(path, USAGE_DEADLINE))
             except DeadlineExceeded as error:
-                condition = Condition(True, f"The file system does not answer: {error}", csi.INACCESSIBLE)
+                condition = Condition(True, f"The file system does not respond: {error}", csi.INACCESSIBLE)
         reply.volume_condition.abnormal = condition.abnormal
         reply.volume_condition.message = condition.message
         return reply
@@ -325,10 +360,10 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     def _check_published(self, path: str, attachment: host.Attachment) -> None:
         mount = mounts.at(path)
         if mount is None:
-            raise NotFound("nothing is mounted there", where=path, todo="Publish the volume first")
+            raise NotFound("nothing is mounted at this path", where=path, todo="Publish the volume first")
         number = mounts.device_number(path) if mounts.is_block(path) else mount.number
         if number != mounts.device_number(attachment.device):
-            raise NotFound("another volume is mounted there", where=path, todo="Pass the path of this volume")
+            raise NotFound("another volume is mounted at this path", where=path, todo="Pass the path of this volume")
 
     async def NodeGetVolumeHealth(
         self, request: csi.NodeGetVolumeHealthRequest, context: Any
@@ -343,7 +378,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             try:
                 await usage_of(path, USAGE_DEADLINE)
             except DeadlineExceeded as error:
-                condition = Condition(True, f"The file system does not answer: {error}", csi.INACCESSIBLE)
+                condition = Condition(True, f"The file system does not respond: {error}", csi.INACCESSIBLE)
         return csi.NodeGetVolumeHealthResponse(volume_health=volume_health(request.volume_id, condition))
 
     async def NodeExpandVolume(
@@ -360,7 +395,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             mount = mounts.at(path) or mounts.at(request.staging_target_path or path)
             if not mounts.is_block(path) and mount is not None:
                 if mount.number != mounts.device_number(attachment.device):
-                    raise NotFound("another volume is mounted there", where=path, todo="Pass the path of this volume")
+                    raise NotFound(
+                        "another volume is mounted at this path", where=path, todo="Pass the path of this volume"
+                    )
                 if not mount.read_only:
                     await filesystem.grow(attachment.device, str(mount.target), mount.filesystem)
         return csi.NodeExpandVolumeResponse(capacity_bytes=attachment.size)

@@ -1,4 +1,4 @@
-"""StorageClass parameters of the block driver: known keys only, each checked. Pure."""
+"""Parse and validate the StorageClass parameters of the block driver. Unknown keys are rejected."""
 
 from __future__ import annotations
 
@@ -18,8 +18,12 @@ PURGE_LABEL = "csi.on-delete"
 
 @dataclass(frozen=True)
 class Parameters:
-    """onDelete: recycle (the volume can be recovered for the bin's retention) or purge (space returns at once).
-    accessibility: anywhere, or zone to bind volumes to the zones that the claim's topology asks for."""
+    """The validated parameters of a block StorageClass.
+
+    Attributes:
+        on_delete: "recycle" keeps a deleted volume in the recycle bin; "purge" frees its space immediately.
+        accessibility: "anywhere", or "zone" to restrict a volume to the zones of the PVC's topology requirement.
+    """
 
     poolset: str = ""
     owner: str = "csi"
@@ -29,14 +33,17 @@ class Parameters:
     accessibility: str = "anywhere"
 
     def context(self) -> dict[str, str]:
-        """What the node needs, for volume_context."""
+        """Return the parameters that the node service needs, for the volume context."""
         pairs = {"fsType": self.filesystem, "mkfsOptions": self.mkfs_options}
         return {key: value for key, value in pairs.items() if value}
 
 
 def mkfs_words(options: str) -> list[str]:
-    """mkfsOptions as a shell would split it. Raises InvalidArgument when it cannot, or when it begins with no option:
-    mkfs would take that word for the device."""
+    """Split mkfsOptions as a shell would.
+
+    Raises InvalidArgument if that fails, or if the first word is not an option, since mkfs would take it for the
+    device.
+    """
     try:
         words = shlex.split(options)
     except ValueError as error:
@@ -44,7 +51,7 @@ def mkfs_words(options: str) -> list[str]:
     else:
         if not words or words[0].startswith("-"):
             return words
-        reason = f"{words[0]!r} is no option"
+        reason = f"{words[0]!r} is not an option"
     raise InvalidArgument(
         f"mkfsOptions {options!r} cannot be used: {reason}",
         where="StorageClass parameters",
@@ -53,19 +60,19 @@ def mkfs_words(options: str) -> list[str]:
 
 
 def filesystem_of(raw: Mapping[str, str]) -> str:
-    """The file system named by a class or a volume's attributes, in any of the spellings in use; '' for none."""
+    """Return the file system type from a StorageClass or volume attributes, in any supported spelling, or ''."""
     return raw.get("fsType") or raw.get("fstype") or raw.get(f"{RESERVED}fstype", "")
 
 
 def parse(raw: Mapping[str, str]) -> Parameters:
-    """Raises InvalidArgument for an unknown key or a value out of its set."""
+    """Parse the parameters. Raises InvalidArgument for an unknown key or an invalid value."""
     own = {key: value for key, value in raw.items() if not key.startswith(RESERVED)}
     for key in own:
         if key not in KNOWN:
             raise InvalidArgument(
                 f"unknown parameter {key!r}",
                 where="StorageClass parameters",
-                todo=f"Known ones: {', '.join(KNOWN)}",
+                todo=f"Supported parameters: {', '.join(KNOWN)}",
             )
     filesystem = filesystem_of(raw)
     mkfs_words(own.get("mkfsOptions", ""))
@@ -76,7 +83,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
     ):
         if value not in allowed:
             raise InvalidArgument(
-                f"{value!r} is no value of parameter {key}",
+                f"{value!r} is not a valid value for parameter {key}",
                 where="StorageClass parameters",
                 todo=f"Use one of: {', '.join(word for word in allowed if word)}",
             )

@@ -1,7 +1,7 @@
-"""Volume ids and backend paths: deterministic, so that create is idempotent without a journal.
+"""CSI volume IDs and MDS paths of block volumes. They are deterministic, which makes CreateVolume idempotent.
 
-Id: `1.<cluster>.<poolset>.<volume number, hex>`, at most 128 bytes (the limit of the CSI specification).
-Path: `/csi/<name>`, where a request name that is no plain DNS-like word is replaced by its SHA-256.
+An ID has the form `1.<cluster>.<poolset>.<volume number in hex>`, and at most 128 bytes as the CSI specification
+requires. The path is `/csi/<name>`, where a request name that is not a DNS-like label is replaced by its hash.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ _WORD = re.compile(r"^[A-Za-z0-9_-]{1,48}$")
 
 
 class VolumeId(NamedTuple):
+    """A parsed CSI volume ID. `number` is the volume's ID at the MDS."""
+
     cluster: str
     poolset: str
     number: int
@@ -27,7 +29,7 @@ class VolumeId(NamedTuple):
 
 
 def make(cluster: str, poolset: str, number: int) -> VolumeId:
-    """Raises InvalidArgument when cluster or poolset cannot be part of an id."""
+    """Build a volume ID. Raises InvalidArgument if the cluster ID or the poolset name is not valid in one."""
     for what, word in (("cluster id", cluster), ("poolset", poolset)):
         if not _WORD.match(word):
             raise InvalidArgument(
@@ -41,7 +43,7 @@ def make(cluster: str, poolset: str, number: int) -> VolumeId:
 
 
 def parse(text: str) -> VolumeId:
-    """Raises InvalidArgument for an empty id and NotFound for one that no driver of ours has made."""
+    """Parse a volume ID. Raises InvalidArgument if it is empty, and NotFound if it has another format."""
     if not text:
         raise InvalidArgument(
             "the volume id is empty", where="volume_id", todo="Pass the id that CreateVolume returned"
@@ -53,5 +55,5 @@ def parse(text: str) -> VolumeId:
 
 
 def path_for(name: str) -> str:
-    """The path of the volume for a CreateVolume request name (1 to 128 characters, any Unicode)."""
+    """Return the MDS path of the volume for the name in a CreateVolume request."""
     return f"{FOLDER}/{plain_name(name)}"

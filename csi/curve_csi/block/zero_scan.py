@@ -1,9 +1,11 @@
-"""Reads ranges of a device past the page cache until something is not zero. In a process of its own, because a read of
-a stalled volume cannot be given up; it needs nothing but Python, so it starts at once.
+"""Scan ranges of a device for non-zero data, bypassing the page cache.
 
-As a program: `python zeros.py DEVICE`, with `START END START END …` in multiples of 4 KiB on its standard input, for
-there can be more than a command line holds. It prints `zeros`, `data at OFFSET` for the piece that differs, or `OFFSET:
-REASON` for one that cannot be read.
+The scan runs in its own process, because a read from a stalled volume cannot be cancelled. It imports only the standard
+library, so it starts quickly.
+
+Run it as `python zero_scan.py DEVICE`. It reads `START END START END ...` (multiples of 4 KiB) from standard input,
+because there can be more ranges than fit on a command line. It prints `zeros`, `data at OFFSET` for the first non-zero
+piece, or `OFFSET: REASON` for the first unreadable one.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ ZEROS = bytes(PIECE)
 
 
 def look(device: str, ranges: Iterable[tuple[int, int]]) -> str:
+    """Scan the ranges, and return the line that the program prints."""
     descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECT)
     with mmap.mmap(-1, PIECE) as aligned, memoryview(aligned) as buffer:
         for start, end in ranges:

@@ -1,4 +1,4 @@
-"""The controller's view of the cluster: trees, and file systems that belong to one claim."""
+"""The cluster operations of the file system controller: manage quota directories and dedicated file systems."""
 
 from __future__ import annotations
 
@@ -18,14 +18,18 @@ from curve_storage.units import format_size
 
 DEADLINE = 25.0
 _LAST_MOUNT = 15.0
-"""Seconds that a deletion waits for mounts which are ending: an unpublish does not."""
+"""Seconds that a deletion waits for mounts that are still finishing, because unpublishing does not wait for them."""
 _AGAIN = 0.2
 _COLLECT_EVERY = 60.0
+"""Seconds between garbage collection runs."""
 log = logs.get("curve_csi.files")
 
 
 class FilesBackend:
-    """Sizes are quotas in bytes, 0 for none. Every method may be repeated after it was cut short."""
+    """Manages the storage behind shared PVCs. Every method can be repeated after an interruption.
+
+    Sizes are quotas in bytes, where 0 means no quota.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -39,30 +43,37 @@ class FilesBackend:
         return self._id
 
     async def _here(self, text: str) -> VolumeId:
+        """Parse a volume ID. Raises NotFound if it belongs to another cluster."""
         volume = volume_id.parse(text)
         if volume.cluster and volume.cluster != await self.cluster_id():
             raise NotFound(
-                f"the volume belongs to cluster {volume.cluster}", where=text, todo="Ask the driver of that cluster"
+                f"the volume belongs to cluster {volume.cluster}", where=text, todo="Use the driver of that cluster"
             )
         return volume
 
     async def size(self, text: str) -> int:
-        """Raises InvalidArgument (an empty id), NotFound."""
+        """Return a volume's quota. Raises InvalidArgument for an empty ID, and NotFound for an unknown one."""
         volume = await self._here(text)
         if not volume.tree:
             return (await lifecycle.usage(self._cluster, volume.filesystem)).most_bytes
         return (await quotas.usage(self._cluster, volume.filesystem, volume.tree)).most_bytes
 
     async def create(self, volume: VolumeId, chosen: Parameters, size: int, limit: int) -> int:
-        """Its size. Raises AlreadyExists when it is there with one outside the range; FailedPrecondition."""
+        """Create a volume, or find the existing one, and return its size.
+
+        Raises:
+            AlreadyExists: The volume exists with a size outside the requested range.
+            FailedPrecondition: The file system does not exist.
+        """
         cluster = self._cluster
         try:
             model = await cluster.mds.filesystems.Administer(pb.NameRequest(name=chosen.filesystem), timeout=DEADLINE)
-        except NotFound as error:  # to the provisioner that code means a missing snapshot
+        # The provisioner would interpret NOT_FOUND as a missing snapshot.
+        except NotFound as error:
             raise FailedPrecondition(
                 f"there is no file system {chosen.filesystem}",
                 where="parameters.filesystem",
-                todo="See `kubectl get curvefilesystems -A`; the claim is bound when it is there",
+                todo="Check `kubectl get curvefilesystems -A`; the PVC is bound as soon as the file system exists",
             ) from error
         if chosen.dedicated:
             await lifecycle.create(
@@ -80,10 +91,15 @@ class FilesBackend:
         return usage.most_bytes
 
     async def grow(self, text: str, size: int) -> int:
-        """Its size, which never shrinks. Raises NotFound; InvalidArgument for a whole file system."""
+        """Raise a volume's quota to `size`, and return the resulting size. A volume never shrinks.
+
+        Raises NotFound, or InvalidArgument if the volume is a whole file system.
+        """
         volume, present = await self._here(text), await self.size(text)
         if not volume.tree:
-            raise InvalidArgument("the volume is a whole file system", where=text, todo="Use `curve fs quota`")
+            raise InvalidArgument(
+                "cannot expand the volume: it is a whole file system", where=text, todo="Use `curve fs quota`"
+            )
         if 0 < present < size:
             # The request has no StorageClass parameters, so a default limit is recognized by its value.
             usage = await quotas.usage(self._cluster, volume.filesystem, volume.tree)
@@ -92,13 +108,19 @@ class FilesBackend:
         return max(present, size)
 
     async def delete(self, text: str) -> None:
-        """With all that it holds; one that is not there is success. Raises InvalidArgument for one that the driver has
-        not made, InUse while a file system of its own is mounted."""
+        """Delete a volume with all its files. Deleting a missing volume succeeds.
+
+        Raises:
+            InvalidArgument: This driver did not create the volume.
+            InUse: The volume's dedicated file system is still mounted.
+        """
         with suppress(NotFound):
             volume = await self._here(text)
             if not volume.cluster:
                 raise InvalidArgument(
-                    "the volume was not made by this driver", where=text, todo="Give it the reclaim policy Retain"
+                    "cannot delete the volume: it was not created by this driver",
+                    where=text,
+                    todo="Set the PersistentVolume's reclaim policy to Retain",
                 )
             if volume.dedicated:
                 await self._delete_filesystem(volume.filesystem)
@@ -117,11 +139,11 @@ class FilesBackend:
             await asyncio.sleep(_AGAIN)
 
     async def page(self, limit: int, after: str) -> tuple[dict[str, int], str]:
-        """The sizes of trees by their ids, in the order of those, after `after`; the id to go on with, or ''. limit 0:
-        all."""
+        """Return the sizes of up to `limit` volumes (0 for all) after the ID `after`, and the last ID if more follow."""
         cluster, sizes = await self.cluster_id(), {}
         for filesystem in await self._ready():
-            with suppress(NotFound):  # deleted since
+            # The file system may have been deleted since it was listed.
+            with suppress(NotFound):
                 for name, usage in (await quotas.usages(self._cluster, filesystem)).items():
                     sizes[str(VolumeId(cluster, filesystem, name))] = usage.most_bytes
         ids = sorted(text for text in sizes if text > after)
@@ -132,16 +154,18 @@ class FilesBackend:
         return [each.name for each in reply.filesystems if each.status == pb.FILESYSTEM_STATUS_READY]
 
     async def collect(self) -> None:
-        """Until cancelled: gives back the space of deleted claims and files, which else only mounts do."""
+        """Free the space of deleted PVCs and files periodically, which otherwise happens only while a mount exists."""
         while True:
             await asyncio.sleep(_COLLECT_EVERY)
             try:
                 names = await self._ready()
             except CurveError as error:
-                log.warning("the file systems cannot be listed", reason=str(error))
+                log.warning("failed to list file systems for garbage collection; retrying later", reason=str(error))
                 continue
             for name in names:
                 try:
                     await lifecycle.collect(self._cluster, name)
                 except CurveError as error:
-                    log.warning("space cannot be given back yet", filesystem=name, reason=str(error))
+                    log.warning(
+                        "garbage collection of a file system failed; retrying later", filesystem=name, reason=str(error)
+                    )

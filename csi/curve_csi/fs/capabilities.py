@@ -1,4 +1,4 @@
-"""Which volume capabilities the file system's driver serves, and what it advertises. Pure."""
+"""The volume capabilities that the file system driver supports, and the service capabilities that it advertises."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ Mode = csi.VolumeCapability.AccessMode
 READER_MODES = {Mode.SINGLE_NODE_READER_ONLY, Mode.MULTI_NODE_READER_ONLY}
 TYPE = "curvefs"
 RESTRICTIONS = frozenset({"ro", "noexec"})
-"""The mount options by which the mounts of pods can differ."""
+"""The mount options that can differ between the mounts of individual pods."""
 ALWAYS = ("nosuid", "nodev", "noatime")
+"""The mount options that every mount has."""
 _OPTIONS = (*sorted(RESTRICTIONS), "rw", "exec", *ALWAYS, "nodiratime", "defaults")
 
 ControllerType = csi.ControllerServiceCapability.RPC
@@ -42,33 +43,36 @@ def _options(capability: csi.VolumeCapability) -> list[str]:
 
 
 def problem(capability: csi.VolumeCapability) -> str | None:
-    """Why the driver cannot serve this capability, as a sentence; None when it can."""
+    """Return why the driver does not support this capability, or None if it does."""
     kind, mount = capability.WhichOneof("access_type"), capability.mount
     if kind is None:
         return "the capability names neither mount nor block"
     if kind == "block":
-        return "the shared file system is no block device; use volumeMode Filesystem, or a class of block volumes"
+        return (
+            "the shared file system is not a block device; use volumeMode Filesystem, or a StorageClass for "
+            "block volumes"
+        )
     if capability.access_mode.mode == Mode.UNKNOWN:
         return "the capability has no access mode"
     if mount.fs_type not in ("", TYPE):
-        return f"the shared file system cannot be {mount.fs_type!r}; name no fstype"
+        return f"the shared file system cannot have the type {mount.fs_type!r}; remove the fstype parameter"
     for option in _options(capability):
         if option not in _OPTIONS:
-            return f"mount option {option!r} is not supported; there are {', '.join(_OPTIONS)}"
+            return f"mount option {option!r} is not supported; use any of {', '.join(_OPTIONS)}"
     group = mount.volume_mount_group
     if group and not (re.fullmatch("[0-9]{1,10}", group) and int(group) < 2**32 - 1):
-        return f"{group!r} is no number of a group"
+        return f"{group!r} is not a valid numeric group ID"
     return None
 
 
 def check(capabilities: Iterable[csi.VolumeCapability]) -> None:
-    """Raises InvalidArgument when there is none, or one that cannot be served."""
+    """Raise InvalidArgument if there is no capability, or if one is unsupported."""
     for reason in [problem(each) for each in capabilities] or ["no volume capability given"]:
         if reason is not None:
-            raise InvalidArgument(reason, where="volume_capabilities", todo="Change the StorageClass or the claim")
+            raise InvalidArgument(reason, where="volume_capabilities", todo="Change the StorageClass or the PVC")
 
 
 def restrictions(capability: csi.VolumeCapability, read_only: bool) -> frozenset[str]:
-    """Those of RESTRICTIONS that a pod's mount gets. Who asks for one anywhere gets it."""
+    """Return the RESTRICTIONS for a pod's mount. Each applies if any part of the request asks for it."""
     reader = read_only or capability.access_mode.mode in READER_MODES
     return RESTRICTIONS.intersection(_options(capability) + ["ro"] * reader)

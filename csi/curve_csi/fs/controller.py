@@ -1,4 +1,7 @@
-"""The controller service: claims made, grown, listed and deleted. Nothing is attached: any node may mount any."""
+"""The CSI controller service of the file system driver, which creates, expands, lists and deletes volumes.
+
+It has no attach operation, because any number of nodes can mount a volume.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,8 @@ from curve_storage.errors import InvalidArgument, Unimplemented
 
 
 class ControllerService(csi_pb2_grpc.ControllerServicer):
+    """Implements the CSI controller service for shared volumes, with one operation per volume at a time."""
+
     def __init__(self, backend: FilesBackend) -> None:
         self._backend = backend
         self._locks = OperationLocks()
@@ -31,7 +36,8 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         volume = volume_id.make(cluster, chosen.filesystem, request.name, dedicated=chosen.dedicated)
         with self._locks.hold(str(volume), "CreateVolume"):
             size = await self._backend.create(volume, chosen, size, request.capacity_range.limit_bytes)
-        facts = {"filesystem": chosen.filesystem}  # by this the operator knows that it is still needed
+        # The operator reads this attribute to see that a PersistentVolume still needs the file system.
+        facts = {"filesystem": chosen.filesystem}
         made = csi.Volume(volume_id=str(volume), capacity_bytes=size, volume_context=facts)
         return csi.CreateVolumeResponse(volume=made)
 
@@ -45,7 +51,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     ) -> csi.ControllerExpandVolumeResponse:
         require(request.volume_id, "volume_id")
         if not request.HasField("capacity_range"):
-            raise InvalidArgument("no capacity range given", where="capacity_range", todo="Name the size wanted")
+            raise InvalidArgument("no capacity range given", where="capacity_range", todo="Specify the requested size")
         with self._locks.hold(request.volume_id, "ControllerExpandVolume"):
             size = await self._backend.grow(request.volume_id, capacity.choose(request.capacity_range, "MiB"))
         return csi.ControllerExpandVolumeResponse(capacity_bytes=size, node_expansion_required=False)
@@ -56,7 +62,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         require(request.volume_id, "volume_id")
         if not request.volume_capabilities:
             raise InvalidArgument(
-                "no volume capability given", where="volume_capabilities", todo="Name those to be validated"
+                "no volume capability given", where="volume_capabilities", todo="Specify the capabilities to validate"
             )
         await self._backend.size(request.volume_id)
         for capability in request.volume_capabilities:
@@ -115,7 +121,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         )
 
     async def _not_offered(self, request: Any, context: Any) -> NoReturn:
-        raise Unimplemented("claims of the file system are not attached, and its store's free space is not known")
+        raise Unimplemented("the file system driver supports neither attaching volumes nor reporting capacity")
 
     ControllerPublishVolume = ControllerUnpublishVolume = GetCapacity = _not_offered
 

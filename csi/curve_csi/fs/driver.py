@@ -1,4 +1,4 @@
-"""The file system's driver, put together."""
+"""Assemble the controller and node services of the file system driver."""
 
 from __future__ import annotations
 

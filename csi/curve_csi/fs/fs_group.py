@@ -1,8 +1,10 @@
-"""`python regroup.py DIRECTORY GROUP` gives a volume to a pod's fsGroup, as the kubelet would with OnRootMismatch.
+"""Apply a pod's fsGroup to a volume, like the kubelet with OnRootMismatch: `python fs_group.py DIRECTORY GROUP`.
 
-A directory is changed after all that it holds, and one that is right is not entered: so the usual start of a pod costs
-one stat, and a run that was cut short goes on where it was. It runs as root while other pods may change the tree: so it
-works on descriptors, and follows no symbolic link. It imports nothing of the product, to start quickly.
+A directory is changed after its contents, and one that is already correct is not entered. A normal pod start therefore
+costs one stat call, and an interrupted run resumes where it stopped.
+
+The program runs as root while other pods may modify the tree, so it works on descriptors and never follows symbolic
+links. It imports only the standard library, so it starts quickly.
 """
 
 from __future__ import annotations
@@ -21,13 +23,13 @@ def _mode(info: os.stat_result) -> int:
 
 
 def command(root: str, group: str, *, root_only: bool) -> list[str]:
-    """That runs `regroup` in a process of its own."""
+    """Return the command line that runs `apply_fs_group` in a separate process."""
     return [sys.executable, "-I", "-S", __file__, root, group, *["--root-only"] * root_only]
 
 
 def regroup(root: str, group: int, *, root_only: bool = False) -> None:
-    """Raises OSError."""
-    # From the root down: a descriptor, and the names in it that are still to do (None: not looked at yet).
+    """Set the group and the group permissions of the tree at `root`, or of `root` alone. Raises OSError."""
+    # The stack holds, from the root down, each descriptor and its remaining names (None if it has not been listed yet).
     way: list[tuple[int, list[str] | None]] = [(os.open(root, os.O_PATH | os.O_NOFOLLOW), None)]
     while way:
         descriptor, names = way[-1]

@@ -1,8 +1,10 @@
-"""Tells the MDS which nodes may mount which file system: those with a pod that has a claim of it.
+"""Report to the MDS which nodes may mount which file system: those that run a pod with a PVC on it.
 
-Nothing is attached, so Kubernetes says this to no driver; it follows from pods and PersistentVolumes, which no node
-can make. Every replica of the controller does it. One that lags must not take back what another has just given:
-a node is taken off only when two looks in a row have found no reason for it.
+Shared volumes are not attached, so Kubernetes does not give the driver this information. It is derived from pods and
+PersistentVolumes, which a node cannot forge.
+
+Every controller replica does this independently. A replica with stale data must not revoke access that another has just
+granted, so access is revoked only after two consecutive checks have found no reason for it.
 """
 
 from __future__ import annotations
@@ -21,19 +23,23 @@ from curve_storage.telemetry import logs
 
 T = TypeVar("T")
 Claim = tuple[str, str]
-"""Namespace and name."""
+"""The namespace and name of a PVC."""
 Publication = tuple[str, str]
-"""File system and node."""
+"""A file system, and a node that may mount it."""
 
 LOOK_EVERY: Final = 30.0
+"""Seconds between checks for access that is no longer needed."""
 _WATCH: Final = 10
-"""Seconds. A watch at the API server of a lost node is only silent, and has to end before its pods are moved."""
+"""The duration of one watch in seconds.
+
+A watch on the API server of a failed node just goes silent, and must time out before that node's pods are moved.
+"""
 _PAUSE: Final = 2.0
 log = logs.get("curve_csi.publishing")
 
 
 def claims_of(pod: Mapping[str, Any]) -> tuple[str, list[Claim]] | None:
-    """Its node and claims; None when it has none, is on no node or has ended."""
+    """Return a pod's node and PVCs, or None if it has no PVC, is not scheduled, or has terminated."""
     metadata, node = pod["metadata"], pod["spec"].get("nodeName")
     claims = [
         (metadata["namespace"], claim["claimName"] if claim else f"{metadata['name']}-{volume['name']}")
@@ -41,12 +47,13 @@ def claims_of(pod: Mapping[str, Any]) -> tuple[str, list[Claim]] | None:
         if (claim := volume.get("persistentVolumeClaim")) or "ephemeral" in volume
     ]
     ended = (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed")
-    mirror = "kubernetes.io/config.mirror" in (metadata.get("annotations") or {})  # the one kind that nodes make
+    # Mirror pods are ignored, because they are the only pods that a node can create.
+    mirror = "kubernetes.io/config.mirror" in (metadata.get("annotations") or {})
     return (node, claims) if node and claims and not ended and not mirror else None
 
 
 def filesystem_of(volume: Mapping[str, Any], driver: str) -> tuple[Claim, str] | None:
-    """The claim of a PersistentVolume and its file system; None when it is another driver's, or not bound."""
+    """Return a PersistentVolume's PVC and file system, or None if it is unbound or belongs to another driver."""
     source, claim = volume["spec"].get("csi") or {}, volume["spec"].get("claimRef")
     if source.get("driver") != driver or not claim or (volume.get("status") or {}).get("phase") != "Bound":
         return None
@@ -57,12 +64,17 @@ def filesystem_of(volume: Mapping[str, Any], driver: str) -> tuple[Claim, str] |
 
 
 def publications(pods: Iterable[tuple[str, list[Claim]]], volumes: Iterable[tuple[Claim, str]]) -> set[Publication]:
+    """Return the (file system, node) pairs that these pods need."""
     filesystems = dict(volumes)
     return {(filesystems[claim], node) for node, claims in pods for claim in claims if claim in filesystems}
 
 
 class _Mirror(Generic[T]):
-    """What `digest` makes of each object of a kind, by uid; None while that is not known."""
+    """A cache of all Kubernetes objects of one kind, kept current by list and watch.
+
+    Attributes:
+        known: The result of `digest` for each relevant object, by UID, or None while the cache is not in sync.
+    """
 
     def __init__(self, api: Api, path: str, digest: Callable[[Any], T | None], changed: asyncio.Event) -> None:
         self._api = api
@@ -79,7 +91,11 @@ class _Mirror(Generic[T]):
                     version = await self._watch(version)
             except CurveError as error:
                 self.known = None
-                log.warning("new nodes cannot mount file systems for now", reason=str(error))
+                log.warning(
+                    "failed to watch pods or PersistentVolumes; new nodes cannot mount file systems until this "
+                    "recovers",
+                    reason=str(error),
+                )
                 await asyncio.sleep(_PAUSE)
 
     async def _list(self) -> str:
@@ -98,9 +114,12 @@ class _Mirror(Generic[T]):
         async for event in self._api.watch(self._path, {"resourceVersion": version}, _WATCH):
             item = event["object"]
             if event["type"] == "ERROR":
-                if item.get("code") == 410:  # too long ago
+                # The resource version has expired, so list again.
+                if item.get("code") == 410:
                     return await self._list()
-                raise Unavailable(f"the watch has ended: {item.get('message')}", where=self._path)
+                raise Unavailable(
+                    f"the Kubernetes API server ended the watch with an error: {item.get('message')}", where=self._path
+                )
             version = item["metadata"]["resourceVersion"]
             if event["type"] == "BOOKMARK":
                 continue
@@ -114,6 +133,8 @@ class _Mirror(Generic[T]):
 
 
 class Publisher:
+    """Keeps the MDS's list of the nodes that may mount each file system in line with the running pods."""
+
     def __init__(self, api: Api, mds: MdsClient, driver: str) -> None:
         self._mds = mds
         self._changed = asyncio.Event()
@@ -123,7 +144,7 @@ class Publisher:
         self._unfounded: set[Publication] = set()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Watch Kubernetes and update the MDS until the task is cancelled."""
         async with asyncio.TaskGroup() as group:
             for work in (self._pods.follow(), self._volumes.follow(), self._tell()):
                 group.create_task(work)
@@ -138,7 +159,7 @@ class Publisher:
                     next_look = clock() + LOOK_EVERY
                 await self._publish()
             except CurveError as error:
-                log.warning("file systems cannot be published to nodes for now", reason=str(error))
+                log.warning("failed to update which nodes may mount file systems; retrying", reason=str(error))
                 await asyncio.sleep(_PAUSE)
                 continue
             with suppress(TimeoutError):
@@ -146,6 +167,7 @@ class Publisher:
                     await self._changed.wait()
 
     def _wanted(self) -> set[Publication] | None:
+        """Return the access that pods need, or None while a cache is not in sync."""
         pods, volumes = self._pods.known, self._volumes.known
         return None if pods is None or volumes is None else publications(pods.values(), volumes.values())
 
@@ -153,11 +175,13 @@ class Publisher:
         wanted = self._wanted() or set()
         self._unfounded -= wanted
         for name, nodes in _by_filesystem(wanted - self._published).items():
-            with suppress(NotFound):  # a volume written by hand may name one that comes later
+            # A manually created PersistentVolume may name a file system that does not exist yet.
+            with suppress(NotFound):
                 await self._mds.filesystems.Publish(pb.PublishRequest(name=name, add=nodes))
                 self._published |= {(name, node) for node in nodes}
 
     async def _withdraw(self) -> None:
+        """Revoke the access that no pod needed in both this check and the previous one."""
         listed = (await self._mds.filesystems.List(pb.ListRequest())).filesystems
         self._published = {(each.name, node) for each in listed for node in each.nodes}
         wanted = self._wanted()

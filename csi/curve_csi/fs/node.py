@@ -1,5 +1,7 @@
-"""The node service: a publish is a bind of the node's mount (see `node_mounts`). It keeps no state, and stages
-nothing."""
+"""The CSI node service of the file system driver, which bind-mounts volumes into pods (see `node_mounts`).
+
+It keeps no state, and has no staging step.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +25,15 @@ from curve_storage.errors import AlreadyExists, DeadlineExceeded, FailedPrecondi
 from curve_storage.system import mountinfo
 
 USAGE_DEADLINE = 5.0
-_LOST = Condition(True, "The mount is lost: delete the pod, so that it is made anew", csi.INACCESSIBLE)
+_LOST = Condition(True, "The mount is lost: delete the pod so that it is recreated", csi.INACCESSIBLE)
 
 
 class NodeService(csi_pb2_grpc.NodeServicer):
-    """Calls exclude each other by target, not by volume: a pod that waits for the cluster keeps no other from going."""
+    """Implements the CSI node service for shared volumes.
+
+    Calls are serialized by target path instead of by volume, so a pod that is waiting for the cluster does not keep
+    other pods from terminating.
+    """
 
     def __init__(self, shared: NodeMounts, node: str) -> None:
         self._shared = shared
@@ -53,12 +59,13 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return csi.NodePublishVolumeResponse()
 
     def _check_alone(self, volume: VolumeId, target: str) -> None:
+        """Raise FailedPrecondition if a ReadWriteOncePod volume is already published at another target."""
         users = [str(each.target) for each in self._shared.of_pods(mountinfo.mounts()) if shows(each, volume)]
         if users and target not in users:
             raise FailedPrecondition(
-                f"the volume is in use by one pod already, at {users[0]}",
+                f"the volume is already in use by another pod, at {users[0]}",
                 where=target,
-                todo="ReadWriteOncePod allows one pod at a time: wait for that one to end",
+                todo="ReadWriteOncePod allows one pod at a time: wait for the other pod to terminate",
             )
 
     async def _publish(
@@ -70,7 +77,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             not shows(present, volume) or present.options & capabilities.RESTRICTIONS != restrictions
         ):
             raise AlreadyExists(
-                "another volume is mounted there, or this one with other options", where=target, todo="Unpublish that"
+                "another volume is mounted at this path, or this volume with different options",
+                where=target,
+                todo="Unpublish that volume first",
             )
         doing("mounting the file system")
         async with self._shared.using(volume.filesystem) as mount:
@@ -79,10 +88,11 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             source = await self._shared.directory(mount, volume)
             group = request.volume_capability.mount.volume_mount_group
             if group and "ro" not in restrictions:
-                doing(f"giving its files to group {group}")
-                # what lies in a whole file system are the claims of others
+                doing(f"changing the group of the volume's files to {group}")
+                # A whole file system contains the volumes of other PVCs, so change only its root.
                 await run(fs_group.command(source, group, root_only=not volume.tree), deadline=None)
-            await mounts.detach(target)  # of a mount that has died
+            # Remove the bind mount of a dead mount, if there is one.
+            await mounts.detach(target)
             os.makedirs(target, exist_ok=True)
             await self._shared.bind(mount, volume, target, restrictions)
 
@@ -99,20 +109,24 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return csi.NodeUnpublishVolumeResponse()
 
     async def _look(self, text: str, path: str) -> tuple[Condition, list[csi.VolumeUsage]]:
-        """path: where it is published, '' for anywhere. The usage is empty when the mount does not tell it."""
+        """Return a volume's condition and usage at `path`, or at any of its targets if `path` is empty.
+
+        The usage is empty if the mount does not report it.
+        """
         volume, table = volume_id.parse(text), mountinfo.mounts()
         candidates = [mountinfo.visible(_resolved(path), table)] if path else self._shared.of_pods(table)
         mount = next((each for each in candidates if each is not None and shows(each, volume)), None)
         if mount is None:
-            raise NotFound("the volume is not mounted there", where=path or text, todo="Publish it first")
+            raise NotFound("the volume is not mounted at this path", where=path or text, todo="Publish it first")
         served = await self._shared.served(mount)
         condition = _LOST if served is None else attachment_condition(served)
-        if condition.abnormal:  # each question would leave a process that waits
+        # Skip the query, because each one would leave a process blocked on the mount.
+        if condition.abnormal:
             return condition, []
         try:
             return condition, await usage_of(str(mount.target), USAGE_DEADLINE)
         except (DeadlineExceeded, Internal) as error:
-            return Condition(True, f"The file system does not answer: {error}", csi.INACCESSIBLE), []
+            return Condition(True, f"The file system does not respond: {error}", csi.INACCESSIBLE), []
 
     async def NodeGetVolumeStats(
         self, request: csi.NodeGetVolumeStatsRequest, context: Any
@@ -120,7 +134,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         require(request.volume_id, "volume_id")
         condition, usage = await self._look(request.volume_id, require(request.volume_path, "volume_path"))
         told = csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message)
-        # the kubelet drops an answer without usage, and the condition with it
+        # The kubelet ignores a reply without usage, including its condition.
         usage = usage or [csi.VolumeUsage(unit=csi.VolumeUsage.BYTES)]
         return csi.NodeGetVolumeStatsResponse(usage=usage, volume_condition=told)
 
@@ -142,12 +156,12 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return csi.NodeGetInfoResponse(node_id=self._node)
 
     async def _not_offered(self, request: Any, context: Any) -> NoReturn:
-        raise Unimplemented("claims of the file system are not staged, and grow without their nodes")
+        raise Unimplemented("the file system driver does not stage volumes, and expands them without involving nodes")
 
     NodeStageVolume = NodeUnstageVolume = NodeExpandVolume = _not_offered
 
 
 def _resolved(target: str) -> str:
-    """As the mount table has it. The last part is not looked at: it may be a mount that does not answer."""
+    """Return the path as it appears in the mount table. The last component is not resolved, since it may hang."""
     parent, name = os.path.split(os.path.normpath(target))
     return os.path.join(os.path.realpath(parent), name)

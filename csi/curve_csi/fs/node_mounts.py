@@ -1,10 +1,11 @@
-"""The one mount that a node has of each file system, and the binds of it that pods get.
+"""Manage a node's single mount of each file system, and the bind mounts that pods get from it.
 
-`<folder>/<file system>/mount` is made and served by the volume host. The kernel's mount table alone says who uses it,
-so nothing is lost with this process or the node. It is given up by taking it out of that table, which needs neither
-volume host nor cluster: the kernel then ends the connection, and the data process stores what is left and ends.
+The volume host creates and serves `<directory>/<file system>/mount`. The kernel's mount table is the only record of who
+uses it, so no state is lost if this process or the node restarts. To release the mount, the driver removes it from that
+table, which needs neither the volume host nor the cluster. The kernel then closes the FUSE connection, and the data
+process flushes its writes and exits.
 
-Nothing here touches a file of a mount but through a process with a deadline, and only empty folders are removed.
+This module accesses files on a mount only through subprocesses with a timeout, and removes only empty directories.
 """
 
 from __future__ import annotations
@@ -32,13 +33,14 @@ from curve_storage.system.mountinfo import Mount
 from curve_storage.telemetry import logs
 
 SWEEP_EVERY = 60.0
+"""Seconds between checks for unused mounts."""
 _DEAD = (host.HEALTH_FAILED, host.HEALTH_FENCED)
 _MOUNT = "mount"
 log = logs.get("curve_csi.host.mounts")
 
 
 def shows(mount: Mount, volume: VolumeId) -> bool:
-    """Whether it is a mount of this volume, living or not."""
+    """Return whether a mount table entry is a mount of this volume, even a dead one."""
     return (
         mount.filesystem == SHARED_TYPE
         and mount.source.startswith(f"curve:{volume.filesystem}:")
@@ -47,26 +49,34 @@ def shows(mount: Mount, volume: VolumeId) -> bool:
 
 
 class NodeMounts:
-    """folder: the same path here and for the volume host, with mounts propagating in both directions."""
+    """The shared mounts of this node.
+
+    `directory` must have the same path here and in the volume host, with bidirectional mount propagation.
+    """
 
     def __init__(self, volumehost: VolumeHost, folder: Path) -> None:
         self._host = volumehost
         self._folder = folder.resolve()
         self._folder.mkdir(parents=True, exist_ok=True)
-        self._folder.chmod(0o700)  # the claims below are open to everybody
+        # The volumes below this directory are accessible to every user, so the directory itself must not be.
+        self._folder.chmod(0o700)
         self._publishing: Counter[str] = Counter()
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def of_pods(self, table: Iterable[Mount]) -> list[Mount]:
+        """Return the mounts that are outside the driver's own directory, which includes those of pods."""
         return [mount for mount in table if not mount.target.is_relative_to(self._folder)]
 
     async def served(self, mount: Mount) -> host.Mount | None:
-        """What the volume host knows of a mount or a bind of it. Raises Unavailable."""
+        """Return the volume host's status of a mount or of a bind mount of it, or None. Raises Unavailable."""
         return next((each for each in await self._host.mounts() if mount.source.endswith(f":{each.id:016x}")), None)
 
     @asynccontextmanager
     async def using(self, filesystem: str) -> AsyncIterator[Mount]:
-        """Its living mount, which stays at least until the end of the block. Raises CurveError."""
+        """Yield a working mount of the file system, which is not released while the context is open.
+
+        Raises CurveError.
+        """
         self._publishing[filesystem] += 1
         try:
             async with self._locks.setdefault(filesystem, asyncio.Lock()):
@@ -82,7 +92,9 @@ class NodeMounts:
             served = await self.served(present)
             if served is not None and served.health not in _DEAD:
                 return present
-            log.warning("a mount is dead; new pods get a new one", filesystem=filesystem)
+            log.warning(
+                "the node's mount of a file system is dead; creating a new one for new pods", filesystem=filesystem
+            )
             await mounts.detach(path)
         (self._folder / filesystem).mkdir(exist_ok=True)
         with suppress(FileExistsError):
@@ -90,19 +102,21 @@ class NodeMounts:
         await self._host.mount(filesystem, path)
         if (made := mounts.at(path)) is None:
             raise FailedPrecondition(
-                "the volume host has mounted the file system, but that is not seen here",
+                "the volume host has mounted the file system, but the mount is not visible to the CSI plugin",
                 where=path,
-                todo="Both need this folder with mountPropagation Bidirectional, on a shared mount of the node",
+                todo="Mount this directory in both containers with mountPropagation Bidirectional, from a shared "
+                "mount of the node",
             )
         return made
 
     async def directory(self, mount: Mount, volume: VolumeId) -> str:
-        """The path of a volume in the mount. Raises NotFound, Unavailable, DeadlineExceeded."""
+        """Return the path of a volume within the mount. Raises NotFound, Unavailable or DeadlineExceeded."""
         path = str(mount.target / volume.tree)
         found = await run(["env", "LC_ALL=C", "stat", "-c", "%f", path], deadline=mounts.DEADLINE, ok=(0, 1))
         if found.code and "No such file" not in found.err:
-            raise Unavailable(found.err.strip(), where=str(volume), todo="It is tried again")
-        if found.code or not stat.S_ISDIR(int(found.out, 16)):  # a symbolic link would lead out of the file system
+            raise Unavailable(found.err.strip(), where=str(volume), todo="The operation is retried automatically")
+        # Refuse a symbolic link, which could lead out of the file system.
+        if found.code or not stat.S_ISDIR(int(found.out, 16)):
             raise NotFound(
                 f"file system {volume.filesystem} has no directory {volume.tree}",
                 where=str(volume),
@@ -111,22 +125,30 @@ class NodeMounts:
         return path
 
     async def bind(self, mount: Mount, volume: VolumeId, target: str, restrictions: frozenset[str]) -> None:
-        """Within `using`. `target` never has it without its restrictions, and never anything else. Raises CurveError.
+        """Bind-mount a volume at `target`. Call this inside `using`. Raises CurveError.
 
-        So it is bound in a place between first: a remount does not propagate to the kubelet's namespace, but a bind of
-        what was remounted does."""
+        The target must never expose anything else, or the volume without its restrictions. The volume is therefore
+        bound at a temporary path first. A remount does not propagate to the kubelet's mount namespace, but a bind of
+        the remounted path does.
+        """
         between = tempfile.mkdtemp(prefix="bind-", dir=mount.target.parent)
         await run(["mount", "--bind", str(mount.target / volume.tree), between], deadline=mounts.DEADLINE)
         if (bound := mounts.at(between)) is None or not shows(bound, volume):
-            raise Unavailable("its directory has just been replaced", where=str(volume), todo="It is tried again")
+            raise Unavailable(
+                "the volume's directory was replaced while it was being mounted",
+                where=str(volume),
+                todo="The operation is retried automatically",
+            )
         if restrictions:
             options = ",".join(["remount", "bind", *ALWAYS, *sorted(restrictions)])
             await run(["mount", "-o", options, between], deadline=mounts.DEADLINE)
         await run(["mount", "--bind", between, target], deadline=mounts.DEADLINE)
 
     async def release(self, filesystem: str) -> None:
-        """Gives up what no pod uses. Never waits for a publish, which does this when it ends; what fails is left to
-        `sweep`."""
+        """Remove the mounts of a file system that no pod uses.
+
+        This never waits for a publish in progress, which calls it again when it finishes. Failures are left to `sweep`.
+        """
         if self._publishing[filesystem]:
             return
         folder = self._folder / filesystem
@@ -143,10 +165,12 @@ class NodeMounts:
             except FileNotFoundError:
                 return
             except (CurveError, OSError) as error:
-                log.warning("a mount without users stays for now", filesystem=filesystem, reason=str(error))
+                log.warning(
+                    "failed to remove an unused mount; retrying later", filesystem=filesystem, reason=str(error)
+                )
 
     async def sweep(self) -> None:
-        """Until cancelled: releases what a plugin before this one, or a call that was given up, has left."""
+        """Periodically release the unused mounts that an earlier plugin process or a cancelled call left behind."""
         while True:
             for filesystem in os.listdir(self._folder):
                 await self.release(filesystem)

@@ -1,7 +1,7 @@
-"""Volume ids. They follow from the request, so that create is idempotent without a journal. Pure.
+"""CSI volume IDs of shared volumes. They are derived from the request, which makes CreateVolume idempotent.
 
-`1.<cluster>/<file system>/<tree>` is what the driver makes. A PersistentVolume that is written by hand names
-`/<file system>` or `/<file system>/<directory in its root>`; the driver never deletes those.
+The driver creates IDs of the form `1.<cluster>/<file system>/<directory>`. A manually created PersistentVolume uses
+`/<file system>` or `/<file system>/<top-level directory>`, and the driver never deletes such a volume.
 """
 
 from __future__ import annotations
@@ -21,7 +21,12 @@ _LONGEST_NAME = 42
 
 
 class VolumeId(NamedTuple):
-    """cluster: '' in one written by hand. tree: '' for the whole file system."""
+    """A parsed CSI volume ID.
+
+    Attributes:
+        cluster: The cluster's ID, or '' for a manually created PersistentVolume.
+        directory: The top-level directory of the volume, or '' for the whole file system.
+    """
 
     cluster: str
     filesystem: str
@@ -32,16 +37,18 @@ class VolumeId(NamedTuple):
 
     @property
     def dedicated(self) -> bool:
-        """The file system was made for this volume, and goes with it."""
+        """Whether the file system was created for this volume, and is deleted with it."""
         return self.filesystem.startswith(_DEDICATED) and self.tree == _ONLY_TREE
 
 
 def make(cluster: str, filesystem: str, name: str, *, dedicated: bool) -> VolumeId:
-    """name: of the CreateVolume request. Raises InvalidArgument."""
+    """Build the volume ID for the name in a CreateVolume request. Raises InvalidArgument."""
     word = plain_name(name, _LONGEST_NAME)
     if filesystem.startswith(_DEDICATED):
         raise InvalidArgument(
-            f"file system {filesystem} belongs to one claim", where="parameters.filesystem", todo="Name another"
+            f"file system {filesystem} is dedicated to a single PVC",
+            where="parameters.filesystem",
+            todo="Choose another file system",
         )
     made = VolumeId(cluster, _DEDICATED + word, _ONLY_TREE) if dedicated else VolumeId(cluster, filesystem, word)
     if len(str(made)) > MAX_ID:
@@ -52,7 +59,7 @@ def make(cluster: str, filesystem: str, name: str, *, dedicated: bool) -> Volume
 
 
 def parse(text: str) -> VolumeId:
-    """Raises InvalidArgument for an empty id and NotFound for one of another form."""
+    """Parse a volume ID. Raises InvalidArgument if it is empty, and NotFound if it has another format."""
     found = _ID.fullmatch(require(text, "volume_id"))
     if found is None or found[3] in (".", "..") or (found[1] and not found[3]):
         raise NotFound(

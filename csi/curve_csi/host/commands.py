@@ -1,4 +1,4 @@
-"""Running the system's tools with a deadline, in the event loop."""
+"""Run system commands from the event loop, with a timeout."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from typing import NamedTuple
 
 from curve_storage.errors import DeadlineExceeded, FailedPrecondition, Internal
 
-KILL = 1.0  # seconds for a killed process to end
+# Seconds to wait for a killed process to exit.
+KILL = 1.0
 
 
 class Output(NamedTuple):
-    """data: what the tool printed, as bytes; out: the same as text."""
+    """The result of a command: its exit code, its standard output as bytes, and its standard error as text."""
 
     code: int
     data: bytes
@@ -21,6 +22,7 @@ class Output(NamedTuple):
 
     @property
     def out(self) -> str:
+        """The standard output as text."""
         return self.data.decode(errors="replace")
 
 
@@ -32,11 +34,20 @@ async def run(
     standstill: bool = False,
     given: bytes = b"",
 ) -> Output:
-    """`given` is its standard input. `standstill`: the deadline ends a tool that does nothing, not one that works: it
-    goes on for as long as it has used the processor in the last `deadline` seconds. None: nothing ends it.
+    """Run a command and return its output.
 
-    Raises DeadlineExceeded (the process is killed, and left behind if the kernel holds it), Internal for an exit
-    code not in `ok`, FailedPrecondition when the tool is not installed."""
+    Args:
+        deadline: The timeout in seconds, or None for no timeout.
+        ok: The exit codes that count as success.
+        idle_only: Whether the timeout applies only to an idle command. The command may then run for as long as it
+            has used CPU time in the last `deadline` seconds.
+        stdin: The command's standard input.
+
+    Raises:
+        DeadlineExceeded: The command timed out. It is killed, but remains if it is blocked in the kernel.
+        Internal: The exit code is not in `ok`.
+        FailedPrecondition: The command is not installed.
+    """
     try:
         process = await asyncio.create_subprocess_exec(
             *command,
@@ -46,7 +57,9 @@ async def run(
         )
     except FileNotFoundError as error:
         raise FailedPrecondition(
-            f"{command[0]} is not installed here", where=command[0], todo="Use the product's image"
+            f"the command {command[0]} is not installed",
+            where=command[0],
+            todo="Run the driver from the Curve container image",
         ) from error
     end = asyncio.ensure_future(process.communicate(given or None))
     try:
@@ -55,9 +68,9 @@ async def run(
             before, used = used, processor_time(process.pid)
             if not standstill or used == before:
                 raise DeadlineExceeded(
-                    f"{'did nothing for' if standstill else 'did not finish within'} {deadline:g} s",
+                    f"the command {'made no progress for' if standstill else 'did not finish within'} {deadline:g} s",
                     where=" ".join(command),
-                    todo="It is tried again",
+                    todo="The operation is retried automatically",
                 )
     except BaseException:
         if process.returncode is None:
@@ -70,13 +83,15 @@ async def run(
     if result.code not in ok:
         text = (result.err or result.out).strip().splitlines()
         raise Internal(
-            f"exit code {result.code}: {' / '.join(text[-3:])}", where=" ".join(command), todo="See the message"
+            f"the command failed with exit code {result.code}: {' / '.join(text[-3:])}",
+            where=" ".join(command),
+            todo="See the message",
         )
     return result
 
 
 def processor_time(process: int) -> int:
-    """In clock ticks, of the process and the kernel for it (proc(5), stat); -1 when it has ended."""
+    """Return the user and system CPU time of a process in clock ticks (see proc(5)), or -1 if it has exited."""
     try:
         fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
     except OSError:

@@ -1,4 +1,4 @@
-"""The mount operations of the node service, and whose mount is where."""
+"""Mount, bind and unmount operations of the node services, and queries of the mount table."""
 
 from __future__ import annotations
 
@@ -19,21 +19,24 @@ from curve_storage.errors import DeadlineExceeded, FailedPrecondition, Internal,
 from curve_storage.system.mountinfo import Mount, mounts, visible
 
 DEADLINE = 60.0
-STANDSTILL = 600.0  # a mount replays the journal, which takes long on slow storage
+# Seconds without progress after which a mount is aborted. Replaying a journal can take long on slow storage.
+STANDSTILL = 600.0
 NO_REPLAY = {"ext4": "noload", "xfs": "norecovery"}
+"""The mount option that skips the journal replay, for each file system type."""
 MNT_DETACH = 2
 UMOUNT_NOFOLLOW = 8
 TEAR_DOWN = 5.0
+"""Seconds to wait for a lazy unmount."""
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def same_source(mount: Mount, table: Sequence[Mount]) -> list[Mount]:
-    """Every mount of the same part of the same device, `mount` itself included."""
+    """Return all mounts of the same subtree of the same device, including `mount` itself."""
     return [other for other in table if (other.device, other.root) == (mount.device, mount.root)]
 
 
 def at(target: str) -> Mount | None:
-    """The mount visible exactly at `target` now."""
+    """Return the topmost mount whose mount point is exactly `target`, or None."""
     return visible(target, mounts())
 
 
@@ -45,8 +48,12 @@ async def mount(source: str, target: str, kind: str, options: Sequence[str]) -> 
 
 
 async def mount_read_only(source: str, target: str, kind: str, options: Sequence[str]) -> None:
-    """From a device that cannot be written either. Raises FailedPrecondition when the journal was not closed (its node
-    died): it cannot be replayed there, and without it files would be missing that programs have synced."""
+    """Mount the file system of a read-only device.
+
+    Raises:
+        FailedPrecondition: The journal needs a replay, for example because the last node crashed. That is impossible
+            on a read-only device, and without it files that applications have synced would be missing.
+    """
     try:
         await mount(source, target, kind, [*options, "ro"])
     except Internal as error:
@@ -56,22 +63,26 @@ async def mount_read_only(source: str, target: str, kind: str, options: Sequence
             raise error from None
         await unmount(target)
         raise FailedPrecondition(
-            "the file system was not unmounted in order, and a read-only volume cannot be repaired",
+            "the file system was not unmounted cleanly, and its journal cannot be replayed on a read-only volume",
             where=source,
-            todo="Mount it once for writing, in any pod. To see it without the latest changes, even synced ones, "
+            todo="Mount it read-write once, in any pod. To read it without the latest changes, even synced ones, "
             f"add the mount option {NO_REPLAY[kind]}",
         ) from error
 
 
 async def bind(source: str, target: str, read_only: bool) -> None:
-    """One that is read-only is never writable, in any mount namespace. So it is bound in a place between first: a
-    remount does not propagate to the kubelet's namespace, but a bind of what was remounted does. That place is in this
-    container's own TMPDIR, and ends with it."""
+    """Bind-mount `source` at `target`. A read-only bind is never writable in any mount namespace, even briefly.
+
+    To ensure that, it is bound at a temporary path first. A remount does not propagate to the kubelet's namespace, but
+    a bind of the remounted path does. The path is in this container's private TMPDIR, and disappears with the
+    container.
+    """
     if not read_only:
         await run(["mount", "--bind", source, target], deadline=DEADLINE)
         return
     folder = Path(tempfile.mkdtemp(prefix="bind-")).resolve()
-    between = folder / "source"  # nothing removes a tree here: it would be the volume's
+    # Never remove this path recursively, because that could delete the volume's files.
+    between = folder / "source"
     try:
         between.touch() if is_block(source) else between.mkdir()
         await run(["mount", "--bind", source, str(between)], deadline=DEADLINE)
@@ -91,8 +102,11 @@ def _umount(target: str, flags: int) -> None:
 
 
 async def unmount(target: str) -> None:
-    """Unmounts everything at `target`; nothing mounted is success. A corrupted mount is detached lazily.
-    Raises InUse naming processes that hold it."""
+    """Unmount everything at `target`, if anything is mounted there. A corrupted mount is detached lazily.
+
+    Raises:
+        InUse: The mount is busy. The message names the processes that use it.
+    """
     while at(target) is not None:
         try:
             await asyncio.to_thread(_umount, target, 0)
@@ -103,7 +117,9 @@ async def unmount(target: str) -> None:
                 await asyncio.to_thread(_umount, target, MNT_DETACH)
             elif error.errno == errno.EBUSY:
                 raise InUse(
-                    f"the mount is busy{holders(target)}", where=target, todo="Stop what uses it; it is tried again"
+                    f"the mount is busy{holders(target)}",
+                    where=target,
+                    todo="Stop the processes that use it; the unmount is retried automatically",
                 ) from error
             else:
                 raise FailedPrecondition(
@@ -112,21 +128,28 @@ async def unmount(target: str) -> None:
 
 
 async def detach(target: str) -> None:
-    """Takes everything at `target` out of the mount table, also when it is busy or does not answer; what is open there
-    stays usable. Raises FailedPrecondition, DeadlineExceeded."""
+    """Lazily unmount everything at `target`, even if it is busy or hangs. Open files remain usable.
+
+    Raises FailedPrecondition or DeadlineExceeded.
+    """
 
     def call(done: Future[int]) -> None:
         failed = _libc.umount2(os.fsencode(target), MNT_DETACH | UMOUNT_NOFOLLOW)
         done.set_result(ctypes.get_errno() if failed else 0)
 
     while (found := at(target)) is not None:
-        # The last unmount of a file system waits for its server. In a thread of a pool that would stop later calls.
+        # The last unmount of a FUSE file system waits for its server. Use a new thread, because a blocked pool thread
+        # would hold up later calls.
         done: Future[int] = Future()
         done.set_running_or_notify_cancel()
         threading.Thread(target=call, args=(done,), daemon=True).start()
         if not (await asyncio.wait([asyncio.wrap_future(done)], timeout=TEAR_DOWN))[0]:
             if at(target) == found:
-                raise DeadlineExceeded("the unmount does not return", where=target, todo="It is tried again")
+                raise DeadlineExceeded(
+                    "the unmount call is blocked in the kernel",
+                    where=target,
+                    todo="The operation is retried automatically",
+                )
         elif done.result() and at(target) == found:
             raise FailedPrecondition(
                 f"cannot unmount: {os.strerror(done.result())}", where=target, todo="See the node's kernel log"
@@ -134,19 +157,24 @@ async def detach(target: str) -> None:
 
 
 def remove_folder(target: str) -> None:
-    """The empty folder that something was mounted on. With it the kernel drops the copies of the mount in all other
-    mount namespaces, such as that of a pod with the host's root, which would keep the device busy."""
+    """Remove an empty mount point.
+
+    This also makes the kernel drop the copies of the mount in all other mount namespaces. Such a copy, for example in a
+    pod that mounts the host's root, would keep the device busy.
+    """
     try:
         os.rmdir(target)
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.ENOTEMPTY, errno.ENOTDIR):
             raise FailedPrecondition(
-                f"cannot remove the folder: {error.strerror}", where=target, todo="It is tried again"
+                f"cannot remove the mount point: {error.strerror}",
+                where=target,
+                todo="The operation is retried automatically",
             ) from error
 
 
 def holders(target: str) -> str:
-    """ ", held by pid 12 (fio)" for processes with a file or working directory below `target`."""
+    """Return a suffix such as ", held by pid 12 (fio)" for the processes that use files below `target`, or ''."""
     prefix = os.path.normpath(target)
     found = []
     for process in Path("/proc").iterdir():
@@ -173,5 +201,5 @@ def is_block(path: str) -> bool:
 
 
 def device_number(path: str) -> int:
-    """Of a block device file, as `Mount.number` has it."""
+    """Return the device number of a block device file, in the form of `Mount.number`."""
     return os.stat(path).st_rdev

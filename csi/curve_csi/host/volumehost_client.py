@@ -1,4 +1,4 @@
-"""The node service's view of the volume host of its node, over the host's unix socket."""
+"""The node service's gRPC client for the volume host on the same node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ ReplyT = TypeVar("ReplyT")
 
 
 class VolumeHost:
-    """Calls wait for a host that is being restarted until their deadline; then Unavailable."""
+    """A client for the volume host's Unix socket.
+
+    While the volume host restarts, calls are retried until their timeout, and then raise Unavailable.
+    """
 
     def __init__(self, socket: str) -> None:
         self._socket = socket
@@ -57,6 +60,7 @@ class VolumeHost:
             return
 
     async def find(self, number: int) -> host.Attachment | None:
+        """Return the attachment of a volume, or None if it is not attached to this node."""
         reply = await self._call(self._stub.List, host.ListRequest(), DEADLINE)
         for attachment in reply.attachments:
             if attachment.volume_id == number:

@@ -1,7 +1,7 @@
-"""This node's certificate: asked of the operator by a CertificateSigningRequest, and kept on the node.
+"""Obtain and renew this node's client certificate from the operator, using a CertificateSigningRequest.
 
-The key never leaves the node. The volume host reads what lies there (`client.node_certificate`), and so needs neither
-this process nor Kubernetes to start.
+The private key never leaves the node. The volume host reads the stored files (see `client.node_certificate`), so it can
+start without this process or Kubernetes.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from curve_storage.rpc.channel import read_pem
 from curve_storage.telemetry import logs, metrics
 
 RENEW_AFTER: Final = 1 / 3
-"""Of its lifetime. For the rest the operator may be away."""
+"""The fraction of its lifetime after which a certificate is renewed. The rest is a margin for operator outages."""
 _KNOWN_AFTER: Final = timedelta(days=1, hours=1)
-"""From the start of an authority, which is dated back by a day, until all daemons have read it."""
+"""The time after a CA's start of validity, which is backdated by a day, by which all daemons have loaded it."""
 _LOOK_EVERY: Final = 10.0
 _FIRST_PAUSE: Final = 0.1
 _LONGEST_PAUSE: Final = 600.0
@@ -40,27 +40,31 @@ log = logs.get("curve_csi.kube.node_certificate")
 
 
 def fault(cert: bytes, key: bytes, authorities: bytes, node: str, now: datetime) -> str:
-    """Why the cluster would not take it for this node's; empty when it is good. All are PEM."""
+    """Return why the cluster would reject the certificate for this node, or '' if it is valid. All inputs are PEM."""
     try:
         certificate = x509.load_pem_x509_certificate(cert)
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         fits = serialization.load_pem_private_key(key, None).public_key() == certificate.public_key()
     except (ValueError, UnsupportedAlgorithm, x509.ExtensionNotFound, x509.InvalidVersion):
-        return "it cannot be read" if cert else "there is none"
+        return "the certificate cannot be read" if cert else "there is no certificate"
     if not fits:
-        return "its key is another"
+        return "the private key does not match the certificate"
     if Caller(Role.NODE, node).uri not in names.get_values_for_type(x509.UniformResourceIdentifier):
-        return "it is another node's"
+        return "the certificate belongs to another node"
     if certificate.not_valid_after_utc <= now:
-        return f"it has ended at {certificate.not_valid_after_utc:%Y-%m-%d}"
+        return f"the certificate expired on {certificate.not_valid_after_utc:%Y-%m-%d}"
     with suppress(ValueError):
         if any(_signed(certificate, each) for each in x509.load_pem_x509_certificates(authorities)):
             return ""
-    return "it is not of this cluster's authority"
+    return "the certificate was not issued by this cluster's CA"
 
 
 def due(cert: bytes, authorities: bytes, now: datetime) -> bool:
-    """Whether a good one is to be renewed. Of the authorities the first signs; the others may be taken out soon."""
+    """Return whether a valid certificate should be renewed.
+
+    The first CA in the bundle is the one that signs. The others may be removed soon, so their certificates are renewed
+    early.
+    """
     certificate = x509.load_pem_x509_certificate(cert)
     start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     signing = x509.load_pem_x509_certificates(authorities)[0]
@@ -82,7 +86,11 @@ def _signed(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
 
 
 class NodeCertificate:
-    """client: the client file, which says whether the cluster has TLS, and where its authorities are."""
+    """Keeps this node's certificate valid.
+
+    The `client` argument is the path of the client configuration, which says whether the cluster uses TLS and where its
+    CA bundle is.
+    """
 
     def __init__(
         self,
@@ -99,26 +107,30 @@ class NodeCertificate:
         self._client = client
         self._folder = folder
         self._now = now
-        self.problem: str | None = "this node's certificate has not been looked at yet"
-        """None while the node can reach the cluster. By this, as readiness, the operator knows that it has one."""
+        self.problem: str | None = "this node's certificate has not been checked yet"
+        """Why the node cannot authenticate, or None. The operator learns this from the pod's readiness."""
 
     async def keep(self) -> None:
-        """Until cancelled."""
+        """Check and renew the certificate periodically until the task is cancelled."""
         failures = 0
         while True:
             try:
                 failures, pause = 0, _LOOK_EVERY if await self.look() else _LONGEST_PAUSE
             except (CurveError, OSError) as error:
-                log.warning("this node gets no new certificate yet", reason=str(error))
+                log.warning("failed to obtain a new node certificate; retrying", reason=str(error))
                 failures += 1
-                # a request that the signer has refused stays for an hour; what the API server refuses was never made
+                # Back off longer if the signer refused, because each refused request stays for an hour. A request that
+                # the API server refused was never created.
                 refused = isinstance(error, PermissionDenied) and not str(error.where).startswith(_REQUESTS)
                 pause = min(failures**2, _LONGEST_PAUSE if refused else _LOOK_EVERY)
             await asyncio.sleep(pause)
 
     async def look(self) -> bool:
-        """Gets a new one if need be, however long that takes. False: that is due, too, so a clock is wrong. Raises
-        CurveError, OSError."""
+        """Request a new certificate if one is needed, and wait for it without a timeout.
+
+        Returns False if the new certificate is already due for renewal, which means that a clock is wrong. Raises
+        CurveError or OSError.
+        """
         tls = load_client_config(self._client, {}).tls
         if tls is None:
             self.problem = None
@@ -128,7 +140,9 @@ class NodeCertificate:
         lacking = self._judge(held, private, authorities)
         if not lacking and not due(held, authorities, self._now()):
             return True
-        log.info("asking for a certificate", reason=lacking or "it is due", signer=self._signer)
+        log.info(
+            "requesting a node certificate", reason=lacking or "the certificate is due for renewal", signer=self._signer
+        )
         key = ec.generate_private_key(ec.SECP256R1())
         cert = await self._ask(key)
         private = key.private_bytes(
@@ -137,29 +151,39 @@ class NodeCertificate:
         authorities, now = read_pem(tls.ca), self._now()
         why = fault(cert, private, authorities, self._node, now)
         if not why and not lacking and _start(held) <= now < _start(cert):
-            why = f"it begins at {_start(cert):%Y-%m-%d}, so the operator's clock or this node's is wrong"
+            why = (
+                f"the certificate is valid only from {_start(cert):%Y-%m-%d}, so the operator's clock or this "
+                "node's is wrong"
+            )
         if why:
-            raise PermissionDenied(f"the certificate that was given is of no use: {why}", where=self._signer)
+            raise PermissionDenied(f"the issued certificate is unusable: {why}", where=self._signer)
         await asyncio.to_thread(node_certificate.store, self._folder, cert, private)
         self._judge(cert, private, authorities)
-        log.info("this node has a new certificate")
+        log.info("stored a new node certificate")
         if due(cert, authorities, now):
-            log.warning("the new certificate is due already: the operator's clock or this node's is wrong")
+            log.warning(
+                "the new node certificate is already due for renewal; the operator's clock or this node's is wrong"
+            )
             return False
         return True
 
     def _judge(self, cert: bytes, key: bytes, authorities: bytes) -> str:
+        """Update `problem` and the expiry metric, and return why the certificate is invalid, or ''."""
         why = fault(cert, key, authorities, self._node, self._now())
         self.problem = (
-            f"this node waits for a certificate ({why}): see kubectl get csr, and the operator" if why else None
+            f"this node is waiting for a certificate ({why}): check `kubectl get csr` and the operator's log"
+            if why
+            else None
         )
         end = 0.0 if why else x509.load_pem_x509_certificate(cert).not_valid_after_utc.timestamp()
-        metrics.gauge("curve_node_certificate_end_seconds", "When this node's certificate ends; 0: it has none").set(
-            end
-        )
+        metrics.gauge(
+            "curve_node_certificate_end_seconds",
+            "Expiry of this node's certificate as a Unix time; 0 if it has no valid one",
+        ).set(end)
         return why
 
     async def _ask(self, key: ec.EllipticCurvePrivateKey) -> bytes:
+        """Create a CertificateSigningRequest, and poll it until the certificate is issued or refused."""
         subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"node {self._node}"[:64])])
         request = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(key, hashes.SHA256())
         body = {
@@ -185,4 +209,6 @@ class NodeCertificate:
                 return base64.b64decode(status["certificate"])
             for condition in status.get("conditions") or ():
                 if condition["type"] != "Approved":
-                    raise PermissionDenied(f"the request was refused: {condition.get('message')}", where=name)
+                    raise PermissionDenied(
+                        f"the certificate signing request was refused: {condition.get('message')}", where=name
+                    )

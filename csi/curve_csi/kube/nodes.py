@@ -1,4 +1,4 @@
-"""Which nodes exist, and their labels: asked of Kubernetes in a cluster, a fixed list elsewhere."""
+"""Look up nodes and their labels, either in Kubernetes or in a fixed list."""
 
 from __future__ import annotations
 
@@ -14,21 +14,23 @@ from curve_csi.spec import topology
 from curve_storage.errors import PermissionDenied, Unavailable
 
 _TRIES: Final = 4
-"""The connection that is kept, and the next ones, may lead to the API server of a lost node."""
+"""The number of attempts for one lookup. Several connections in a row may lead to the API server of a failed node."""
 
 
 class NodeDirectory(Protocol):
+    """A source of node names and labels."""
+
     async def exists(self, node: str) -> bool: ...
 
     async def labels(self, node: str) -> Mapping[str, str]:
-        """Empty for an unknown node. Raises Unavailable when they cannot be read."""
+        """Return a node's labels, which are empty for an unknown node. Raises Unavailable if they cannot be read."""
         ...
 
     async def close(self) -> None: ...
 
 
 class FixedNodes:
-    """zones: node → its zone, '' for none."""
+    """A fixed list of nodes. `zones` maps each node to its zone, or to '' if it has none."""
 
     def __init__(self, zones: dict[str, str]) -> None:
         self._zones = zones
@@ -45,7 +47,7 @@ class FixedNodes:
 
 
 class KubernetesNodes:
-    """Reads Node objects (needs get on nodes)."""
+    """Reads Node objects from Kubernetes, which requires the permission to get nodes."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
@@ -57,9 +59,10 @@ class KubernetesNodes:
                 with suppress(Unavailable):
                     return await self._api.get(path)
             return await self._api.get(path)
-        except PermissionDenied as error:  # of the driver, not of its caller, who is to try again
+        # The driver lacks the permission, not its caller, so the caller should retry.
+        except PermissionDenied as error:
             raise Unavailable(
-                error.what, where=node, todo="Check the ClusterRole of the driver: get on nodes"
+                error.what, where=node, todo="Check that the driver's ClusterRole allows get on nodes"
             ) from error
 
     async def exists(self, node: str) -> bool:
@@ -74,7 +77,7 @@ class KubernetesNodes:
 
 
 def directory(fixed: dict[str, str]) -> NodeDirectory:
-    """KubernetesNodes inside a pod unless a fixed list is given."""
+    """Return the Kubernetes directory when running in a pod without a fixed list, and the fixed list otherwise."""
     if fixed or "KUBERNETES_SERVICE_HOST" not in os.environ:
         return FixedNodes(fixed)
     return KubernetesNodes(Api(credentials.in_pod()))

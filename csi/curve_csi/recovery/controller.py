@@ -1,4 +1,4 @@
-"""The rounds of recovery, each at its own pace, so that none waits for another."""
+"""Run the recovery loops, each at its own interval, so that a slow one does not delay the others."""
 
 from __future__ import annotations
 
@@ -23,7 +23,15 @@ log = logs.get("curve_csi.recovery")
 
 @dataclass(frozen=True)
 class Pace:
-    """Seconds between rounds; patience: see `DeadMounts`; gone: see `Forgotten`."""
+    """The timing of the recovery loops, in seconds.
+
+    Attributes:
+        lost_node_interval: The interval between checks for lost nodes.
+        dead_mount_interval: The interval between checks for dead mounts and obsolete taints.
+        orphan_interval: The interval between checks for orphaned attachments.
+        dead_mount_grace: How long a mount must look dead before its node is examined.
+        unknown_node_timeout: How long a node that Kubernetes does not know must miss heartbeats to count as gone.
+    """
 
     lost: float = 2.0
     dead: float = 5.0
@@ -33,6 +41,8 @@ class Pace:
 
 
 class Recovery:
+    """The recovery loops that the command-line options enable."""
+
     def __init__(self, options: Options, cluster: Cluster, objects: Objects, pace: Pace) -> None:
         self._options = options
         self._cluster = cluster
@@ -40,7 +50,7 @@ class Recovery:
         self._pace = pace
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run the loops until the task is cancelled."""
         options, cluster, objects, pace = self._options, self._cluster, self._objects, self._pace
         lost = LostNodes(cluster, objects, options.node_loss_after, options.mounts)
         dead = DeadMounts(cluster, objects, pace.patience)
@@ -67,11 +77,12 @@ class Recovery:
 
 
 def assemble(options: Options, cluster: Cluster) -> Recovery:
-    """Raises ConfigError without credentials for Kubernetes."""
+    """Create the recovery controller. Raises ConfigError if there are no Kubernetes credentials."""
     return Recovery(options, cluster, Objects(Api(credentials.anywhere()), options.recover, cluster.clock), Pace())
 
 
 async def _repeat(what: str, pause: float, work: Callable[[], Awaitable[None]]) -> None:
+    """Run `work` forever. Consecutive errors of the same type are logged only once."""
     failed: type[CurveError] | None = None
     while True:
         try:
@@ -79,7 +90,7 @@ async def _repeat(what: str, pause: float, work: Callable[[], Awaitable[None]]) 
             failed = None
         except CurveError as error:
             if failed is not (failed := type(error)):
-                log.warning("a round of recovery failed, it is repeated", round=what, reason=str(error))
+                log.warning("a recovery check failed; retrying", round=what, reason=str(error))
         except Exception:
-            log.exception("a round of recovery failed, it is repeated", round=what)
+            log.exception("a recovery check failed; retrying", round=what)
         await asyncio.sleep(pause)

@@ -1,6 +1,7 @@
-"""Pods whose mount has died by fencing are made anew, and so are attachments that name an epoch which is over.
+"""Recreate pods whose mounts were fenced, and VolumeAttachments that carry an outdated epoch.
 
-No node is asked, and none has a say: it follows from what the MDS knows (`pods.with_dead_mounts`).
+The decision is based only on the MDS's state (see `pod_policy.with_dead_mounts`). Nodes are not consulted and cannot
+influence it.
 """
 
 from __future__ import annotations
@@ -13,11 +14,15 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.proto import mds_pb2 as mds
 
 LONGEST_PAUSE = 300.0
-"""Seconds between looks at a node on which a volume stays unopened."""
+"""The maximum seconds between checks of a node on which an attached volume remains unopened."""
 
 
 class DeadMounts:
-    """patience: seconds for which something must have looked wrong; each staging and each unmount does for a moment."""
+    """Finds and deletes pods whose mounts no longer work.
+
+    A node is examined only `grace_period` seconds after something looked wrong, because every normal staging and
+    unmount looks the same for a moment.
+    """
 
     def __init__(self, cluster: Cluster, objects: Objects, patience: float) -> None:
         self._cluster = cluster
@@ -26,10 +31,13 @@ class DeadMounts:
         self._mounts: set[tuple[str, str]] = set()
         self._unopened: set[tuple[str, int, int]] = set()
         self._due: dict[str, tuple[float, float]] = {}
-        """By node: when its pods are looked at, and the pause before that."""
+        """For each node, the time of its next examination and the current backoff interval."""
 
     async def look(self, held: Holdings) -> None:
-        """Raises CurveError."""
+        """Schedule the nodes that lost a mount or have a new unopened volume, and examine those that are due.
+
+        Raises CurveError.
+        """
         now, nodes = self._cluster.clock.monotonic(), held.nodes.values()
         mounts = {(node.name, each.filesystem) for node in nodes for each in node.mounts}
         unopened = {(node.name, each.id, each.epoch) for node in nodes for each in node.volumes if not each.opened}
@@ -45,29 +53,32 @@ class DeadMounts:
                     del self._due[name]
 
     async def _examine(self, name: str, cluster: str) -> bool:
-        """Whether it is to be looked at again."""
+        """Delete a node's pods with dead mounts, and return whether the node must be examined again."""
         objects = self._objects
         there = await objects.pods_on(name, cluster, only_used=True)
         held = await node_inventory.ask(self._cluster, node_inventory.NEVER)
         node = held.nodes.get(name, mds.HoldingNode())
         unopened = {each.id: each for each in node.volumes if not each.opened}
         mounted = {each.filesystem for each in node.mounts}
-        # What a restore has found names no node until it is heard, and no file system until that is adopted.
+        # After a metadata restore, a recovered mount has no node until its next heartbeat, and no file system name
+        # until that file system is adopted.
         found = {each.filesystem for each in held.nodes.get("", mds.HoldingNode()).mounts}
         missing = {filesystem for pod in there for filesystem in pod.filesystems} - mounted
         doubtful = missing if "" in found else missing & found
         refused = False
         for pod in pod_policy.with_dead_mounts(there, unopened, mounted | doubtful):
             if not pod.owner:
-                then = "It has no owner: delete it and make it anew"
+                then = "The pod has no owner: delete and recreate it manually"
             elif await objects.delete_pod(pod, force=False):
-                then = "Deleted, so that it is made anew"
+                then = "The pod was deleted so that it is recreated"
             else:
-                refused, then = True, "Kubernetes does not let it be deleted: see the log of the CSI controller"
-            await objects.tell(pod, "CurveMountDead", f"A volume of it was fenced on node {name}. {then}")
+                refused, then = True, "Kubernetes refused to delete the pod: see the log of the CSI controller"
+            await objects.tell(pod, "CurveMountDead", f"A volume of this pod was fenced on node {name}. {then}")
         for volume in unopened.values():
             attachment = await objects.attachment(held.handle(volume), name) or {}
             epoch = attachment.get("status", {}).get("attachmentMetadata", {}).get(EPOCH, "")
-            if epoch.isdigit() and int(epoch) < volume.epoch:  # nobody can stage with it; Kubernetes makes a new one
+            # Staging with an outdated epoch cannot succeed. Kubernetes recreates the VolumeAttachment with the current
+            # one.
+            if epoch.isdigit() and int(epoch) < volume.epoch:
                 await objects.delete_attachment(attachment)
         return bool(unopened or doubtful or refused)

@@ -1,4 +1,4 @@
-"""The objects of Kubernetes that recovery reads and changes. Every change may be repeated, also by another replica."""
+"""Read and change the Kubernetes objects that recovery needs. Every change is idempotent, even across replicas."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ _ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
 _LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 _OWN_TAINTS = (pod_policy.UNREACHABLE, "node.kubernetes.io/not-ready")
 _STATUS_TRIES = 3
-"""A connection may lead to the API server of the lost node."""
+"""The number of attempts to set a pod's status. A connection may lead to the API server of the lost node."""
 _EVENT_EVERY = 600
-"""Seconds in which the same is told of an object once."""
+"""The period in seconds within which identical events for an object are recorded only once."""
 log = logs.get("curve_csi.recovery")
 
 
@@ -35,12 +35,15 @@ def _taints(node: Manifest) -> list[Manifest]:
 
 
 def _shunned(node: Manifest) -> bool:
-    """Kubernetes itself keeps new pods off it."""
+    """Return whether Kubernetes itself has tainted the node against new pods."""
     return any(each["key"] in _OWN_TAINTS and each["effect"] == "NoSchedule" for each in _taints(node))
 
 
 class Objects:
-    """drivers: kind → name. Methods raise what `Api` raises."""
+    """The Kubernetes API calls of recovery. Methods raise the API client's errors unless stated otherwise.
+
+    `drivers` maps each driver kind ("block" or "fs") to the driver's name.
+    """
 
     def __init__(self, api: Api, drivers: Mapping[str, str], clock: Clock) -> None:
         self._api = api
@@ -60,7 +63,10 @@ class Objects:
         return await self._api.items(_LEASES)
 
     async def pods_on(self, node: str, cluster: str, *, only_used: bool = False) -> list[Pod]:
-        """Those with volumes of ours. cluster: id of the storage cluster. only_used: see `pods.claims`."""
+        """Return the pods on a node that use volumes of our drivers.
+
+        `cluster` is the ID of the storage cluster. For `only_used`, see `pod_policy.claims`.
+        """
 
         async def volume(namespace: str, name: str) -> Manifest | None:
             claim = await self._api.get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}")
@@ -76,32 +82,48 @@ class Objects:
         return [pod for pod in await asyncio.gather(*map(read, found)) if pod is not None]
 
     async def delete_pod(self, pod: Pod, *, force: bool) -> bool:
-        """Whether that was taken. Never raises: a policy may forbid it for one pod, for which no other is to wait."""
-        if force and pod.job:  # for its podFailurePolicy
-            why = {"reason": "CurveNodeFenced", "message": "Its node is lost", "lastTransitionTime": self._now()}
+        """Delete a pod, and return whether the API server accepted that.
+
+        This never raises, because an admission policy may protect one pod, and the others must not wait for it.
+        """
+        # The Job's podFailurePolicy can match on this condition.
+        if force and pod.job:
+            why = {"reason": "CurveNodeFenced", "message": "The pod's node is lost", "lastTransitionTime": self._now()}
             await self._set_status(pod, {"conditions": [{"type": "DisruptionTarget", "status": "True", **why}]})
         try:
             await self._api.delete(_path(pod), pod.uid, force=force)
         except CurveError as error:
-            log.warning("a pod cannot be deleted yet", namespace=pod.namespace, name=pod.name, reason=str(error))
+            log.warning(
+                "failed to delete a pod; retrying later", namespace=pod.namespace, name=pod.name, reason=str(error)
+            )
             return False
-        if force and pod.job:  # its finalizer keeps the pod, and with such a policy it waits for the pod's end
+        # The Job's finalizer keeps the pod object, and with a podFailurePolicy the Job waits for a terminal phase.
+        if force and pod.job:
             await self._set_status(pod, {"phase": "Failed"})
         return True
 
     async def _set_status(self, pod: Pod, status: Manifest) -> None:
-        """Never raises: the node's volumes are not to wait for it. So no later round comes back to this pod."""
+        """Patch a pod's status on a best-effort basis.
+
+        This never raises, because the node's volumes must not wait for it. A failure is therefore not retried by a
+        later check.
+        """
         for _ in range(_STATUS_TRIES):
             try:
                 return await self._api.patch_status(_path(pod), pod.uid, status)
             except CurveError as error:
-                log.warning("a pod's status was not set", namespace=pod.namespace, name=pod.name, reason=str(error))
+                log.warning(
+                    "failed to set the status of a pod on a lost node",
+                    namespace=pod.namespace,
+                    name=pod.name,
+                    reason=str(error),
+                )
 
     def _now(self) -> str:
         return datetime.fromtimestamp(self._clock.wall(), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
     def attachment_name(self, handle: str, node: str) -> str:
-        """As Kubernetes makes it, and as each kubelet looks for it."""
+        """Return the name that Kubernetes gives to the VolumeAttachment of a volume on a node."""
         return "csi-" + hashlib.sha256(f"{handle}{self._drivers.get('block')}{node}".encode()).hexdigest()
 
     async def attachment(self, handle: str, node: str) -> Manifest | None:
@@ -111,7 +133,7 @@ class Objects:
         return {each["metadata"]["name"] for each in await self._api.items(_ATTACHMENTS, only_metadata=True)}
 
     async def handles(self) -> set[str]:
-        """Of the block driver's PersistentVolumes."""
+        """Return the volume handles of all PersistentVolumes of the block driver."""
         sources = (each["spec"].get("csi") or {} for each in await self._api.items("/api/v1/persistentvolumes"))
         return {each["volumeHandle"] for each in sources if each.get("driver") == self._drivers.get("block")}
 
@@ -119,7 +141,10 @@ class Objects:
         await self._api.delete(f"{_ATTACHMENTS}/{attachment['metadata']['name']}", attachment["metadata"]["uid"])
 
     async def not_in_use(self, name: str, handles: Collection[str]) -> None:
-        """Says for its kubelet that these are unmounted; else Kubernetes waits six minutes before it detaches them."""
+        """Remove volumes from a node's status.volumesInUse on behalf of its kubelet.
+
+        Otherwise Kubernetes waits six minutes before it detaches them.
+        """
         ours = {f"kubernetes.io/csi/{self._drivers.get('block')}^{handle}" for handle in handles}
         node = await self.node(name) or {}
         used = node.get("status", {}).get("volumesInUse") or []
@@ -128,8 +153,11 @@ class Objects:
             await self._api.patch(f"{_NODES}/{name}/status", node, {"status": {"volumesInUse": rest}})
 
     async def shun(self, name: str, lease: str) -> None:
-        """No successor is to be scheduled there while Kubernetes still calls it ready. lease: the last version of its
-        Lease, by which anybody can tell that it is back."""
+        """Taint a fenced node, so that no replacement pod is scheduled there while Kubernetes still considers it ready.
+
+        The taint's value is `lease`, the last version of the node's Lease, from which any replica can tell that the
+        kubelet has returned.
+        """
         node = await self.node(name)
         if node is not None and not _shunned(node) and all(each["key"] != self._mark for each in _taints(node)):
             taints = [*_taints(node), {"key": self._mark, "value": lease, "effect": "NoSchedule"}]
@@ -137,7 +165,7 @@ class Objects:
             await self._api.patch(f"{_NODES}/{name}", node, changes)
 
     async def lift_taints(self) -> None:
-        """Of nodes whose kubelet is back, or that have Kubernetes' own taint by now."""
+        """Remove our taint from nodes whose kubelet has returned, or that Kubernetes has tainted itself by now."""
         if not (marked := await self._api.items(_NODES, labelSelector=self._mark)):
             return
         leases = {each["metadata"]["name"]: each["metadata"]["resourceVersion"] for each in await self.leases()}
@@ -150,11 +178,12 @@ class Objects:
                 await self._api.patch(f"{_NODES}/{name}", node, changes)
 
     async def tell(self, about: Pod | str, reason: str, message: str) -> None:
-        """An Event of a pod, or of the node of this name. Never raises."""
+        """Record a warning event for a pod, or for the node with this name. This never raises."""
         if isinstance(about, Pod):
             subject = {"kind": "Pod", "namespace": about.namespace, "name": about.name, "uid": about.uid}
         else:
-            subject = {"kind": "Node", "name": about, "uid": about}  # as kubelets name it
+            # Kubelets also use the node's name as its UID in events.
+            subject = {"kind": "Node", "name": about, "uid": about}
         period = int(self._clock.wall() // _EVENT_EVERY)
         digest = hashlib.sha256(f"{subject['uid']} {reason} {message} {period}".encode()).hexdigest()[:16]
         if self._told[0] != period:
@@ -175,8 +204,9 @@ class Objects:
             "count": 1,
         }
         try:
-            with suppress(Aborted):  # the other replica was first
+            # Another controller replica has already created the event.
+            with suppress(Aborted):
                 await self._api.create(f"/api/v1/namespaces/{subject.get('namespace', 'default')}/events", event)
             self._told[1].add(digest)
         except CurveError as error:
-            log.warning("an event was not stored", reason=str(error))
+            log.warning("failed to record a Kubernetes event", reason=str(error))

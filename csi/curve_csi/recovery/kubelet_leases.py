@@ -1,7 +1,8 @@
-"""Which kubelets have stopped, and whether they are too many to believe it. Pure.
+"""Detect stopped kubelets from their Leases, and whether so many have stopped that the evidence is suspect.
 
-A kubelet renews its Lease four times within the Lease's duration. Only changes that were seen from here count, by this
-process's monotonic clock: no time of day is compared, and a time in which the API server did not answer is no silence.
+A kubelet renews its Lease four times per Lease duration. Only changes that this process has observed count, timed by
+its own monotonic clock. No wall-clock times are compared, and an outage of the API server does not count against a
+kubelet. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -12,13 +13,19 @@ from dataclasses import dataclass
 from curve_csi.kube.client import Manifest
 
 LONGEST_GAP = 10.0
-"""Seconds between two looks after which all begins anew."""
+"""The maximum seconds between two observations. After a longer gap, all earlier observations are discarded."""
 _USUAL_DURATION = 40
 
 
 @dataclass(frozen=True)
 class _Seen:
-    """since: when this version was first seen. renewed: it has replaced another. patience: seconds."""
+    """The last observed version of a kubelet's Lease.
+
+    Attributes:
+        since: When this version was first observed.
+        renewed: Whether this version replaced one that was observed earlier.
+        timeout: Seconds without a renewal after which the kubelet counts as stopped.
+    """
 
     version: str
     since: float
@@ -27,12 +34,17 @@ class _Seen:
 
 
 def ready(node: Manifest | None) -> bool:
+    """Return whether the Node exists and has the condition Ready."""
     conditions = (node or {}).get("status", {}).get("conditions") or []
     return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
 
 
 class Kubelets:
-    """calm: seconds to wait after too many were away, for they do not all come back at once."""
+    """Tracks the Lease renewals of all kubelets.
+
+    After a mass outage, it waits `cooldown` seconds before it trusts the Leases again, because kubelets do not all
+    return at the same time.
+    """
 
     def __init__(self, calm: float) -> None:
         self._calm = calm
@@ -40,7 +52,7 @@ class Kubelets:
         self._now = self._crowded = float("-inf")
 
     def see(self, leases: Iterable[Manifest], now: float) -> None:
-        """leases: all of kube-node-lease."""
+        """Record the current state of all Leases in the namespace kube-node-lease."""
         before = self._seen if now - self._now <= LONGEST_GAP else {}
         self._seen, self._now = {}, now
         for lease in leases:
@@ -57,20 +69,21 @@ class Kubelets:
         return away > 1 and 2 * away >= len(self._seen)
 
     def stopped(self, node: str) -> bool:
+        """Return whether a node's kubelet has not renewed its Lease for half of the Lease duration."""
         seen = self._seen.get(node)
         return seen is not None and self._now - seen.since >= seen.patience
 
     def version(self, node: str) -> str:
-        """Of its Lease, '' without one."""
+        """Return the resource version of a node's Lease, or '' if it has none."""
         return self._seen[node].version if node in self._seen else ""
 
     @property
     def crowded(self) -> bool:
-        """Half of them or more have stopped, now or a short time ago: it may be the control plane that is cut off."""
+        """Whether at least half of the kubelets stopped recently, so that the control plane itself may be cut off."""
         return self._now - self._crowded < self._calm
 
     @property
     def trusted(self) -> bool:
-        """Most of them are known to run."""
+        """Whether most kubelets are known to be running, so that a stopped one indicates a real node failure."""
         running = sum(seen.renewed and not self.stopped(name) for name, seen in self._seen.items())
         return not self.crowded and not self._too_many(len(self._seen) - running)

@@ -1,7 +1,8 @@
-"""A node that is silent at the storage and whose kubelet has stopped: it is fenced, and then Kubernetes may go on.
+"""Fence a node that has stopped both its storage heartbeats and its kubelet, then let Kubernetes move its pods.
 
-The MDS names the node as the holder until the last step, so that whoever looks next finishes what was begun. All
-replicas of the controller do this side by side: none has to wait for the lease of a leader that was on the lost node.
+The MDS lists the node as the holder of its volumes until the last step, so any later check completes an interrupted
+recovery. All controller replicas run this concurrently, so that none has to wait for the lease of a leader that was on
+the lost node.
 """
 
 from __future__ import annotations
@@ -23,17 +24,22 @@ from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import logs
 
 SUSPECT = 0.4
-"""Of the time after which a node is lost: from then on the kubelets are watched. Living nodes are heard sooner."""
+"""The fraction of the node-loss timeout after which kubelet Leases are watched. Healthy nodes report sooner."""
 AT_ONCE = 8
-"""Nodes that are dealt with at a time."""
+"""The maximum number of nodes that are recovered concurrently."""
 _FENCE_DEADLINE = 10.0
 _AGAIN = 5.0
-"""Seconds until a node that was dealt with is looked at again: its pods may have been deleted since."""
+"""Seconds until a recovered node is checked again, because its remaining pods may have been deleted since."""
 log = logs.get("curve_csi.recovery")
 
 
 class LostNodes:
-    """after: seconds of silence. mounts: the folder in which the file system's driver has its mounts on the nodes."""
+    """Detects lost nodes, fences them, and deletes their pods and VolumeAttachments.
+
+    Args:
+        after: Seconds without storage heartbeats after which a node can be declared lost.
+        mounts: The directory in which the file system driver keeps its mounts on each node.
+    """
 
     def __init__(self, cluster: Cluster, objects: Objects, after: float, mounts: Path) -> None:
         self._cluster = cluster
@@ -44,12 +50,16 @@ class LostNodes:
         self._work: dict[str, asyncio.Task[None]] = {}
         self._due: dict[str, float] = {}
         self._ours: set[str] = set()
-        """Holders that were seen to be of this Kubernetes: nothing tells that of a deleted node whose pods are gone."""
+        """Nodes known to belong to this Kubernetes cluster.
+
+        That cannot be determined once a node and its pods are deleted.
+        """
         self._evicted: dict[int, str] = {}
-        """Mounts that are dead, and that the MDS still lists: the version that their node's Lease had then."""
+        """For each evicted mount that the MDS still lists, the version of its node's Lease at the time of the eviction.
+        """
 
     async def look(self, holdings: Holdings) -> None:
-        """Begins what is to be done. Raises CurveError."""
+        """Start a recovery task for each node that has missed heartbeats for long enough. Raises CurveError."""
         self._work = {name: task for name, task in self._work.items() if not task.done()}
         self._due = {name: due for name, due in self._due.items() if name in holdings.nodes}
         self._ours &= holdings.nodes.keys()
@@ -70,8 +80,11 @@ class LostNodes:
             task.cancel()
 
     async def _release_evicted(self, holdings: Holdings) -> None:
-        """Of nodes that were back before the last step: only so are their pods found to have dead mounts. The kubelet
-        has to be back, too: at a new leader of the MDS no node is silent."""
+        """Release the evicted mounts of nodes that returned before their recovery finished.
+
+        Only then are their pods detected as having dead mounts. The kubelet must have renewed its Lease too, because
+        after an MDS leader change every node appears to have sent a recent heartbeat.
+        """
         dead = [(node, each) for node in holdings.nodes.values() for each in node.mounts if each.id in self._evicted]
         self._evicted = {mount.id: self._evicted[mount.id] for _, mount in dead}
         if heard := [(node.name, mount) for node, mount in dead if node.silent_ms < 1000 * self._after]:
@@ -89,16 +102,19 @@ class LostNodes:
         try:
             if await self._judge(holdings, held):
                 pause = _AGAIN
-        except (Aborted, FailedPrecondition) as error:  # the other replica was faster, or the node was heard
-            log.info("a silent node is looked at again", node=held.name, reason=str(error))
+        # Another controller replica was faster, or the node sent a heartbeat.
+        except (Aborted, FailedPrecondition) as error:
+            log.info(
+                "recovery of an unresponsive node was interrupted; checking it again", node=held.name, reason=str(error)
+            )
         except CurveError as error:
-            log.warning("a silent node cannot be dealt with yet", node=held.name, reason=str(error))
+            log.warning("failed to recover an unresponsive node; retrying", node=held.name, reason=str(error))
         except Exception:
-            log.exception("a silent node cannot be dealt with", node=held.name)
+            log.exception("unexpected error while recovering an unresponsive node; retrying", node=held.name)
         self._due[held.name] = self._cluster.clock.monotonic() + pause
 
     async def _judge(self, holdings: Holdings, held: mds.HoldingNode) -> bool:
-        """Whether it is lost, and all was done that can be."""
+        """Fence the node and move its pods if it is lost. Return whether it is lost and all possible steps were taken."""
         objects, name = self._objects, held.name
         node = await objects.node(name)
         if kubelet_leases.ready(node) and not self._kubelets.stopped(name):
@@ -108,8 +124,9 @@ class LostNodes:
                 await objects.tell(
                     name,
                     "CurveTooManyNodesLost",
-                    "The node is silent but not fenced: half of all kubelets or more have stopped, so it may be the "
-                    "control plane that is cut off. If the node is off, give it the out-of-service taint",
+                    "The node has missed its storage heartbeats but was not fenced: at least half of all kubelets "
+                    "have stopped, so the control plane itself may be cut off. If the node is powered off, give it "
+                    "the out-of-service taint",
                 )
             return False
         there = await objects.pods_on(name, holdings.cluster)
@@ -118,9 +135,10 @@ class LostNodes:
         if node is not None or there or attachments:
             self._ours.add(name)
         if name not in self._ours:
-            return True  # no machine of this Kubernetes
+            # The node does not belong to this Kubernetes cluster.
+            return True
         mounts = [each for each in held.mounts if Path(each.path).is_relative_to(self._mounts)]
-        # also a pod's volume whose VolumeAttachment somebody has removed
+        # Include volumes that a pod uses although their VolumeAttachment has been removed.
         used = {volume.id for volume in held.volumes if any(volume.id in pod.volumes for pod in there)}
         plan = pod_policy.plan(there, used | attachments.keys(), {each.filesystem for each in mounts})
         mounts = [each for each in mounts if each.filesystem in plan.filesystems]
@@ -140,12 +158,15 @@ class LostNodes:
                 if mount.filesystem in plan.filesystems:
                     await self._release(mount)
         for pod, reason in plan.left:
-            await objects.tell(pod, "CurvePodNotMoved", f"Node {name} is lost. The pod stays there: {reason}")
+            await objects.tell(pod, "CurvePodNotMoved", f"Node {name} is lost, but this pod was not moved: {reason}")
         return True
 
     async def _fence(self, name: str, plan: pod_policy.Plan, mounts: list[mds.HeldMount]) -> pod_policy.Plan:
-        """What of the plan may go on. The MDS judges the silence once more, for what was read here is a moment old:
-        raises FailedPrecondition when the node was heard."""
+        """Fence the planned volumes and mounts, and return the plan without those for which that failed.
+
+        The MDS checks the node's heartbeats again, because the inventory may be stale. Raises FailedPrecondition if the
+        node has sent one since.
+        """
 
         async def ask(volumes: Sequence[int] = (), mounts: Sequence[int] = ()) -> Mapping[int, bytes]:
             request = mds.FenceNodeRequest(node=name, silent_ms=int(1000 * self._after), volumes=volumes, mounts=mounts)
@@ -153,7 +174,8 @@ class LostNodes:
             return reply.tokens
 
         async def end(mount: mds.HeldMount) -> None:
-            if mount.id in tokens:  # else it was released meanwhile
+            # A mount without a token was released in the meantime.
+            if mount.id in tokens:
                 await evict(self._cluster, mount.filesystem, mount.id, tokens[mount.id], _FENCE_DEADLINE)
                 self._evicted[mount.id] = self._kubelets.version(name)
 
@@ -161,8 +183,16 @@ class LostNodes:
             try:
                 await work
             except CurveError as error:
-                log.warning("fencing failed", node=name, what=what, reason=str(error))
-                message = f"The node is lost, and the pods of {what} wait until that can be fenced: see `curve status`"
+                log.warning(
+                    "failed to fence a lost node; the affected pods are not moved yet",
+                    node=name,
+                    what=what,
+                    reason=str(error),
+                )
+                message = (
+                    f"The node is lost, but {what} could not be fenced, so its pods are not moved yet. Check "
+                    "`curve status`"
+                )
                 await self._objects.tell(name, "CurveFencingFailed", message)
                 return True
             return False
@@ -179,12 +209,13 @@ class LostNodes:
         )
 
     async def _tell(self, name: str, plan: pod_policy.Plan) -> None:
-        why = f"its kubelet has stopped or is not ready, and the storage has not heard it for {self._after:g} s"
-        told = [self._objects.tell(name, "CurveNodeFenced", f"Fenced at the storage, for {why}")]
+        """Record events for the fenced node and for each deleted pod."""
+        why = f"its kubelet has stopped or is not ready, and it has sent no storage heartbeat for {self._after:g} s"
+        told = [self._objects.tell(name, "CurveNodeFenced", f"The node was fenced from the storage because {why}")]
         for pod in plan.moved:
-            message = f"Deleted by force, so that it can run elsewhere. Node {name} was fenced, for {why}"
+            message = f"The pod was force-deleted so that it can run elsewhere. Node {name} was fenced because {why}"
             told.append(self._objects.tell(pod, "CurveNodeFenced", message))
         for pod in plan.renewed:
-            message = f"Deleted, so that it is made anew: its mount was fenced with node {name}"
+            message = f"The pod was deleted so that it is recreated: its mount was fenced with node {name}"
             told.append(self._objects.tell(pod, "CurveMountDead", message))
         await asyncio.gather(*told)

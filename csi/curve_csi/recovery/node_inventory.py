@@ -1,4 +1,4 @@
-"""What the MDS says that nodes hold."""
+"""Fetch from the MDS which volumes and mounts each node holds."""
 
 from __future__ import annotations
 
@@ -11,22 +11,25 @@ from curve_storage.proto import mds_pb2 as mds
 
 DEADLINE = 5.0
 NEVER = 86400.0
-"""Seconds of silence for who wants only the unopened volumes."""
+"""A heartbeat threshold in seconds that is so long that only unopened volumes are listed."""
 
 
 @dataclass(frozen=True)
 class Holdings:
-    """cluster: its id. nodes: by name."""
+    """The volumes and mounts that nodes hold. `cluster` is the cluster's ID, and `nodes` is keyed by node name."""
 
     cluster: str
     nodes: dict[str, mds.HoldingNode]
 
     def handle(self, volume: mds.HeldVolume) -> str:
-        """What Kubernetes calls it."""
+        """Return the CSI volume handle by which Kubernetes knows a volume."""
         return str(volume_id.VolumeId(self.cluster, volume.poolset or DEFAULT_POOLSET, volume.id))
 
 
 async def ask(cluster: Cluster, silent: float) -> Holdings:
-    """silent: seconds; of nodes heard within them only unopened volumes are listed. Raises CurveError."""
+    """Fetch the inventory from the MDS. Raises CurveError.
+
+    For nodes that sent a heartbeat within the last `silent` seconds, only unopened volumes are listed.
+    """
     reply = await cluster.mds.admin.ListNodes(mds.ListNodesRequest(silent_ms=int(silent * 1000)), timeout=DEADLINE)
     return Holdings(reply.cluster_id, {node.name: node for node in reply.nodes})

@@ -1,4 +1,4 @@
-"""Volumes that the driver has attached and whose VolumeAttachment was removed past it, finalizer and all."""
+"""Release volumes whose VolumeAttachment was removed without the driver, by deleting its finalizer."""
 
 from __future__ import annotations
 
@@ -9,8 +9,13 @@ from curve_storage.proto import mds_pb2 as mds
 
 
 class Forgotten:
-    """driver: the block driver's name. silent: seconds after which a node that Kubernetes does not know is gone; one
-    that is heard belongs to another Kubernetes."""
+    """Finds and releases volumes that are attached at the MDS but have no VolumeAttachment.
+
+    Args:
+        driver: The name of the block driver.
+        silent: Seconds without heartbeats after which a node that Kubernetes does not know counts as gone. Such a
+            node that still sends heartbeats belongs to another Kubernetes cluster.
+    """
 
     def __init__(self, cluster: Cluster, objects: Objects, driver: str, silent: float) -> None:
         self._cluster = cluster
@@ -20,8 +25,11 @@ class Forgotten:
         self._missed: set[tuple[str, int, int]] = set()
 
     async def look(self) -> None:
-        """Releases what has had no VolumeAttachment at two looks. That ends the node's I/O: so never under a pod, and
-        never what this Kubernetes has no PersistentVolume of. Raises CurveError."""
+        """Release the volumes that had no VolumeAttachment in two consecutive checks. Raises CurveError.
+
+        Releasing stops the node's I/O, so a volume is skipped if a pod uses it or if this Kubernetes cluster has no
+        PersistentVolume for it.
+        """
         objects, held = self._objects, await node_inventory.ask(self._cluster, 0.0)
         ours = [(node, each) for node in held.nodes.values() for each in node.volumes if each.by == self._driver]
         names = await objects.attachment_names() if ours else set()
@@ -42,4 +50,8 @@ class Forgotten:
             if await objects.attachment(handle, node.name) is None:
                 request = mds.ReleaseVolumeRequest(volume=mds.VolumeRef(id=volume.id), node=node.name)
                 await self._cluster.mds.namespace.ReleaseVolume(request, timeout=node_inventory.DEADLINE)
-                await objects.tell(node.name, "CurveVolumeReleased", f"Released {handle}: it has no VolumeAttachment")
+                await objects.tell(
+                    node.name,
+                    "CurveVolumeReleased",
+                    f"Released volume {handle} from this node because it has no VolumeAttachment",
+                )

@@ -1,4 +1,4 @@
-"""What becomes of the pods of a node that is lost, or whose mounts are dead. Pure."""
+"""Decide what happens to the pods of a lost node, and which pods have dead mounts. This module performs no I/O."""
 
 from __future__ import annotations
 
@@ -15,14 +15,23 @@ UNREACHABLE = "node.kubernetes.io/unreachable"
 _OF_THE_NODE = frozenset(
     {"name", "configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "image", "gitRepo", "csi"}
 )
-"""Kinds of volumes that a pod's successor elsewhere does not share with it; `csi` is an inline volume."""
+"""Volume types that a replacement pod on another node does not share with the old pod. `csi` is an inline volume."""
 _CLAIMS = frozenset({"persistentVolumeClaim", "ephemeral"})
 
 
 @dataclass(frozen=True)
 class Pod:
-    """volumes, filesystems: ours that it uses, by number and name. owner: it would be made anew. mounted: its kubelet
-    has mounted them all. stays: why it is not moved off a lost node, '' when it is. job: a Job owns it."""
+    """The properties of a pod that matter for recovery.
+
+    Attributes:
+        volumes: The MDS IDs of the block volumes that it uses.
+        filesystems: The names of the Curve file systems that it uses.
+        has_owner: Whether a controller would recreate it.
+        mounted: Whether its kubelet has mounted all its volumes.
+        terminating: Whether it is being deleted.
+        stay_reason: Why it must not be moved off a lost node, or '' if it may be moved.
+        job: Whether a Job owns it.
+    """
 
     namespace: str
     name: str
@@ -38,8 +47,15 @@ class Pod:
 
 @dataclass(frozen=True)
 class Plan:
-    """volumes, filesystems: to be fenced. moved: deleted by force. renewed: they stay but lose their mount, and are
-    deleted in the usual way. left: they stay, and why."""
+    """The recovery actions for one lost node.
+
+    Attributes:
+        volumes: The block volumes to fence.
+        filesystems: The file systems whose mounts are fenced.
+        moved: The pods to force-delete.
+        recreated: The pods that cannot be moved but lose their mount, and are therefore deleted gracefully.
+        left: The pods that are not moved, each with the reason.
+    """
 
     volumes: frozenset[int]
     filesystems: frozenset[str]
@@ -49,8 +65,11 @@ class Plan:
 
 
 def claims(pod: Manifest, *, only_used: bool = False) -> list[str]:
-    """Their names, in the pod's namespace. only_used: by a container. The others are attached too, but no kubelet
-    mounts them."""
+    """Return the names of a pod's PVCs.
+
+    With `only_used`, PVCs that no container uses are omitted. Kubernetes attaches those too, but the kubelet never
+    mounts them.
+    """
     used = {
         use["name"]
         for kind in ("initContainers", "containers")
@@ -67,8 +86,14 @@ def claims(pod: Manifest, *, only_used: bool = False) -> list[str]:
 
 
 def read(pod: Manifest, volumes: Iterable[Manifest | None], drivers: Mapping[str, str], cluster: str) -> Pod | None:
-    """None for one that has finished or uses nothing of ours. volumes: the PersistentVolume of each of its claims, None
-    where there is none. drivers: kind → name. cluster: id of the storage cluster."""
+    """Summarize a pod manifest, or return None if the pod has terminated or uses no Curve volume.
+
+    Args:
+        pod: The manifest of the pod.
+        volumes: The PersistentVolume of each of its PVCs, or None for an unbound PVC.
+        drivers: The name of each driver, by kind.
+        cluster: The ID of the storage cluster.
+    """
     metadata, status = pod["metadata"], pod.get("status", {})
     numbers, names = set(), set()
     foreign = [each["name"] for each in pod["spec"].get("volumes") or [] if each.keys() - _OF_THE_NODE - _CLAIMS]
@@ -82,12 +107,12 @@ def read(pod: Manifest, volumes: Iterable[Manifest | None], drivers: Mapping[str
             elif source["driver"] == drivers.get("fs"):
                 names.add(fs_id.parse(source["volumeHandle"]).filesystem)
                 continue
-        foreign.append(volume["metadata"]["name"] if volume else "of an unbound claim")
+        foreign.append(volume["metadata"]["name"] if volume else "of an unbound PVC")
     if not (numbers or names) or status.get("phase") in ("Succeeded", "Failed"):
         return None
     owner = next((each["kind"] for each in metadata.get("ownerReferences") or [] if each.get("controller")), "")
     ending = "deletionTimestamp" in metadata
-    # a kubelet makes the sandbox when all volumes are mounted
+    # The kubelet creates the sandbox only after all volumes are mounted.
     sandbox = [each["status"] for each in status.get("conditions") or [] if each["type"] == "PodReadyToStartContainers"]
     return Pod(
         metadata["namespace"],
@@ -105,35 +130,37 @@ def read(pod: Manifest, volumes: Iterable[Manifest | None], drivers: Mapping[str
 
 def _why_it_stays(pod: Manifest, owner: str, ending: bool, foreign: Sequence[str]) -> str:
     if foreign:
-        return f"its volume {foreign[0]} is not Curve's, and cannot be fenced"
+        return f"the pod's volume {foreign[0]} is not a Curve volume, and cannot be fenced"
     if owner in ("DaemonSet", "Node"):
-        return "it belongs to this node"
+        return "the pod belongs to this node (DaemonSet or static pod)"
     if ending:
         return ""
     if not owner:
-        return "it has no owner that would make it anew; delete it, and its volumes are freed"
+        return "the pod has no owner that would recreate it; delete it to release its volumes"
     matching = [
         each
         for each in pod["spec"].get("tolerations") or []
         if each.get("effect", "") in ("", "NoExecute") and each.get("key", "") in ("", UNREACHABLE)
     ]
-    if matching and matching[0].get("tolerationSeconds") is None:  # Kubernetes goes by the first, too
-        return f"it tolerates {UNREACHABLE} for ever; delete it, and its volumes are freed"
+    # Kubernetes also uses the first matching toleration.
+    if matching and matching[0].get("tolerationSeconds") is None:
+        return f"the pod tolerates {UNREACHABLE} indefinitely; delete it to release its volumes"
     return ""
 
 
 def plan(pods: Sequence[Pod], volumes: Collection[int], filesystems: Collection[str]) -> Plan:
-    """For a lost node. volumes, filesystems: what it holds through our drivers.
+    """Plan the recovery of a lost node that holds these volumes and file systems through our drivers.
 
-    Nothing is fenced that only staying pods use: they go on when the node comes back. All pods of a node share one
-    mount of a file system."""
+    Nothing is fenced if only unmovable pods use it, so those pods continue when the node returns. However, all pods of
+    a node share one mount of each file system.
+    """
     reasons = {pod: pod.stays for pod in pods if pod.stays}
     while True:
         kept = {number for pod in reasons for number in pod.volumes}
         tied = [pod for pod in pods if pod not in reasons and pod.volumes & kept]
         if not tied:
             break
-        reasons |= dict.fromkeys(tied, "it shares a volume with a pod that stays")
+        reasons |= dict.fromkeys(tied, "the pod shares a volume with a pod that cannot be moved")
     moved = tuple(pod for pod in pods if pod not in reasons)
     unneeded = set(filesystems) - {name for pod in reasons for name in pod.filesystems}
     fenced = frozenset(unneeded | {name for pod in moved for name in pod.filesystems if name in filesystems})
@@ -142,7 +169,10 @@ def plan(pods: Sequence[Pod], volumes: Collection[int], filesystems: Collection[
 
 
 def without(wanted: Plan, volumes: Collection[int], filesystems: Collection[str]) -> Plan:
-    """What can be done although these could not be fenced: their pods wait, and keep all else that they use."""
+    """Reduce a plan after these volumes and file systems could not be fenced.
+
+    The pods that use them are not moved yet, and keep all their other volumes.
+    """
     waiting = [pod for pod in wanted.moved if pod.volumes & {*volumes} or pod.filesystems & {*filesystems}]
     return Plan(
         wanted.volumes.difference(volumes, *(pod.volumes for pod in waiting)),
@@ -154,8 +184,8 @@ def without(wanted: Plan, volumes: Collection[int], filesystems: Collection[str]
 
 
 def refused(wanted: Plan, undeleted: Collection[Pod]) -> Plan:
-    """What can be done although these pods could not be deleted: the node stays the holder of what they use."""
-    reason = "Kubernetes does not let it be deleted: see the log of the CSI controller"
+    """Reduce a plan after these pods could not be deleted, so that the node keeps everything that they use."""
+    reason = "Kubernetes refused to delete the pod: see the log of the CSI controller"
     return Plan(
         wanted.volumes.difference(*(pod.volumes for pod in undeleted)),
         wanted.filesystems.difference(*(pod.filesystems for pod in undeleted)),
@@ -166,9 +196,13 @@ def refused(wanted: Plan, undeleted: Collection[Pod]) -> Plan:
 
 
 def with_dead_mounts(pods: Iterable[Pod], unopened: Collection[int], filesystems: Collection[str]) -> list[Pod]:
-    """Those whose kubelet has mounted what the MDS does not know: so it is of an epoch, or a mount, that has ended.
-    unopened: volumes of their node that nobody has opened in their epoch; filesystems: all that it has mounted. Both
-    must have been asked for after the pods."""
+    """Return the pods whose kubelet has mounted something that the MDS considers fenced or released.
+
+    Args:
+        pods: The pods of one node. They must have been listed before the other two arguments were fetched.
+        unopened: The node's volumes that have not been opened in their current epoch.
+        filesystems: All file systems that the MDS lists as mounted on the node.
+    """
     return [
         pod
         for pod in pods

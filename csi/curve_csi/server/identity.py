@@ -1,4 +1,4 @@
-"""The identity service: who the driver is, what it can do, and whether it is ready."""
+"""The CSI identity service, which reports the driver's name, capabilities and readiness."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ from curve_csi.proto import csi_pb2_grpc
 
 
 class IdentityService(csi_pb2_grpc.IdentityServicer):
-    """`ready` answers whether the backend can be reached; not ready is an answer, never an error, because
-    a failing probe restarts pods, which helps nobody when the MDS is away."""
+    """Implements the CSI identity service. `ready` returns whether the backend is reachable.
+
+    An unreachable backend is reported as "not ready" and never as an error. A failing probe would restart the pod,
+    which does not help when the MDS is down.
+    """
 
     def __init__(self, driver: str, ready: Callable[[], Awaitable[bool]], *, topology: bool = True) -> None:
         self._topology = topology

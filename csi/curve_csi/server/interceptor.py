@@ -1,5 +1,4 @@
-"""The edge of the CSI services: every call logged with its duration and outcome, secrets left out; errors in the codes
-that callers understand."""
+"""A gRPC interceptor that logs every CSI call without its secrets, and maps errors to CSI status codes."""
 
 from __future__ import annotations
 
@@ -18,10 +17,11 @@ from curve_storage.telemetry import logs
 log = logs.get("curve_csi.call")
 HIDDEN = "secrets"
 QUIET = ("/Probe", "/NodeGetCapabilities", "/ControllerGetCapabilities", "/GetPluginCapabilities", "/GetPluginInfo")
+"""Frequently polled methods, whose successful calls are logged only at debug level."""
 
 
 def printable(request: Any) -> dict[str, Any]:
-    """The request as a mapping, without its secrets: no level of logging ever shows them."""
+    """Return the request as a dictionary with its secrets redacted, so that no log level shows them."""
     shown: dict[str, Any] = MessageToDict(request, preserving_proto_field_name=True)
     if shown.get(HIDDEN):
         shown[HIDDEN] = f"({len(shown[HIDDEN])} hidden)"
@@ -29,6 +29,8 @@ def printable(request: Any) -> dict[str, Any]:
 
 
 class RequestLog(aio.ServerInterceptor):
+    """Logs the duration and outcome of each unary call, and translates its errors with `status_codes`."""
+
     async def intercept_service(
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], handler_call_details: Any
     ) -> Any:
@@ -49,8 +51,9 @@ class RequestLog(aio.ServerInterceptor):
                 error = status_codes.for_caller(name, raised)
                 outcome = error.code
                 raise error from raised
-            except Exception as raised:  # what it has left is no more certain than after any other failure
-                log.error("call failed", method=name, exc_info=raised)
+            # Map a bug like any other failure, because it may also have left the operation half done.
+            except Exception as raised:
+                log.error("CSI call failed with an unexpected exception", method=name, exc_info=raised)
                 defect = Internal(f"{type(raised).__name__}: {raised}", where=name, todo="See the driver's log")
                 outcome = type(raised).__name__
                 raise status_codes.for_caller(name, defect) from raised

@@ -1,4 +1,4 @@
-"""One operation per volume at a time: a second one is answered ABORTED at once, as the CSI specification advises."""
+"""Allow one operation per volume at a time. A second one fails with ABORTED, as the CSI specification advises."""
 
 from __future__ import annotations
 
@@ -9,20 +9,25 @@ from curve_storage.errors import Aborted
 
 
 class OperationLocks:
+    """Non-blocking locks that record which operation holds each key, and its current step."""
+
     def __init__(self) -> None:
         self._held: dict[str, tuple[str, str]] = {}
 
     @contextmanager
     def hold(self, key: str, operation: str) -> Iterator[Callable[[str], None]]:
-        """Raises Aborted when another operation on `key` is under way, naming it and what it does at the moment: the
-        holder tells that through the function it gets."""
+        """Hold the lock for `key`, and yield a function through which the operation reports its current step.
+
+        Raises:
+            Aborted: Another operation holds the lock. The message names that operation and its step.
+        """
         other = self._held.get(key)
         if other is not None:
             name, step = other
             raise Aborted(
-                f"{name} of this volume is still under way{f': {step}' if step else ''}",
+                f"{name} of this volume is still in progress{f': {step}' if step else ''}",
                 where=key,
-                todo="The caller repeats it later",
+                todo="The caller retries automatically",
             )
 
         def doing(step: str) -> None:

@@ -1,5 +1,8 @@
-"""The node plugin makes itself known to the kubelet, so no registrar container is needed: it serves
-pluginregistration.Registration on `<folder>/<driver>-reg.sock`, which the kubelet watches."""
+"""Register the node plugin with the kubelet, so that no node-driver-registrar container is needed.
+
+The plugin serves pluginregistration.Registration on `<directory>/<driver>-reg.sock`, in a directory that the kubelet
+watches.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +19,18 @@ from curve_storage.rpc.server import listen, make_server
 from curve_storage.telemetry import logs
 
 VERSIONS = ("1.0.0",)
-# Seconds between two looks at what the node says of itself. Until a lost zone is noticed, the external-provisioner
-# fails for claims whose first pod is to run there, and it keeps what it has seen of the node for each of them.
+# Seconds between checks of the node's topology. Until a removed zone is noticed, the external-provisioner fails for
+# PVCs whose first pod is scheduled on this node, and it caches the node's topology for each of them.
 LOOK_EVERY = 15.0
-AGAIN = 1.0  # seconds until the next try while the kubelet does not know the driver
-UNNOTICED = 60.0  # seconds between complaints that no kubelet has come
+# Seconds between attempts to reopen the registration socket.
+AGAIN = 1.0
+# Seconds between error messages while no kubelet has registered the driver.
+UNNOTICED = 60.0
 log = logs.get("curve_csi.server.registration")
 
 
 class RegistrationService(pluginregistration_pb2_grpc.RegistrationServicer):
-    """`endpoint`: path of the CSI socket as the kubelet sees it."""
+    """Answers the kubelet's registration calls. `endpoint` is the path of the CSI socket as the kubelet sees it."""
 
     def __init__(self, driver: str, endpoint: str) -> None:
         self._driver = driver
@@ -46,13 +51,16 @@ class RegistrationService(pluginregistration_pb2_grpc.RegistrationServicer):
         if request.plugin_registered:
             log.info("registered", driver=self._driver)
         else:
-            log.error("registration refused", driver=self._driver, error=request.error)
+            log.error("the kubelet refused to register the driver", driver=self._driver, error=request.error)
         return registration.RegistrationStatusResponse()
 
 
 class Registration:
-    """The socket in the kubelet's folder. The kubelet asks NodeGetInfo when it appears and forgets the driver when it
-    goes: made anew, it does both."""
+    """The registration socket in the kubelet's plugin directory.
+
+    The kubelet calls NodeGetInfo when the socket appears, and deregisters the driver when it disappears. Recreating the
+    socket therefore refreshes the registration.
+    """
 
     def __init__(self, folder: Path, driver: str, endpoint: str) -> None:
         self._path = folder / f"{driver}-reg.sock"
@@ -61,7 +69,7 @@ class Registration:
 
     @property
     def noticed(self) -> bool:
-        """A kubelet has taken it, or has said why not."""
+        """Whether a kubelet has accepted or refused the registration."""
         return self._service.registered or bool(self._service.error)
 
     async def open(self) -> None:
@@ -78,8 +86,11 @@ class Registration:
         self._path.unlink(missing_ok=True)
 
     async def follow(self, facts: Callable[[], Awaitable[Mapping[str, str]]], period: float = LOOK_EVERY) -> None:
-        """Registers anew whenever `facts` (what NodeGetInfo says) have changed: the kubelet itself never asks again, so
-        a node that gets its zone later would stay without. Runs until it is cancelled, whatever fails."""
+        """Register again whenever the topology that `get_topology` returns changes, until the task is cancelled.
+
+        The kubelet never repeats NodeGetInfo by itself, so a node that is labeled later would never get its zone.
+        Errors are logged and retried.
+        """
         told: Mapping[str, str] | None = None
         while True:
             try:
@@ -87,17 +98,21 @@ class Registration:
                     await self.open()
                 before, told = told, await facts()
                 if before is not None and told != before:
-                    log.info("registering anew", before=dict(before), now=dict(told))
+                    log.info("node topology changed; registering the driver again", before=dict(before), now=dict(told))
                     await self.close()
                     await self.open()
             except Exception as error:
-                log.warning("what the node says of itself is not up to date", error=str(error))
-                told = told or {}  # nobody knows what the kubelet was told at first, so it is told again
+                log.warning("failed to refresh the node's topology at the kubelet; retrying", error=str(error))
+                # It is unknown what the kubelet received at first, so force a new registration.
+                told = told or {}
             await asyncio.sleep(period if self._server is not None else min(period, AGAIN))
 
 
 async def complain_until_noticed(registrations: Sequence[Registration], period: float = UNNOTICED) -> None:
-    """Where several folders are offered all are made, so nothing else tells that the kubelet has none of them."""
+    """Log an error periodically until a kubelet has responded to one of the registrations.
+
+    All configured directories are created, so nothing else would reveal that the kubelet watches none of them.
+    """
     while True:
         await asyncio.sleep(period)
         if any(each.noticed for each in registrations):

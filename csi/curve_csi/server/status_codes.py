@@ -1,14 +1,17 @@
-"""Errors in the gRPC codes that make sidecars and kubelet do the right thing. Pure.
+"""Map errors to the gRPC status codes that make the CSI sidecars and the kubelet react correctly.
 
-They read the same codes, each in its own way (`IsFinalError`, `IsInfeasibleError`, `inUseError` and `checkError` in
-external-resizer, external-attacher, external-provisioner and pkg/volume/csi of Kubernetes):
+Each caller interprets the codes in its own way (see `IsFinalError`, `IsInfeasibleError`, `inUseError` and `checkError`
+in external-resizer, external-attacher, external-provisioner and pkg/volume/csi of Kubernetes):
 
-UNAVAILABLE, ABORTED, DEADLINE_EXCEEDED: the outcome is open, the same call is repeated, and undone in the end. Any
-other code says that the call has left nothing: a volume is never deleted then, nor a device unstaged.
-RESOURCE_EXHAUSTED: no space where the volume was wanted, when one is made; of an attachment, that the node is full,
-for which the kubelet ends the pod; else the call may still be under way, and is repeated as it was for ever.
-OUT_OF_RANGE, INVALID_ARGUMENT, NOT_FOUND: on growth, a size that can never be had; the user may ask for another.
-FAILED_PRECONDITION: on growth, not while it is in use; it is not tried again until its pods have ended.
+- UNAVAILABLE, ABORTED and DEADLINE_EXCEEDED mean that the outcome is unknown. The call is retried, and eventually
+  undone. Any other code means that the call left nothing behind, so no volume is deleted and no device unstaged.
+- RESOURCE_EXHAUSTED from CreateVolume means that there is no space in the requested topology. From an attach it
+  means that the node is full, and the kubelet terminates the pod. From other calls it means that the operation may
+  still be in progress, and it is retried unchanged forever.
+- OUT_OF_RANGE, INVALID_ARGUMENT and NOT_FOUND from an expansion mean that the size is infeasible, which lets the
+  user request another.
+- FAILED_PRECONDITION from an expansion means that the volume cannot grow while it is in use. The call is not
+  retried until its pods have terminated.
 """
 
 from __future__ import annotations
@@ -27,27 +30,31 @@ from curve_storage.errors import (
 
 
 class GrowsOnlyUnmounted(FailedPrecondition):
-    """The one reason for which the kubelet shall leave a growth until the volume is staged again."""
+    """The only error for which the kubelet should postpone an expansion until the volume is staged again."""
 
     code = "grows_only_unmounted"
 
 
 def for_caller(method: str, error: CurveError) -> CurveError:
-    """method: the call's name, such as CreateVolume."""
+    """Return the error to send to the caller of the CSI method `method`, such as "CreateVolume"."""
     if isinstance(error, PoolsetFull) and method == "ControllerExpandVolume":
-        return OutOfRange(error.what, where=error.where, todo=f"{error.todo}; or set the claim to a smaller size")
+        return OutOfRange(error.what, where=error.where, todo=f"{error.todo}; or set the PVC to a smaller size")
     return Unavailable(error.what, where=error.where, todo=error.todo) if _is_open(method, error) else error
 
 
 def _is_open(method: str, error: CurveError) -> bool:
-    """Whether the error's own code would make the caller give up what it must go on with."""
-    if isinstance(error, ResourceExhausted):  # but for a full pool: the MDS or its etcd is overloaded or full
+    """Return whether the error's own status code would make the caller abandon an operation that it must retry."""
+    # Unless a pool is full, this means that the MDS or its etcd is overloaded or full.
+    if isinstance(error, ResourceExhausted):
         return not (isinstance(error, PoolsetFull) and method == "CreateVolume")
-    if isinstance(error, ConfigError):  # of the driver, such as a certificate that is being replaced: not of the claim
+    # This is a problem of the driver, such as a certificate that is being replaced, and not of the PVC.
+    if isinstance(error, ConfigError):
         return True
-    if method == "CreateVolume":  # only a refusal is sure to have made nothing, in this call or an earlier one
+    # Only a refusal guarantees that neither this call nor an earlier one has created a volume.
+    if method == "CreateVolume":
         return not (error.retryable or isinstance(error, (InvalidArgument, AlreadyExists, FailedPrecondition)))
-    if method == "NodeExpandVolume" and isinstance(error, OutOfRange):  # the volume has grown; the node is behind
+    # The volume has already grown, and the node has not seen the new size yet.
+    if method == "NodeExpandVolume" and isinstance(error, OutOfRange):
         return True
     if method.endswith("ExpandVolume"):
         return isinstance(error, FailedPrecondition) and not isinstance(error, GrowsOnlyUnmounted)

@@ -1,4 +1,4 @@
-"""From a capacity range to a size in whole units, at least one. Pure."""
+"""Convert a CSI capacity range into a volume size."""
 
 from __future__ import annotations
 
@@ -7,22 +7,27 @@ from curve_storage.errors import InvalidArgument, OutOfRange
 from curve_storage.units import GiB, MiB, format_size
 
 MINIMUM = GiB
-"""Of a block volume."""
+"""The minimum size of a block volume in bytes."""
 DEFAULT = 10 * GiB
+"""The size in bytes of a volume whose request has no required size."""
 _LARGEST = 2**63 - 1
 _UNITS = {"GiB": GiB, "MiB": MiB}
 
 
 def choose(wanted: csi.CapacityRange, unit: str = "GiB") -> int:
-    """Bytes. unit: GiB or MiB. Raises InvalidArgument for a negative range, OutOfRange when no whole unit lies in
-    it."""
+    """Return a size in bytes within the range that is a positive multiple of `unit` ("GiB" or "MiB").
+
+    Raises:
+        InvalidArgument: The range has a negative bound.
+        OutOfRange: The range contains no such size.
+    """
     required, limit, step = wanted.required_bytes, wanted.limit_bytes, _UNITS[unit]
     if required < 0 or limit < 0:
         raise InvalidArgument("the capacity range is negative", where="capacity_range", todo="Pass sizes of 0 or more")
     limit = limit or _LARGEST
     if required > limit:
         raise OutOfRange(
-            f"required {format_size(required)} is above the limit {format_size(limit)}",
+            f"the required size {format_size(required)} is above the limit {format_size(limit)}",
             where="capacity_range",
             todo="Raise the limit",
         )
@@ -31,7 +36,7 @@ def choose(wanted: csi.CapacityRange, unit: str = "GiB") -> int:
         size = limit // step * step
         if size < max(required, step):
             raise OutOfRange(
-                f"no whole {unit} lies between {format_size(required)} and {format_size(limit)}",
+                f"there is no whole {unit} between {format_size(required)} and {format_size(limit)}",
                 where="capacity_range",
                 todo=f"Volumes are whole {unit}, at least 1 {unit}: raise the limit",
             )

@@ -1,4 +1,4 @@
-"""A volume's health, from what the cluster and the node say, in both forms of the CSI specification. Pure."""
+"""Translate cluster and attachment status into the CSI messages VolumeCondition and VolumeHealth."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from curve_storage.proto import volumehost_pb2 as host
 
 
 class Condition(NamedTuple):
+    """The health of a volume. `kind` is the CSI VolumeHealthErrorType that applies if it is abnormal."""
+
     abnormal: bool
     message: str
     kind: int = csi.DEGRADED
@@ -19,7 +21,10 @@ HEALTHY = Condition(False, "The volume is healthy")
 
 
 def volume_condition(status: mds.StatusReply) -> Condition:
-    """The cluster's word for all its volumes: a degraded cluster serves I/O but has lost redundancy."""
+    """Return the condition that the cluster's health implies for all volumes.
+
+    A degraded cluster still serves I/O, but has lost redundancy.
+    """
     reasons = "; ".join(reason.message for reason in status.reasons)
     if status.health == "healthy":
         return HEALTHY
@@ -29,17 +34,18 @@ def volume_condition(status: mds.StatusReply) -> Condition:
 
 
 def attachment_condition(attachment: host.Attachment | host.Mount) -> Condition:
+    """Return the condition of a volume or mount from the volume host's status."""
     if attachment.health == host.HEALTH_HEALTHY:
         return HEALTHY
     if attachment.health == host.HEALTH_STALLED:
-        return Condition(True, f"I/O waits: {attachment.message}", csi.DEGRADED)
+        return Condition(True, f"I/O is stalled: {attachment.message}", csi.DEGRADED)
     if attachment.health == host.HEALTH_FENCED:
         return Condition(True, attachment.message or "Another node has taken the volume", csi.INACCESSIBLE)
     return Condition(True, attachment.message or "The volume's data process has failed", csi.INACCESSIBLE)
 
 
 def volume_health(volume_id: str, condition: Condition) -> csi.VolumeHealth:
-    """The form of CSI 1.13: no entry means healthy."""
+    """Convert a condition to the VolumeHealth message of CSI 1.13, in which a healthy volume has no entries."""
     health = csi.VolumeHealth(volume_id=volume_id)
     if condition.abnormal:
         kind = csi.VolumeHealthErrorType.Name(condition.kind)  # type: ignore[arg-type]

@@ -1,7 +1,7 @@
-"""Where volumes can be used, in Kubernetes' words: what a node says of itself, what a volume is bound to. Pure.
+"""The CSI topology segments that a node reports, and those that restrict a volume to zones.
 
-The external-provisioner makes no volume for a node without a segment, so every node names one that needs no label. The
-zone is a further one, where the node has that label.
+The external-provisioner creates no volume for a node without a segment, so every node reports one that needs no label.
+A node with a zone label also reports its zone.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ ZONE = "topology.kubernetes.io/zone"
 
 
 def reachable_key(driver: str) -> str:
-    """The segment of every node that runs the driver, always "true": data come over the network, from everywhere."""
+    """Return the segment key that every node reports as "true", since volumes are reachable from all nodes."""
     return f"topology.{driver}/reachable"
 
 
 def driver_zone_key(driver: str) -> str:
-    """The driver's copy of the zone. Volumes made by earlier versions are bound to it, so nodes go on having it."""
+    """Return the key of the driver's copy of the zone. Nodes keep it, because older volumes are bound to it."""
     return f"topology.{driver}/zone"
 
 
 def segments(labels: Mapping[str, str], driver: str) -> dict[str, str]:
-    """What NodeGetInfo says of a node with these labels; never empty.
+    """Return the segments that NodeGetInfo reports for a node with these labels. The result is never empty.
 
-    The kubelet makes labels of the segments, and refuses the driver when one exists with another value: so the copy of
-    the zone stays as it is when the zone changes.
+    The kubelet turns segments into node labels, and refuses the driver if a label exists with another value. The
+    driver's copy of the zone therefore keeps its value when the zone changes.
     """
     found = {reachable_key(driver): "true"}
     zone = labels.get(ZONE, "")
@@ -37,7 +37,7 @@ def segments(labels: Mapping[str, str], driver: str) -> dict[str, str]:
 
 
 def zones(wanted: Iterable[Mapping[str, str]], driver: str) -> list[dict[str, str]]:
-    """The segments that bind a volume to the zones of a requirement; none when it names no zone."""
+    """Return the segments that bind a volume to the zones in a topology requirement, if it names any."""
     found: set[tuple[str, str]] = set()
     for topology in wanted:
         key = next((key for key in (ZONE, driver_zone_key(driver)) if topology.get(key)), "")

@@ -1,4 +1,4 @@
-"""What the requests of all drivers have: fields that must be there, names, page tokens. Pure."""
+"""Validate the request fields that both drivers share: required fields, volume names and page tokens."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import Aborted, InvalidArgument
 
 MAX_ID = 128
-"""Bytes of a volume id, by the CSI specification."""
+"""The maximum length of a volume ID in bytes, from the CSI specification."""
 RESERVED = "csi.storage.k8s.io/"
-"""Parameters that begin so are the sidecars'."""
+"""The prefix of StorageClass parameters that are reserved for the CSI sidecars."""
 _KUBERNETES_ATTRIBUTES = (RESERVED, "storage.kubernetes.io/")
 """Prefixes of the volume attributes that the kubelet and the provisioner add."""
 _CLUSTER_ID = re.compile("[0-9a-f]{32}")
@@ -21,8 +21,9 @@ _PLAIN_NAME = re.compile(r"^[a-z0-9]([a-z0-9-]{0,98}[a-z0-9])?$")
 
 
 def require(value: str, name: str) -> str:
+    """Return the value of a required field. Raises InvalidArgument if it is empty."""
     if not value:
-        raise InvalidArgument(f"{name} is empty", where=name, todo="The container orchestrator has to pass it")
+        raise InvalidArgument(f"{name} is empty", where=name, todo="The container orchestrator must set this field")
     return value
 
 
@@ -41,8 +42,11 @@ def refuse_unknown_attributes(attributes: Mapping[str, str], known: Sequence[str
 
 
 def plain_name(name: str, longest: int = 100) -> str:
-    """For the name of a CreateVolume request (1 to 128 characters, any Unicode): itself when it is a DNS-like word of
-    at most `longest` characters, else 42 characters with its SHA-256. Raises InvalidArgument."""
+    """Convert the name in a CreateVolume request (1 to 128 Unicode characters) into one that is safe in paths.
+
+    A DNS-like label of at most `max_length` characters is returned unchanged. Any other name becomes 42 characters
+    derived from its SHA-256 hash. Raises InvalidArgument.
+    """
     if not name:
         raise InvalidArgument("the volume name is empty", where="name", todo="Pass a name of 1 to 128 characters")
     if len(name) > 128:
@@ -53,7 +57,7 @@ def plain_name(name: str, longest: int = 100) -> str:
 
 
 def refuse_sources(request: csi.CreateVolumeRequest) -> None:
-    """Raises InvalidArgument unless the volume is to be empty and without mutable parameters."""
+    """Raise InvalidArgument if the request has a content source or mutable parameters, which are unsupported."""
     if request.HasField("volume_content_source"):
         raise InvalidArgument(
             "volumes cannot be created from a snapshot or another volume",
@@ -64,30 +68,37 @@ def refuse_sources(request: csi.CreateVolumeRequest) -> None:
         raise InvalidArgument(
             "mutable parameters are not supported",
             where="mutable_parameters",
-            todo="Remove the VolumeAttributesClass from the claim",
+            todo="Remove the VolumeAttributesClass from the PVC",
         )
 
 
 def refuse_other_cluster(parameters: Mapping[str, str], cluster: str) -> None:
-    """Raises InvalidArgument when `clusterID` is the id of another cluster than `cluster`.
+    """Raise InvalidArgument if the parameter `clusterID` is the ID of a different cluster.
 
-    A word that is no such id passes: classes cannot be edited, and earlier releases took any."""
+    A value that does not look like a cluster ID is accepted, because earlier releases accepted any value and
+    StorageClasses are immutable.
+    """
     named = parameters.get("clusterID", cluster)
     if named != cluster and _CLUSTER_ID.fullmatch(named):
         raise InvalidArgument(
-            f"parameter clusterID is {named}, and this driver serves cluster {cluster}",
+            f"parameter clusterID is {named}, but this driver serves cluster {cluster}",
             where="StorageClass parameters",
-            todo="Name the driver of that cluster as provisioner, or correct clusterID",
+            todo="Set the provisioner to the driver of that cluster, or correct clusterID",
         )
 
 
 def page_token(last: str) -> str:
-    """last: the key of a page's last entry, '' when no page follows."""
+    """Encode the key of a page's last entry as a token. An empty key means that no page follows."""
     return base64.urlsafe_b64encode(last.encode()).decode()
 
 
 def page_start(limit: int, token: str, prefix: str) -> str:
-    """The key after which a page begins; '' for the first. prefix: of all keys. Raises InvalidArgument, Aborted."""
+    """Decode a page token into the key after which the page starts, or an empty string for the first page.
+
+    Raises:
+        InvalidArgument: `limit` is negative.
+        Aborted: The token does not decode to a key that starts with `prefix`.
+    """
     if limit < 0:
         raise InvalidArgument("max_entries is negative", where="max_entries", todo="Pass 0 or more")
     try:
@@ -95,5 +106,7 @@ def page_start(limit: int, token: str, prefix: str) -> str:
     except ValueError:
         after = ""
     if token and not after.startswith(prefix):
-        raise Aborted("the page token is not one of ours", where="starting_token", todo="Start again without a token")
+        raise Aborted(
+            "the page token was not issued by this driver", where="starting_token", todo="Start again without a token"
+        )
     return after
