@@ -1,11 +1,11 @@
-# The name that the driver's chart refers to as `cluster.name`.
+# The name of the CurveCluster. The value cluster.name of the chart curve-csi must match it.
 name: curve
 
-# spec of the CurveCluster, as in `kubectl explain curvecluster.spec`
+# The spec of the CurveCluster (see `kubectl explain curvecluster.spec`).
 spec:
   storage:
-    # A folder on every node that takes pods, /var/lib/curve/<namespace>_<name>/disk0 as long as no path is given; list
-    # devices or nodes of your own instead in production.
+    # By default, every schedulable node stores data in the directory /var/lib/curve/<namespace>_<name>/disk0. In
+    # production, list your own devices or nodes instead.
     useAllNodes: true
     directories:
     - percentage: 50
@@ -20,27 +20,29 @@ storageClasses:
   volumeBindingMode: WaitForFirstConsumer
   allowVolumeExpansion: true
   mountOptions: []
-  # Zones for its volumes and pods, as in any StorageClass
+  # Restricts volumes and their pods to zones, as in any StorageClass.
   allowedTopologies: []
   parameters:
     csi.storage.k8s.io/fstype: ext4
 
-# A class with xfs, the one for databases: curve-block-xfs. It is like curve-block (or the first of storageClasses, after
-# which it is then named), but for its options of mkfs and mount. Not made where a class has that name already.
+# Create curve-block-xfs, a StorageClass with XFS that is recommended for databases. It copies curve-block, except for
+# the mkfs and mount options. Without curve-block, it copies and is named after the first of storageClasses. It is not
+# created if a StorageClass of that name already exists.
 xfsClass:
   enabled: true
 
-# A shared file system for ReadWriteMany claims: metaservers (spec.metaserver, unless it is given), a CurveFilesystem
-# and its StorageClass.
+# A shared file system for ReadWriteMany PVCs. This creates a CurveFilesystem and its StorageClass, and enables
+# metaservers unless spec.metaserver is already set.
 filesystem:
   enabled: true
   name: shared
-  # As in `kubectl explain curvefilesystem.spec`. Without s3 its data lie on a volume of 10Gi (objectServer.size) of
-  # this cluster, behind two object servers.
+  # The spec of the CurveFilesystem (see `kubectl explain curvefilesystem.spec`). Without s3, two object servers store
+  # its data on a volume of this cluster, whose size is objectServer.size (10Gi).
   spec: {}
   storageClass:
     enabled: true
-    # Empty: curve-fs; or, when storageClasses are given and none is called curve-block, the first one's name with "-fs".
+    # The default is curve-fs. If storageClasses has entries but no curve-block, it is the first entry's name plus
+    # "-fs".
     name: ""
     default: false
     reclaimPolicy: Delete
@@ -49,20 +51,23 @@ filesystem:
     mountOptions: []
     parameters: {}
 
-# Of the block driver; that of file systems has "fs." in place of "block."
+# The name of the block driver. The file system driver's name has "fs." in place of "block.".
 driverName: block.csi.curve.io
 
-# GKE admits pods of the system's priority classes only where a ResourceQuota names them. auto (on GKE), always or never
+# Whether to create a ResourceQuota for the system priority classes, which GKE requires before it admits such pods. One
+# of auto (only on GKE), always and never.
 priorityClassQuota: auto
 
-# Each port of the daemons is open only to those that need it: other daemons, the operator, the driver of this namespace.
+# Open each daemon port only to the pods that need it: other daemons, the operator, and the CSI drivers in this
+# namespace.
 networkPolicy:
   enabled: false
-  # Empty: that of the operator which serves the cluster already, as far as Helm can look it up; else this one
+  # The operator's namespace. The default is that of the operator that already manages the cluster, if Helm can look it
+  # up, and otherwise the release's namespace.
   operatorNamespace: ""
-  # Who else may use volumes and file systems, as `from` of a NetworkPolicy
+  # Additional peers that may use volumes and file systems, in the format of a NetworkPolicy's `from`.
   clientsFrom: []
-  # Who may read metrics, as `from` of a NetworkPolicy; []: nobody
+  # The peers that may read metrics, in the format of a NetworkPolicy's `from`. An empty list allows none.
   metricsFrom:
   - namespaceSelector:
       matchLabels: {kubernetes.io/metadata.name: monitoring}

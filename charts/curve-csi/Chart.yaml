@@ -1,6 +1,6 @@
 apiVersion: v2
 name: curve-csi
-description: CSI drivers of Curve block volumes and shared file systems, with volume host and keeper
+description: CSI drivers for Curve block volumes and shared file systems, with the per-node volume host and keeper
 type: application
 version: 0.2.0
 appVersion: "0.2.0"

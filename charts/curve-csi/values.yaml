@@ -1,43 +1,46 @@
 global:
-  imageRegistry: ""  # for every image of this chart
+  imageRegistry: ""  # Overrides the registry of every image in this chart.
   imagePullSecrets: []
 
-# The product's image: driver, volume host and keeper.
+# The Curve image, which contains the CSI drivers, the volume host and the keeper.
 image:
   registry: ""
   repository: curve
-  tag: ""  # the chart's appVersion
+  tag: ""  # Defaults to the chart's appVersion.
   pullPolicy: IfNotPresent
 
 cluster:
-  # Name of the CurveCluster in the release's namespace: ConfigMap <name>-client, Secrets <name>-admin-tls and <name>-client-tls.
+  # The name of the CurveCluster in the release's namespace. The pods mount its ConfigMap <name>-client and its Secrets
+  # <name>-admin-tls and <name>-client-tls.
   name: curve
 
 drivers:
-  block: true  # volumes for one node at a time
-  fs: true  # the shared file system; its node plugin has the port after node.httpPort
-# Of the block driver. That of the file system has "fs." in the place of "block.", or else before it.
+  block: true  # Block volumes, which one node can use at a time.
+  fs: true  # The shared file system. Its node plugin listens on node.httpPort + 1.
+# The name of the block driver. The file system driver's name replaces the prefix "block." with "fs.", or adds "fs." if
+# there is no such prefix.
 driverName: block.csi.curve.io
 kubeletDir: /var/lib/kubelet
-# Where it is not the same on all nodes: the others, such as /var/lib/k0s/kubelet. Each is made, empty, on every node.
+# Additional kubelet directories if they differ between nodes, such as /var/lib/k0s/kubelet. Each one is created on
+# every node.
 otherKubeletDirs: []
-# Folder of volume host and keeper on the nodes. The sockets are in its sub-folder volumehost.
-# Each release needs its own. If empty, an installed release keeps its directory, and a new one uses /var/lib/curve, or
+# The directory of the volume host and the keeper on each node. Their sockets are in its subdirectory volumehost. Each
+# release needs its own. If empty, an installed release keeps its directory, and a new one uses /var/lib/curve, or
 # /var/lib/curve-<driverName> if driverName is not the default.
 dataDir: ""
 logLevel: info
 
-# Of the block driver
+# Settings of the block driver's CSIDriver object.
 csiDriver:
-  # file: the kubelet sets a volume's group only for file systems that need it
+  # With File, the kubelet applies a pod's fsGroup to the files of its volumes.
   fsGroupPolicy: File
-  # Publish free capacity per topology segment, so that the scheduler can avoid full ones
+  # Publish the free capacity of each topology segment, so that the scheduler can avoid full ones.
   storageCapacity: false
 
-# A node that is not ready, and whose volumes and mounts are silent, is fenced; its pods then start elsewhere.
+# Fence a node that is not ready and has stopped its storage heartbeats, so that its pods can start elsewhere.
 nodeLoss:
   enabled: true
-  afterSeconds: 30  # of silence; at least the session_ttl of the MDS counts
+  afterSeconds: 30  # Time without heartbeats. The session_ttl of the MDS applies if it is longer.
 
 controller:
   replicas: 2
@@ -45,14 +48,14 @@ controller:
   resources:
     requests: {cpu: 20m, memory: 96Mi}
   nodeSelector: {}
-  # It is the one who acts when a node is lost: its own pod does not wait the usual five minutes there
+  # The controller recovers from node failures, so its own pod leaves a failed node after 10 s instead of five minutes.
   tolerations:
   - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
   - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
   affinity: {}
   priorityClassName: system-cluster-critical
   podAnnotations: {}
-  # Added to the container, for example for a workload identity (docs/s3.md)
+  # These are added to the container, for example for a workload identity (see docs/s3.md).
   extraEnv: []
   extraVolumes: []
   extraVolumeMounts: []
@@ -77,7 +80,8 @@ sidecars:
 
 node:
   httpPort: 9808
-  # Volumes that one node may have attached; the scheduler keeps to it. 0: one per 384 MiB of its memory, 8 to 256
+  # The maximum number of attached volumes per node, which the scheduler enforces. With 0, it is one volume per 384 MiB
+  # of the node's memory, but at least 8 and at most 256.
   maxVolumes: 0
   resources:
     requests: {cpu: 20m, memory: 96Mi}
@@ -90,8 +94,8 @@ node:
 
 volumehost:
   httpPort: 9100
-  # Without a memory limit on purpose: the kernel writes dirty pages through these processes when memory is short.
-  # On a busy node the request of cpu is all that its I/O gets, and decides how long that pauses after a crash.
+  # There is deliberately no memory limit: under memory pressure, the kernel writes dirty pages through these processes.
+  # On a busy node, the CPU request is all that volume I/O gets, and determines how long I/O pauses after a crash.
   resources:
     requests: {cpu: 100m, memory: 256Mi}
   nodeSelector: {}
@@ -99,27 +103,32 @@ volumehost:
   affinity: {}
   priorityClassName: system-node-critical
   podAnnotations: {}
-  # Added to the container, for example for a workload identity (docs/s3.md)
+  # These are added to the container, for example for a workload identity (see docs/s3.md).
   extraEnv: []
   extraVolumes: []
   extraVolumeMounts: []
   serviceAccountAnnotations: {}
-  # An existing service account. By default: curve-volumehost if serviceAccounts.create is true, otherwise none
+  # The name of an existing service account. The default is curve-volumehost if serviceAccounts.create is true, and none
+  # otherwise.
   serviceAccountName: ""
-  # The new pod takes over beside the old one. With maxUnavailable above 0 it comes after it, and I/O pauses in between.
+  # With maxSurge, the new pod takes over while the old one still runs. With maxUnavailable above 0, the old pod stops
+  # first, and I/O pauses until the new one has started.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
-  # The time limit for the unsynced writes of a node that comes back is config.late_writes.limit (seconds; 3600).
-  # Each mount's cache of file contents, below dataDir: size (10Gi), free (0.1, the share of that disk which stays free),
-  # passthrough (never, unwritable or always). entry_timeout and attribute_timeout are the seconds for which the kernel
-  # caches names and attributes, from 0 to 1 (the default).
+  # Each mount's cache of file contents, which is stored below dataDir. The keys are:
+  #   size: the size limit (10Gi)
+  #   free: the fraction of the disk to leave free (0.1)
+  #   passthrough: which cached files the kernel reads directly (never, unwritable or always)
+  #   entry_timeout, attribute_timeout: seconds for which the kernel caches names and attributes (0 to 1; default 1)
   fileCache: {}
   # Mounts of file systems take no leases: each change and each close waits for the metaservers
   filesInStep: false
-  # More keys of the volume host's configuration file
+  # Additional keys for the volume host's configuration file (see docs/configuration.md). For example, late_writes.limit
+  # is the time in seconds (3600) within which a returning node's unsynced writes are still applied.
   config: {}
 
 keeper:
-  # Replacing a keeper breaks the mounts of its node: OnDelete, and drain the node first.
+  # Replacing a keeper can break the mounts on its node. Its DaemonSet therefore uses OnDelete: drain a node before you
+  # delete its keeper pod.
   resources:
     requests: {cpu: 5m, memory: 16Mi}
   nodeSelector: {}
@@ -127,7 +136,7 @@ keeper:
   affinity: {}
   priorityClassName: system-node-critical
   podAnnotations: {}
-  # An image of its own, so that upgrades of the product leave the keepers' pods as they are
+  # A separate image for the keeper, so that upgrading Curve does not change the keeper's pod template.
   image: ""
 
 serviceAccounts:
@@ -137,7 +146,7 @@ rbac:
 
 networkPolicy:
   enabled: false
-  # Who may read metrics, as `from` of a NetworkPolicy; []: nobody
+  # The peers that may read metrics, in the format of a NetworkPolicy's `from`. An empty list allows none.
   metricsFrom:
   - namespaceSelector:
       matchLabels: {kubernetes.io/metadata.name: monitoring}

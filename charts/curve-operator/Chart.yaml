@@ -1,6 +1,6 @@
 apiVersion: v2
 name: curve-operator
-description: Operator that turns CurveCluster resources into replicated block storage
+description: The operator that deploys and manages Curve storage clusters and shared file systems
 type: application
 version: 0.2.0
 appVersion: "0.2.0"

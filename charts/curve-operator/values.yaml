@@ -1,4 +1,4 @@
-# Every image can be taken from another registry: image.registry here, or global.imageRegistry for all of them.
+# To pull from another registry, set image.registry for this image or global.imageRegistry for all images.
 global:
   imageRegistry: ""
   imagePullSecrets: []
@@ -6,19 +6,20 @@ global:
 image:
   registry: ""
   repository: curve
-  tag: ""  # the chart's appVersion
+  tag: ""  # Defaults to the chart's appVersion.
   pullPolicy: IfNotPresent
 
-# Image of the daemons, when it is not the operator's own: "registry/name:tag"
+# The image of the storage daemons as "registry/name:tag". The default is the operator's own image.
 daemonImage: ""
 
 crds:
-  # Kept when the chart is uninstalled: without them every cluster would go.
+  # Install the CRDs. They are kept when the chart is uninstalled, because deleting them would delete every cluster.
   enabled: true
 
-replicas: 2  # one acts, the other takes over within 15 s
-# Namespaces with clusters besides the release's own; they must exist. ["*"]: all, with the right to read and write every
-# Secret. Outside of them it reads nodes, PersistentVolumes and which disks other clusters have, and signs for its nodes.
+replicas: 2  # One replica is the leader. Another takes over within 15 s if it fails.
+# Existing namespaces in which the operator manages clusters, in addition to the release's own. ["*"] means all
+# namespaces, and lets the operator read and write every Secret. Outside its namespaces, the operator only reads nodes,
+# PersistentVolumes and the disks of other clusters, and signs certificates for its nodes.
 watchNamespaces: []
 logLevel: info
 
@@ -30,12 +31,13 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 priorityClassName: system-cluster-critical
-# GKE admits pods of the system's priority classes only where a ResourceQuota names them. auto (on GKE), always or never
+# Whether to create a ResourceQuota for the system priority classes, which GKE requires before it admits such pods. One
+# of auto (only on GKE), always and never.
 priorityClassQuota: auto
 podAnnotations: {}
 podLabels: {}
 extraArgs: []
-# Added to the container, for example for a workload identity (docs/s3.md)
+# These are added to the container, for example for a workload identity (see docs/s3.md).
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
@@ -48,14 +50,15 @@ serviceAccount:
 rbac:
   create: true
 
-# Kubernetes refuses to delete a CurveCluster with volumes, or its namespace, unless that was confirmed (from 1.30 on).
-# It also refuses the charts of release 0.1.0 once the feature level has risen.
+# Make the API server refuse to delete a CurveCluster with volumes, or its namespace, unless the deletion was confirmed.
+# It also refuses a rollback to the charts of release 0.1.0 after the feature level was raised. This needs Kubernetes
+# 1.30 or later.
 deletionProtection:
   enabled: true
 
 networkPolicy:
   enabled: false
-  # Who may read metrics, as `from` of a NetworkPolicy; []: nobody
+  # The peers that may read metrics, in the format of a NetworkPolicy's `from`. An empty list allows none.
   metricsFrom:
   - namespaceSelector:
       matchLabels: {kubernetes.io/metadata.name: monitoring}

@@ -3,7 +3,8 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 app.kubernetes.io/part-of: curve
 {{- end }}
 
-{{- /* The value `filesystem` as YAML. Its defaults are here too: `--reuse-values` of an earlier release has none. */}}
+{{- /* The value `filesystem` as YAML. Its defaults are repeated here for `--reuse-values` from an earlier
+       release. */}}
 {{- define "curve-cluster.filesystem" -}}
 {{- $class := dict "enabled" true }}
 {{- $all := dict "enabled" true "name" "shared" "spec" dict "storageClass" $class }}
@@ -12,7 +13,8 @@ app.kubernetes.io/part-of: curve
 {{- range $inner, $given := $value }}{{ $_ := set $class $inner $given }}{{ end }}
 {{- else }}{{ $_ := set $all $key $value }}{{ end }}
 {{- end }}
-{{- /* Classes are of the whole Kubernetes cluster: a second release has renamed curve-block, and its others follow. */}}
+{{- /* StorageClasses are cluster-scoped, so a second release must rename curve-block. Its other classes follow
+       that name. */}}
 {{- $names := list }}
 {{- range .Values.storageClasses }}{{ $names = append $names .name }}{{ end }}
 {{- $default := "curve-fs" }}
@@ -24,8 +26,9 @@ app.kubernetes.io/part-of: curve
 {{- toYaml $all }}
 {{- end }}
 
-{{- /* The twin with xfs of curve-block, or of the first class, as YAML. Nothing where there is one already: in the values,
-or made by somebody else, which must not fail an upgrade. `--reuse-values` of an earlier release has no xfsClass. */}}
+{{- /* The XFS variant of curve-block, or of the first class, as YAML. It is empty if such a class is already in
+       the values, or exists outside this release, which must not fail an upgrade. xfsClass is missing with
+       `--reuse-values` from an earlier release. */}}
 {{- define "curve-cluster.xfsClass" -}}
 {{- if and .Values.storageClasses (dig "enabled" true (.Values.xfsClass | default dict)) }}
 {{- $named := dict }}
@@ -37,22 +40,23 @@ or made by somebody else, which must not fail an upgrade. `--reuse-values` of an
 {{- $found := lookup "storage.k8s.io/v1" "StorageClass" "" $name }}
 {{- $foreign := and $found (ne (include "curve-cluster.owner" $found) (printf "%s/%s" .Release.Namespace .Release.Name)) }}
 {{- if not (or (hasKey $named $name) (has "xfs" (values $kind)) $foreign) }}
-{{- /* Options of mkfs and mount are those of ext4. */}}
+{{- /* The mkfs and mount options are dropped, because they are meant for ext4. */}}
 {{- $parameters := set (omit $given "fsType" "fstype" "mkfsOptions") "csi.storage.k8s.io/fstype" "xfs" }}
 {{- toYaml (set (set (omit $model "default" "mountOptions") "name" $name) "parameters" $parameters) }}
 {{- end }}
 {{- end }}
 {{- end }}
 
-{{- /* Of an object that exists: the release that has made it, as NAMESPACE/NAME. */}}
+{{- /* The Helm release that owns an existing object, as NAMESPACE/NAME. */}}
 {{- define "curve-cluster.owner" -}}
 {{- with dig "metadata" "annotations" "meta.helm.sh/release-name" "" . }}
 {{- printf "%s/%s" (get $.metadata.annotations "meta.helm.sh/release-namespace") . }}
 {{- end }}
 {{- end }}
 
-{{- /* Of a dict with root, class, value (where its name is set), driver and binding (its default mode). What Kubernetes
-would refuse is refused here, before anything has changed. */}}
+{{- /* Render a StorageClass. Takes a dict with root, class, value (the chart value that sets its name), driver
+       and binding (the default binding mode). A change that Kubernetes would refuse fails here, before Helm has
+       modified anything. */}}
 {{- define "curve-cluster.storageClass" -}}
 {{- $text := include "curve-cluster.wantedClass" . }}
 {{- with $found := lookup "storage.k8s.io/v1" "StorageClass" "" .class.name }}
@@ -61,7 +65,7 @@ would refuse is refused here, before anything has changed. */}}
 {{- $wanted := fromYaml $text }}
 {{- range list "provisioner" "parameters" "reclaimPolicy" "volumeBindingMode" }}
 {{- if ne (get $found . | toJson) (get $wanted . | toJson) }}
-{{- fail (printf "%s of the StorageClass %s cannot change from %s. Set it back, or delete the class first: its claims keep what they have" . $.class.name (get $found . | toJson)) }}
+{{- fail (printf "%s of the StorageClass %s cannot change from %s. Restore the value, or delete the StorageClass first; its existing PVCs are not affected" . $.class.name (get $found . | toJson)) }}
 {{- end }}
 {{- end }}
 {{- else if $owner }}
@@ -96,7 +100,8 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
-{{- /* The rule of a NetworkPolicy that opens metrics. An empty `from` would admit everybody; `--reuse-values` has none. */}}
+{{- /* The NetworkPolicy rule for metrics. It is omitted for an empty list, because an empty `from` would admit
+       everyone. The default is repeated here for `--reuse-values` from an earlier release. */}}
 {{- define "curve-cluster.scrapers" -}}
 {{- $default := dict "namespaceSelector" (dict "matchLabels" (dict "kubernetes.io/metadata.name" "monitoring")) }}
 {{- with dig "metricsFrom" (list $default) .Values.networkPolicy }}

@@ -4,7 +4,7 @@
 {{- $found := lookup "operator.curve.io/v1" "CurveCluster" .Release.Namespace .Values.name }}
 {{- $namespace = dig "metadata" "annotations" "operator.curve.io/operator" "" $found | splitList "/" | first }}
 {{- end }}
-{{- /* Whoever may make pods gives them any label: each peer is bound to a namespace. */}}
+{{- /* Anyone who can create pods can give them any label, so each peer is also restricted to a namespace. */}}
 {{- $place := dict "matchLabels" (dict "kubernetes.io/metadata.name" ($namespace | default .Release.Namespace)) }}
 {{- $operator := dict "namespaceSelector" $place "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-operator")) }}
 {{- $driver := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-csi")) }}
@@ -12,7 +12,7 @@
 {{- $stores := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "curve-objectserver" "operator.curve.io/cluster" .Values.name)) }}
 {{- $clients = append $clients $stores }}
 {{- $own := dict "app.kubernetes.io/name" "curve" "app.kubernetes.io/instance" .Values.name }}
-# Ports go by their names in the pods: the resource chooses the numbers.
+# Ports are referenced by name, because the CurveCluster sets their numbers.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -24,7 +24,7 @@ spec:
     matchLabels: {{ toJson $own }}
   policyTypes: [Ingress]
   ingress:
-  # MDS, chunkservers and metaservers
+  # These are the ports of the MDS, the chunkservers and the metaservers.
   - ports: [{port: rpc}, {port: data}]
     from:
     - podSelector:
@@ -32,7 +32,7 @@ spec:
         matchExpressions:
         - {key: app.kubernetes.io/component, operator: NotIn, values: [etcd, wipe]}
     {{- toYaml $clients | nindent 4 }}
-  # etcd: not for the nodes, nor for what runs on every disk
+  # The etcd client port is closed to the CSI pods and to the pods that run on storage disks.
   - ports: [{port: client}]
     from:
     - podSelector:
@@ -44,7 +44,7 @@ spec:
     from:
     - podSelector:
         matchLabels: {{ merge (dict "app.kubernetes.io/component" "etcd") $own | toJson }}
-  # the operator asks daemons why they are not ready
+  # The operator queries /readyz to learn why a daemon is not ready.
   - ports: [{port: http}]
     from: [{{ toJson $operator }}]
   {{- include "curve-cluster.scrapers" . | trim | nindent 2 }}

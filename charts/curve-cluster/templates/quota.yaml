@@ -1,7 +1,7 @@
 {{- $when := .Values.priorityClassQuota | default "auto" }}
 {{- $gke := or (contains "-gke" .Capabilities.KubeVersion.Version) (.Capabilities.APIVersions.Has "networking.gke.io/v1") }}
 {{- if or (eq $when "always") (and (eq $when "auto") $gke) }}
-# Limits nothing: that it names the classes lets the pods of daemons and driver have them.
+# This quota sets no limit. By naming the priority classes, it lets the daemon and driver pods use them on GKE.
 apiVersion: v1
 kind: ResourceQuota
 metadata:

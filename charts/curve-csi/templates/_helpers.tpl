@@ -9,7 +9,8 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
-{{- /* dict "root" . "image" {registry, repository, tag}; global.imageRegistry wins over a default registry */ -}}
+{{- /* The reference of a sidecar image. Takes a dict with "root" and "image" (registry, repository, tag).
+       global.imageRegistry overrides the image's registry. */ -}}
 {{- define "curve-csi.imageName" -}}
 {{- $registry := .root.Values.global.imageRegistry | default .image.registry -}}
 {{- if $registry }}{{ $registry }}/{{ end }}{{ .image.repository }}:{{ .image.tag | default .root.Chart.AppVersion }}
@@ -39,11 +40,12 @@ affinity: {{- toYaml . | nindent 2 }}
 {{- define "curve-csi.kubeletMounts" -}}
 - {name: kubelet, mountPath: {{ .Values.kubeletDir }}, mountPropagation: Bidirectional}
 {{- range $index, $dir := .Values.otherKubeletDirs }}
-{{- if eq $dir $.Values.kubeletDir }}{{ fail (printf "otherKubeletDirs names %s, which is kubeletDir: take it out" $dir) }}{{ end }}
+{{- if eq $dir $.Values.kubeletDir }}{{ fail (printf "otherKubeletDirs contains %s, which is already kubeletDir. Remove it from otherKubeletDirs" $dir) }}{{ end }}
 - {name: kubelet-{{ $index }}, mountPath: {{ $dir }}, mountPropagation: Bidirectional}
 {{- end }}
 {{- end }}
-{{- /* With one folder for all nodes, a wrong one keeps the pod from starting, and the event names it. */ -}}
+{{- /* A single kubelet directory must already exist, so a wrong path keeps the pod from starting with an event
+       that names it. */ -}}
 {{- define "curve-csi.kubeletVolumes" -}}
 - name: kubelet
   hostPath: {path: {{ .Values.kubeletDir }}, type: {{ if .Values.otherKubeletDirs }}DirectoryOrCreate{{ else }}Directory{{ end }}}
@@ -71,7 +73,7 @@ affinity: {{- toYaml . | nindent 2 }}
   {{- range $sidecar.extraArgs }}
   - {{ . | quote }}
   {{- end }}
-  # csi-provisioner looks for POD_NAME and NAMESPACE when it publishes capacity; extraArgs may name all three
+  # csi-provisioner needs POD_NAME and NAMESPACE to publish capacity. extraArgs may refer to all three variables.
   env:
   - name: POD_NAME
     valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -87,12 +89,13 @@ affinity: {{- toYaml . | nindent 2 }}
   volumeMounts:
   - {name: socket, mountPath: /csi}
 {{- end }}
-{{- /* dict "root" . "secret" admin|client. That of nodes has no certificate once each has its own. */ -}}
+{{- /* The volume sources of the client configuration. Takes a dict with "root" and "secret" (admin or client).
+       The client Secret no longer contains a certificate once every node has its own. */ -}}
 {{- define "curve-csi.clientSources" -}}
 - configMap:
     name: {{ .root.Values.cluster.name }}-client
     items: [{key: client.yaml, path: client.yaml}]
-# absent when the cluster runs without TLS
+# This Secret does not exist if the cluster runs without TLS.
 - secret:
     name: {{ .root.Values.cluster.name }}-{{ .secret }}-tls
     optional: true
@@ -101,29 +104,31 @@ affinity: {{- toYaml . | nindent 2 }}
     - {key: tls.crt, path: tls/tls.crt}
     - {key: tls.key, path: tls/tls.key}
 {{- end }}
-{{- /* Arguments of the one container of the node plugin that gets the node's certificate */ -}}
+{{- /* The arguments for the one container of the node plugin that requests the node's certificate. */ -}}
 {{- define "curve-csi.certificateArgs" -}}
 - --client=/etc/curve/client.yaml
 - --certificate-signer=operator.curve.io/{{ .Release.Namespace }}.{{ .Values.cluster.name }}
 - --certificate-dir={{ include "curve-csi.dataDir" $ }}/certificate
 {{- end }}
-{{- /* kind → name of each driver that is on, as YAML. Values kept from a release without `drivers` have both. */ -}}
+{{- /* A YAML map from kind to name for each enabled driver. Both are enabled if reused values lack `drivers`. */ -}}
 {{- define "curve-csi.drivers" -}}
 {{- $on := .Values.drivers | default dict -}}
 {{- $names := dict "block" .Values.driverName "fs" (printf "fs.%s" (trimPrefix "block." .Values.driverName)) -}}
 {{- range $kind := list "block" "fs" }}
 {{- if eq (toString (get $on $kind)) "false" }}{{ $_ := unset $names $kind }}{{ end }}
 {{- end }}
-{{- if not $names }}{{ fail "drivers.block and drivers.fs are both off: switch one on" }}{{ end }}
+{{- if not $names }}{{ fail "drivers.block and drivers.fs are both false. Enable at least one of them" }}{{ end }}
 {{- toYaml $names }}
 {{- end }}
-{{- /* Seconds after which a silent node is lost; empty: never. Values kept from a release without `nodeLoss` have 30. */ -}}
+{{- /* The seconds without heartbeats after which a node is lost, or empty if this is disabled. The result is 30
+       if reused values lack `nodeLoss`. */ -}}
 {{- define "curve-csi.nodeLossAfter" -}}
 {{- $given := .Values.nodeLoss | default dict -}}
 {{- if ne (toString (get $given "enabled")) "false" }}{{ get $given "afterSeconds" | default 30 | int }}{{ end }}
 {{- end }}
 
-{{- /* The rule of a NetworkPolicy that opens metrics. An empty `from` would admit everybody; `--reuse-values` has none. */}}
+{{- /* The NetworkPolicy rule for metrics. It is omitted for an empty list, because an empty `from` would admit
+       everyone. The default is repeated here for `--reuse-values` from an earlier release. */}}
 {{- define "curve-csi.scrapers" -}}
 {{- $default := dict "namespaceSelector" (dict "matchLabels" (dict "kubernetes.io/metadata.name" "monitoring")) }}
 {{- with dig "metricsFrom" (list $default) .Values.networkPolicy }}

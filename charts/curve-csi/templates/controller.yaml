@@ -38,7 +38,7 @@ spec:
                   {{- include "curve-csi.selector" $ | nindent 18 }}
                   app.kubernetes.io/component: {{ $component }}
         {{- end }}
-      # one user for all containers: the socket is readable by its owner only
+      # All containers run as the same user, because only the socket's owner can use it.
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -58,7 +58,7 @@ spec:
         {{- end }}
         - --driver-name={{ $name }}
         - --client=/etc/curve/client.yaml
-        {{- /* One controller for both drivers: a pod may have claims of both. */}}
+        {{- /* One controller runs the recovery for both drivers, because a pod may have PVCs of both. */}}
         {{- $drivers := include "curve-csi.drivers" $ | fromYaml }}
         {{- if or (eq $kind "block") (not $drivers.block) }}
         {{- range $each, $driver := $drivers }}
@@ -100,8 +100,8 @@ spec:
       {{- if eq $kind "fs" }}
       {{- include "curve-csi.sidecar" (dict "root" $ "name" "provisioner" "args" (list "--extra-create-metadata")) | nindent 6 }}
       {{- else }}
-      {{- /* Told of no topology where nobody asks for one: it would take it from any node, remember it for the claim, and
-             fail for ever when that node has lost its zone meanwhile. */}}
+      {{- /* Immediate topology is off. Otherwise the provisioner would take the topology of an arbitrary node,
+             cache it for the PVC, and fail forever if that node loses its zone label. */}}
       {{- $provisioner := list "--extra-create-metadata" "--default-fstype=ext4" "--feature-gates=Topology=true" "--immediate-topology=false" }}
       {{- if $.Values.csiDriver.storageCapacity }}
       {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-ownerref-level=2") }}

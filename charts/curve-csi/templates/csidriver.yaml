@@ -6,7 +6,7 @@ metadata:
   name: {{ .Values.driverName }}
   labels: {{- include "curve-csi.labels" . | nindent 4 }}
 spec:
-  # attaching raises the volume's epoch, which fences the node that had it before
+  # Attaching increments the volume's epoch, which fences the node that used it before.
   attachRequired: true
   podInfoOnMount: false
   fsGroupPolicy: {{ .Values.csiDriver.fsGroupPolicy }}
@@ -24,7 +24,7 @@ metadata:
 spec:
   attachRequired: false
   podInfoOnMount: false
-  # the kubelet leaves it to the driver, which changes files only when the volume's root has another group
+  # The kubelet delegates fsGroup to the driver, which changes files only if the volume's root does not match.
   fsGroupPolicy: File
   storageCapacity: false
   requiresRepublish: false

@@ -1,4 +1,5 @@
-# Holds the descriptors of this node's mounts. It does nothing else, needs no network, and is not to be restarted.
+# The keeper holds the FUSE descriptors of this node's mounts. It does nothing else, needs no network, and should not be
+# restarted.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -54,7 +55,7 @@ spec:
       app.kubernetes.io/component: keeper
   policyTypes: [Ingress, Egress]
 ---
-# Only those who read metrics come in, and the kubelet always may; calls to the cluster and to the API server go out.
+# Only metrics scrapers may connect, apart from the kubelet, which always can. Egress is not restricted.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

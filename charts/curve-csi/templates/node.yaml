@@ -1,5 +1,5 @@
-# The node plugins, a container for each driver: stateless, may restart at any time.
-# Data processes live with the volume host, not here.
+# The CSI node plugins, with one container for each driver. They are stateless and can restart at any time, because the
+# data processes run in the volume host's pod.
 {{- $drivers := include "curve-csi.drivers" . | fromYaml }}
 apiVersion: apps/v1
 kind: DaemonSet

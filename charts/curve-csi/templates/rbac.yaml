@@ -9,7 +9,7 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 ---
-# It has no permissions in Kubernetes. It exists so that the volume hosts can be given a workload identity for S3.
+# This account has no Kubernetes permissions. It exists so that volume hosts can be given a workload identity for S3.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -59,7 +59,7 @@ rules:
 - apiGroups: [storage.k8s.io]
   resources: [volumeattachments/status]
   verbs: [patch]
-# Pods whose mount is dead or whose node is lost, and attachments whose epoch is over
+# Delete pods with a dead mount or on a lost node, and VolumeAttachments with an outdated epoch.
 - apiGroups: [""]
   resources: [pods]
   verbs: [delete]
@@ -67,15 +67,16 @@ rules:
   resources: [volumeattachments]
   verbs: [delete]
 {{- if include "curve-csi.nodeLossAfter" . }}
-# Of a lost node: the taint that keeps new pods off it, and its list of volumes in use
+# Taint a lost node against new pods, and update its status.volumesInUse.
 - apiGroups: [""]
   resources: [nodes, nodes/status]
   verbs: [patch]
-# Its pods of Jobs are marked as disrupted, and as ended
+# Mark the Job pods of a lost node as disrupted and failed.
 - apiGroups: [""]
   resources: [pods/status]
   verbs: [patch]
-# The kubelets' signs of life. Not by a Role in kube-node-lease: tools that install into one namespace refuse that.
+# Read the kubelets' heartbeats. This is not a Role in kube-node-lease, because tools that install into a single
+# namespace would refuse that.
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   verbs: [list]
@@ -95,7 +96,7 @@ subjects:
   name: curve-csi-controller
   namespace: {{ .Release.Namespace }}
 ---
-# Leader election of the sidecars, and published capacity
+# The sidecars need this for leader election and for publishing capacity.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -133,7 +134,7 @@ subjects:
   name: curve-csi-controller
   namespace: {{ .Release.Namespace }}
 ---
-# The node plugin reads its node's zone, and asks for its node's certificate
+# The node plugin reads its node's zone, and requests its node's certificate.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -1,5 +1,5 @@
-# Starts and replaces the data processes of this node's volumes. A new pod takes them over beside the old one, which lives
-# until then; after a crash they are taken over from the keeper.
+# The volume host starts and supervises the data processes of this node. In an update, the old pod keeps running until
+# the new one has taken them over. After a crash, the new pod gets the FUSE connections from the keeper.
 {{- include "curve-csi.checkDataDir" . }}
 apiVersion: v1
 kind: ConfigMap
@@ -12,7 +12,8 @@ data:
     {{- $config := dict "root" (printf "%s/volumehost" (include "curve-csi.dataDir" $)) "node" "set-by-CURVE_NODE" "client" "/etc/curve/client.yaml" "http" (printf "0.0.0.0:%d" (int .Values.volumehost.httpPort)) "log_level" .Values.logLevel }}
     {{- with .Values.volumehost.fileCache }}{{ $_ := set $config "file_cache" . }}{{ end }}
     {{- with .Values.volumehost.filesInStep }}{{ $_ := set $config "files_in_step" . }}{{ end }}
-    {{- /* Kubernetes takes a surge or unavailable pods, not both; and only with a surge a second pod comes beside the first. */}}
+    {{- /* Kubernetes accepts maxSurge or maxUnavailable, but not both. A handover needs maxSurge, so that both
+           pods run at once. */}}
     {{- $strategy := deepCopy .Values.volumehost.updateStrategy }}
     {{- $rolling := $strategy.rollingUpdate | default dict }}
     {{- $none := list "0" "0%" }}
@@ -50,7 +51,7 @@ spec:
       {{- end }}
       automountServiceAccountToken: false
       {{- include "curve-csi.podCommon" (dict "root" . "part" .Values.volumehost) | nindent 6 }}
-      # sees the processes that hold a volume's device or mount
+      # The volume host must see the processes that hold a volume's device or mount.
       hostPID: true
       terminationGracePeriodSeconds: {{ add 30 (int ($config.hand_over | default 0)) }}
       containers:
@@ -61,10 +62,10 @@ spec:
         env:
         - name: CURVE_NODE
           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-        # where the node plugin keeps this node's certificate
+        # The node plugin stores this node's certificate here.
         - name: CURVE_NODE_CERTIFICATE_DIR
           value: {{ include "curve-csi.dataDir" $ }}/certificate
-        # for `curve volume …` in this pod
+        # This lets `curve volume ...` commands in this pod find the volume host.
         - name: CURVE_VOLUMEHOST
           value: {{ include "curve-csi.dataDir" $ }}/volumehost/host.sock
         {{- with .Values.volumehost.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}

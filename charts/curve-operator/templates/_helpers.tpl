@@ -17,7 +17,8 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- .Values.serviceAccount.name | default "curve-operator" }}
 {{- end }}
 
-{{- /* The rule of a NetworkPolicy that opens metrics. An empty `from` would admit everybody; `--reuse-values` has none. */}}
+{{- /* The NetworkPolicy rule for metrics. It is omitted for an empty list, because an empty `from` would admit
+       everyone. The default is repeated here for `--reuse-values` from an earlier release. */}}
 {{- define "curve-operator.scrapers" -}}
 {{- $default := dict "namespaceSelector" (dict "matchLabels" (dict "kubernetes.io/metadata.name" "monitoring")) }}
 {{- with dig "metricsFrom" (list $default) .Values.networkPolicy }}
@@ -26,7 +27,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 {{- end }}
 
-{{- /* The namespaces that are served, with commas between them; empty: all. */}}
+{{- /* The comma-separated namespaces that the operator manages, or an empty string for all namespaces. */}}
 {{- define "curve-operator.namespaces" -}}
 {{- $more := .Values.watchNamespaces | default list }}
 {{- $asBefore := and (not $more) (eq (toString .Values.currentNamespaceOnly) "false") }}

@@ -12,7 +12,7 @@ spec:
 {{- end }}
 {{- if .Values.networkPolicy.enabled }}
 ---
-# Only those who read metrics come in, and the kubelet always may; the operator itself calls out to the API server and to MDSs.
+# Only metrics scrapers may connect, apart from the kubelet, which always can. Egress is not restricted.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -78,7 +78,7 @@ spec:
         - {name: tmp, mountPath: /tmp}
         {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
       volumes:
-      # client certificates are kept here, in memory
+      # The operator stores client certificates here, so the directory is kept in memory.
       - name: tmp
         emptyDir: {medium: Memory, sizeLimit: 16Mi}
       {{- with .Values.extraVolumes }}{{ toYaml . | nindent 6 }}{{ end }}

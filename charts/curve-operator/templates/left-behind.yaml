@@ -1,6 +1,7 @@
-{{- /* Renders nothing: refuses values under which a cluster of this operator would have none. */}}
+{{- /* This template renders nothing. It refuses values that would leave a cluster of this operator unmanaged. */}}
 {{- with $served := include "curve-operator.namespaces" . | splitList "," | compact }}
-{{- /* 0.1.0 wrote no name on its clusters, and served all namespaces or only its own. */}}
+{{- /* Release 0.1.0 did not annotate its clusters with the operator's name, and managed either all namespaces
+       or its own. */}}
 {{- $servedAll := false }}
 {{- with lookup "apps/v1" "Deployment" $.Release.Namespace "curve-operator" }}
 {{- $servedAll = not (contains "--namespace=" (toJson .spec.template.spec.containers)) }}
@@ -20,6 +21,6 @@
 {{- end }}
 {{- end }}
 {{- if $left }}
-{{- fail (printf "no operator would look after %s any more. Add --set 'watchNamespaces={%s}', or name another operator in their annotation operator.curve.io/operator" (join ", " $left) (uniq $needed | join ",")) }}
+{{- fail (printf "these values would leave %s without an operator. Add --set 'watchNamespaces={%s}', or name another operator in their annotation operator.curve.io/operator" (join ", " $left) (uniq $needed | join ",")) }}
 {{- end }}
 {{- end }}

@@ -5,10 +5,11 @@
 {{- else if .Capabilities.APIVersions.Has "admissionregistration.k8s.io/v1beta1/ValidatingAdmissionPolicy" }}
 {{- $offered = "v1beta1" }}
 {{- end }}
-{{- /* `--reuse-values` of an earlier release has no such value */}}
+{{- /* The value is missing with `--reuse-values` from an earlier release. */}}
 {{- if and (dig "deletionProtection" "enabled" true .Values.AsMap) $offered }}
-# The API server itself refuses to delete a cluster with volumes or a file system in use, so that a mistake leaves no
-# mark on it. Where it knows no such policies, and for those of the last seconds, the operator's finalizer holds it up.
+# The API server refuses to delete a cluster with volumes or a file system in use, so an accidental deletion does not
+# even set a deletionTimestamp. The operator's finalizer is the fallback for API servers without admission policies, and
+# for volumes that are too new to appear in the status.
 apiVersion: admissionregistration.k8s.io/{{ $offered }}
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -66,14 +67,15 @@ spec:
 {{- range $kind := list "CurveCluster" "Curvefs" }}
 {{- $name := printf "%s-curve-namespace-%s" $.Release.Namespace (lower $kind) }}
 ---
-# A namespace takes daemons and Secrets with it, whatever finalizers say. Each cluster in it is asked, as a parameter.
+# Deleting a namespace deletes its daemons and Secrets regardless of finalizers. This policy therefore checks each
+# cluster in the namespace, which it receives as a parameter.
 apiVersion: admissionregistration.k8s.io/{{ $offered }}
 kind: ValidatingAdmissionPolicy
 metadata:
   name: {{ $name }}
   labels: {{- include "curve-operator.labels" $ | nindent 4 }}
 spec:
-  # else no namespace could be deleted while the kind's definition is missing
+  # With Fail, no namespace could be deleted while the CRD of this kind is missing.
   failurePolicy: Ignore
   paramKind: {apiVersion: operator.curve.io/v1, kind: {{ $kind }}}
   matchConstraints:
@@ -113,13 +115,13 @@ metadata:
   labels: {{- include "curve-operator.labels" $ | nindent 4 }}
 spec:
   policyName: {{ $name }}
-  # without a namespace: those of the request's, which is the one that is deleted
+  # Without a namespace, paramRef selects the objects in the request's namespace, which is the one being deleted.
   paramRef: {selector: {}, parameterNotFoundAction: Allow}
   validationActions: [Deny]
 {{- end }}
 ---
-# Once the feature level has risen, the charts of 0.1.0 would bring daemons that cannot run and delete the file system.
-# Helm removes this policy only after it has changed all else, and so never gets that far.
+# After the feature level was raised, the charts of 0.1.0 would deploy daemons that cannot start, and would delete the
+# file system. Helm removes this policy only after it has updated everything else, so a rollback fails before that.
 apiVersion: admissionregistration.k8s.io/{{ $offered }}
 kind: ValidatingAdmissionPolicy
 metadata:

@@ -3,7 +3,8 @@
 {{- if or (eq $when "always") (and (eq $when "auto") $gke) }}
 {{- range include "curve-operator.namespaces" . | default .Release.Namespace | splitList "," }}
 ---
-# Limits nothing: that it names the classes lets the pods of operator, daemons and driver have them.
+# This quota sets no limit. By naming the priority classes, it lets the operator, daemon and driver pods use them on
+# GKE.
 apiVersion: v1
 kind: ResourceQuota
 metadata:

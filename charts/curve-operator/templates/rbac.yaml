@@ -44,7 +44,7 @@ metadata:
   verbs: [create, patch]
 ` }}
 ---
-# What is not in any namespace: where disks can be, and which volumes still use a cluster that is being deleted
+# Cluster-scoped resources: the nodes for placing disks, and the PersistentVolumes that block the deletion of a cluster.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -57,7 +57,7 @@ rules:
 - apiGroups: [storage.k8s.io]
   resources: [csidrivers]
   verbs: [get]
-# the nodes' certificates: requests to our own signers are answered, no others can be
+# Issue node certificates. The operator can approve and sign only requests for its own signers.
 - apiGroups: [certificates.k8s.io]
   resources: [certificatesigningrequests]
   verbs: [get, watch]
@@ -69,7 +69,7 @@ rules:
   resourceNames: [operator.curve.io/*]
   verbs: [approve, sign]
 {{- if $served }}
-# the nodes' disks are shared by all namespaces: which ones other clusters have
+# All namespaces share the nodes' disks, so the operator must see which disks other clusters use.
 - apiGroups: [operator.curve.io]
   resources: [curveclusters, curvefs]
   verbs: [list]
@@ -149,7 +149,7 @@ subjects:
   namespace: {{ $.Release.Namespace }}
 {{- end }}
 ---
-# For people: who may look into a namespace sees its clusters
+# Users who can view a namespace can also view its clusters.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -164,7 +164,8 @@ rules:
   resources: [curveclusters, curveclusters/status, curvefs, curvefs/status, curvefilesystems, curvefilesystems/status]
   verbs: [get, list, watch]
 ---
-# For storage administrators, and in none of Kubernetes' own roles: a cluster runs any image on the disks of any node
+# This role is for storage administrators. It is not aggregated into the built-in roles, because whoever creates a
+# cluster can run any image on the disks of any node.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

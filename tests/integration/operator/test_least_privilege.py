@@ -127,7 +127,7 @@ def test_no_upgrade_leaves_a_cluster_without_its_operator(kubernetes: ControlPla
     assert release(kubernetes, "second", "currentNamespaceOnly=false") == ""  # as 0.1.0 was
     kubernetes.make(cluster("team", "older"))
     refusal = release(kubernetes, "second")
-    assert "look after CurveCluster team/older any more. Add --set 'watchNamespaces={team}'" in refusal
+    assert "leave CurveCluster team/older without an operator. Add --set 'watchNamespaces={team}'" in refusal
     assert release(kubernetes, "second", "watchNamespaces={team}") == ""
     mark = ("annotate", "curvecluster", "older", "-n", "team", "--overwrite")
     run(kubernetes, *mark, f"{names.ANNOTATION_OPERATOR}=second/curve-operator")

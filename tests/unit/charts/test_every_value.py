@@ -141,7 +141,7 @@ def test_every_field_of_spec_reaches_the_resource() -> None:
 
 
 def test_a_file_system_cannot_be_given_to_another_cluster() -> None:
-    with pytest.raises(AssertionError, match="the file system lies in this chart's cluster, curve"):
+    with pytest.raises(AssertionError, match="the file system belongs to this chart's cluster, curve"):
         rendered("curve-cluster", "curve", {"filesystem": {"spec": {"clusterName": "other"}}})
 
 
