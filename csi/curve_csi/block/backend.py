@@ -104,7 +104,7 @@ class BlockBackend:
         return found
 
     async def delete(self, volume: mds.Volume, *, purge: bool) -> None:
-        """Delete a volume, ignoring one that is already gone. Raises InvalidArgument if this driver did not create it."""
+        """Delete a volume unless it is already gone. Raises InvalidArgument if this driver did not create it."""
         if volume.labels.get(CREATOR_LABEL) != self._driver:
             raise InvalidArgument(
                 f"cannot delete volume {volume.path}: it was not created by this driver",

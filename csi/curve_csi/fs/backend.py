@@ -139,7 +139,7 @@ class FilesBackend:
             await asyncio.sleep(_AGAIN)
 
     async def page(self, limit: int, after: str) -> tuple[dict[str, int], str]:
-        """Return the sizes of up to `limit` volumes (0 for all) after the ID `after`, and the last ID if more follow."""
+        """Return the sizes of up to `limit` volumes (0 for all) after ID `after`, and the last ID if more follow."""
         cluster, sizes = await self.cluster_id(), {}
         for filesystem in await self._ready():
             # The file system may have been deleted since it was listed.

@@ -85,7 +85,7 @@ async def run(
         raise Internal(
             f"the command failed with exit code {result.code}: {' / '.join(text[-3:])}",
             where=" ".join(command),
-            todo="See the message",
+            todo="Fix the cause that the command reports",
         )
     return result
 

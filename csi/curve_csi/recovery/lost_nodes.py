@@ -114,7 +114,7 @@ class LostNodes:
         self._due[held.name] = self._cluster.clock.monotonic() + pause
 
     async def _judge(self, holdings: Holdings, held: mds.HoldingNode) -> bool:
-        """Fence the node and move its pods if it is lost. Return whether it is lost and all possible steps were taken."""
+        """Fence the node and move its pods if it is lost. Return whether it is lost and nothing is left to try."""
         objects, name = self._objects, held.name
         node = await objects.node(name)
         if kubelet_leases.ready(node) and not self._kubelets.stopped(name):

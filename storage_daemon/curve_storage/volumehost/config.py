@@ -28,8 +28,8 @@ class FileCacheConfig(ConfigModel):
     free: float = Field(default=0.1, ge=0, le=1, description="Fraction of the disk that the caches leave free")
     passthrough: Literal["never", "unwritable", "always"] = Field(
         default="unwritable",
-        description="Which cached files the kernel reads directly (FUSE passthrough). `unwritable`: files without write "
-        "permission, and all files of a read-only mount",
+        description="Which cached files the kernel reads directly (FUSE passthrough). `unwritable`: files without "
+        "write permission, and all files of a read-only mount",
     )
     entry_timeout: float = Field(
         default=1.0, ge=0, le=1, description="Seconds for which the kernel caches a file name, from 0 to 1"

@@ -91,7 +91,7 @@ class ObjectService:
         server.handle(protocol.PING, _ping, scope=SCOPE)
 
     def register_peers(self, server: Server, answer: Callable[[int, str], Coroutine[Any, Any, bytes]]) -> None:
-        """Route requests from other object servers to `handler`, which receives the request type and the holder's name."""
+        """Route requests from other object servers to `handler`, which gets the request type and a holder's name."""
 
         def begin(request: Request) -> None:
             self._start(request, answer(request.type, bytes(request.meta).decode(errors="replace")))

@@ -231,7 +231,7 @@ class Attachment(Served):
         fuse_abort.end(self.state, self._mount(), remembered(self.state, self.file), kept=False)
 
     def _observe(self, report: dict[str, Any]) -> None:
-        """Save the reported size and fencing state, which a later volume host needs even if no data process is running."""
+        """Save the reported size and fencing state, which a later volume host needs even without a data process."""
         super()._observe(report)
         size, fenced = int(report.get("size") or self.state.size), bool(report.get("fenced"))
         if fenced and not self.state.fenced:

@@ -150,7 +150,7 @@ class VolumeObjects:
 
     @property
     def broken(self) -> CurveError | None:
-        """The error that every call raises after fencing, a failed index write or `close`; None while the store works."""
+        """The error that every call raises after fencing, a failed index write or `close`, or None before that."""
         return self._device.broken
 
     def folder(self, filesystem: int) -> ObjectStore:
