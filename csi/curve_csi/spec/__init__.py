@@ -1,1 +1,5 @@
-"""The spec package."""
+"""Rules of the CSI specification that both drivers share. These modules perform no I/O.
+
+`validation` checks request fields, `capacity` chooses a volume size, `topology` builds topology segments, and `health`
+builds volume conditions.
+"""

@@ -121,10 +121,10 @@ def test_an_upgrade_and_a_new_keeper_are_not_noticed(files: Files, mounted: Moun
         assert files.data_process(mounted.one) != before
         running.goes_on()
         log = files.playground.layout().logs / "volumehost.log"
-        told = log.read_text().count("has the descriptor again")
+        told = log.read_text().count("restored a FUSE descriptor")
         files.kill("keeper")
         files.heal()
-        until(lambda: log.read_text().count("has the descriptor again") >= told + 2)
+        until(lambda: log.read_text().count("restored a FUSE descriptor") >= told + 2)
         files.kill(files.data_process(mounted.one))
         running.goes_on()
 

@@ -235,7 +235,7 @@ def test_modes_options_and_groups(driver: Driver) -> None:
             (reader / "file").touch()
         assert os.statvfs(reader).f_flag & os.ST_NOSUID
     assert [os.access(pod / "folder" / "program", os.X_OK) for pod in readers] == [True, True, False]
-    with refused(Code.ALREADY_EXISTS, "other options"):
+    with refused(Code.ALREADY_EXISTS, "different options"):
         driver.publish(volume, "asked")
     assert writer.stat().st_gid == 0
 
@@ -258,7 +258,7 @@ def test_volumes_written_by_hand_are_served_and_never_deleted(driver: Driver) ->
     (part / "file").touch()
     with refused(Code.NOT_FOUND, "no directory"):
         driver.publish(f"/{FILESYSTEM}/way out", "out")
-    with refused(Code.INVALID_ARGUMENT, "not made by this driver"):
+    with refused(Code.INVALID_ARGUMENT, "not created by this driver"):
         driver.delete(f"/{FILESYSTEM}/by hand")
     driver.unpublish(f"/{FILESYSTEM}/by hand", part)
     assert os.listdir(whole / "by hand") == ["file"]

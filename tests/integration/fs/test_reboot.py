@@ -109,7 +109,12 @@ def test_a_lost_mount_is_saved_while_nothing_waits_for_that(files: Files, mounte
             files.kill(*METASERVERS)
     files.playground.start_missing(files.playground.layout(), leave=METASERVERS)
     first = until(lambda: saver(files))
-    until(lambda: (root_of(files) / "host.sock").exists() and "saving what a lost mount" in host_log(files))
+    until(
+        lambda: (
+            (root_of(files) / "host.sock").exists()
+            and "recovering the unsent writes of a lost mount" in host_log(files)
+        )
+    )
     files.curve("fs", "umount", mounted.one)
     files.kill(first)
     second = until(lambda: (pid := saver(files)) != first and pid)

@@ -213,7 +213,7 @@ def test_the_volume_changes_hands_only_for_a_reason_and_who_had_it_tells_nothing
             with pytest.raises(NotLeader) as sent_on:
                 await ask_second(protocol.Ask(1, old, 0, 9, doubt=doubt))
             assert protocol.address_of(sent_on.value.leader) == first
-        with pytest.raises(NotLeader, match="not the object server that was meant"):
+        with pytest.raises(NotLeader, match="addressed to a different object server"):
             await ask_second(protocol.Ask(1, old, 0, 9, holder=sent_on.value.leader, doubt=True))
 
         servers.tell(first, signal.SIGSTOP)

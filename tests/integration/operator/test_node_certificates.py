@@ -133,7 +133,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
     plugin = site.plugin(first, "n0")
     asking = asyncio.create_task(plugin.look())
     await asked(site, SIGNER)
-    assert not asking.done() and plugin.problem and "there is none" in plugin.problem, "no operator runs yet"
+    assert not asking.done() and plugin.problem and "there is no certificate" in plugin.problem, "no operator runs yet"
     serving = asyncio.create_task(node_certificates.serve(operator, [NAMESPACE]))
     try:
         await asyncio.wait_for(asking, 60)
@@ -145,7 +145,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
         assert list(names_in.value) == [x509.UniformResourceIdentifier("curve:node:n0")]
 
         for api, why in (
-            (first, "it is another node's"),
+            (first, "belongs to another node"),
             (site.api("curve-csi-node"), "bound to no pod"),
         ):
             with pytest.raises(PermissionDenied, match=why):

@@ -184,7 +184,7 @@ async def test_a_volume_whose_node_died_is_not_shown_without_its_latest_files(
         os.fsync(file.fileno())
     shutil.copyfile(staging.node.devices / "1", staging.node.devices / "2")  # as a power cut leaves it
     await staging.unstage(1)
-    with pytest.raises(FailedPrecondition, match=f"not unmounted in order.*{option}"):
+    with pytest.raises(FailedPrecondition, match=f"not unmounted cleanly.*{option}"):
         await staging.stage(2, kind, read_only=True)
     assert staging.attached() == []
     await staging.stage(2, kind, read_only=True, flags=option)

@@ -104,8 +104,10 @@ def test_a_host_that_cannot_serve_is_not_ready_and_harms_nothing(make_node: Call
     pods = Pods(make_node(start=False), tmp_path)
     before = pods.served_by(pods.first)
     broken = pods.start(device_files=str(tmp_path / "nothing"), open_timeout=3.0)
-    pods.node.until(lambda: "upgrade failed" in (pods.node.logs / "main.log").read_text(), "it has tried")
-    assert "1 data process(es) of the host before this one" in pods.readiness(broken)
+    pods.node.until(
+        lambda: "live upgrade of a data process failed" in (pods.node.logs / "main.log").read_text(), "it has tried"
+    )
+    assert "1 data process(es) of the previous volume host" in pods.readiness(broken)
     assert pods.served_by(pods.first).pid == before.pid
     broken.kill()
     os.kill(before.pid, signal.SIGKILL)  # only a host that acts again replaces it

@@ -29,13 +29,13 @@ def test_a_certificate_that_the_cluster_would_refuse_is_replaced() -> None:
     good, second = (tls.issue(ours, "node a", ["curve:node:a"], NOW) for _ in range(2))
     bundle = another.bundle() + ours.bundle()
     assert fault(good.cert, good.key, bundle, "a", NOW) == ""
-    assert fault(b"", b"", bundle, "a", NOW) == "there is none"
-    assert fault(good.cert[:200], good.key, bundle, "a", NOW) == "it cannot be read"
-    assert fault(good.cert, good.key[:100], bundle, "a", NOW) == "it cannot be read"
-    assert fault(good.cert, second.key, bundle, "a", NOW) == "its key is another"
-    assert fault(good.cert, good.key, bundle, "clone", NOW) == "it is another node's"
-    assert "has ended" in fault(good.cert, good.key, bundle, "a", NOW + tls.LEAF_LIFETIME)
-    assert "authority" in fault(good.cert, good.key, another.bundle(), "a", NOW), "the cluster was made anew"
+    assert fault(b"", b"", bundle, "a", NOW) == "there is no certificate"
+    assert fault(good.cert[:200], good.key, bundle, "a", NOW) == "the certificate cannot be read"
+    assert fault(good.cert, good.key[:100], bundle, "a", NOW) == "the certificate cannot be read"
+    assert fault(good.cert, second.key, bundle, "a", NOW) == "the private key does not match the certificate"
+    assert fault(good.cert, good.key, bundle, "clone", NOW) == "the certificate belongs to another node"
+    assert "expired" in fault(good.cert, good.key, bundle, "a", NOW + tls.LEAF_LIFETIME)
+    assert "this cluster's CA" in fault(good.cert, good.key, another.bundle(), "a", NOW), "the cluster was made anew"
     assert [due(good.cert, ours.bundle(), NOW + timedelta(days=days)) for days in (100, 130)] == [False, True]
 
 

@@ -169,7 +169,7 @@ async def test_what_mkfs_writes_may_be_more_than_a_command_line_holds(device: Pa
 
 async def test_a_trial_that_fails_is_explained(device: Path) -> None:
     await interrupted(device, "ext4")
-    with pytest.raises(Internal, match=r"a trial of mkfs.*no_such_feature"):
+    with pytest.raises(Internal, match=r"a trial run of mkfs.*no_such_feature"):
         await prepare(device, options="-O no_such_feature")
 
 
@@ -189,7 +189,7 @@ async def test_options_that_mkfs_refuses_can_be_corrected(device: Path) -> None:
 async def test_only_a_tool_that_stands_still_is_ended() -> None:
     works = "import time\nend = time.monotonic() + 2.5\nwhile time.monotonic() < end: pass\nprint('done')"
     assert (await run(["python3", "-c", works], deadline=1, standstill=True)).out == "done\n"
-    with pytest.raises(DeadlineExceeded, match="did nothing for"):
+    with pytest.raises(DeadlineExceeded, match="made no progress for"):
         await run(["sleep", "60"], deadline=0.3, standstill=True)
     with pytest.raises(DeadlineExceeded, match="did not finish"):
         await run(["python3", "-c", works], deadline=0.5)

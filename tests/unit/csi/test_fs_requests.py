@@ -60,7 +60,7 @@ def test_the_attributes_that_kubernetes_and_the_driver_add_are_accepted() -> Non
 
 
 def test_no_claim_is_made_in_the_file_system_of_another() -> None:
-    with pytest.raises(InvalidArgument, match="belongs to one claim"):
+    with pytest.raises(InvalidArgument, match="dedicated to a single PVC"):
         volume_id.make(CLUSTER, "csi.pvc-1", "data", dedicated=False)
 
 

@@ -77,7 +77,7 @@ def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status
         (read(BLOCK, owner=""), "no owner"),
         (read(BLOCK, owner="", ending=True), ""),
         (read(SHARED, owner="DaemonSet", ending=True), "belongs to this node"),
-        (read(BLOCK, tolerations=[{"operator": "Exists"}]), "for ever"),
+        (read(BLOCK, tolerations=[{"operator": "Exists"}]), "indefinitely"),
         (read(BLOCK, tolerations=[{"operator": "Exists"}], ending=True), ""),
         (read(BLOCK, tolerations=[{"operator": "Exists", "effect": "NoSchedule"}, {"key": "gpu"}]), ""),
         (read(BLOCK, volume("other", "x"), ending=True), "cannot be fenced"),

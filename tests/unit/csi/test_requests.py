@@ -121,7 +121,7 @@ def test_who_is_refused_hears_what_takes_so_long() -> None:
     with locks.hold("v", "NodeStageVolume") as doing:
         doing("checking the file system")
         with pytest.raises(
-            Aborted, match="NodeStageVolume of this volume is still under way: checking the file system"
+            Aborted, match="NodeStageVolume of this volume is still in progress: checking the file system"
         ):
             locks.hold("v", "NodeStageVolume").__enter__()
 

@@ -128,7 +128,7 @@ async def test_growth_beyond_the_space_can_be_taken_back(driver: Driver) -> None
     with pytest.raises(aio.AioRpcError) as refused:
         await driver.grow(volume, 50 * 1024 * GiB)
     assert refused.value.code() is grpc.StatusCode.OUT_OF_RANGE, "external-resizer repeats the old size for ever"
-    assert "set the claim to a smaller size" in str(refused.value.details())
+    assert "set the PVC to a smaller size" in str(refused.value.details())
     assert await driver.grow(volume, 2 * GiB) == 2 * GiB
 
 

@@ -23,7 +23,7 @@ async def test_a_plain_detach_ends_so_that_a_forced_one_gets_its_turn(monkeypatc
     attachment.loop_device, attachment._tear_down = AsyncMock(), AsyncMock()
     try:
         async with asyncio.timeout(10):
-            with pytest.raises(InUse, match="I/O waits"):
+            with pytest.raises(InUse, match="I/O is stalled"):
                 await attachment.detach(force=False)
             attachment._tear_down.assert_not_awaited()
             await attachment.detach(force=True)
@@ -43,7 +43,7 @@ async def test_refused_detaches_leave_the_threads_to_other_volumes(monkeypatch: 
     try:
         monkeypatch.setattr(module, "PROBE", 0.05)
         for _ in range(3):
-            with pytest.raises(InUse, match="I/O waits"):
+            with pytest.raises(InUse, match="I/O is stalled"):
                 await stalled.detach(force=False)
         monkeypatch.setattr(module, "PROBE", 5.0)
         await healthy.detach(force=False)

@@ -56,7 +56,7 @@ async def test_host_leaves_the_volume_alone(tmp_path: Path) -> None:
     try:
         await host.start()
         assert any("format 9" in problem for problem in host.problems)
-        with pytest.raises(NewerVersion, match="Run a newer one here"):
+        with pytest.raises(NewerVersion, match="Run a newer volume host on this node"):
             await host.attach(7, "/v", 3, Backend.LOOP, read_only=False)
         with pytest.raises(NewerVersion):
             await host.detach(7, force=True)

@@ -57,7 +57,7 @@ async def test_a_host_that_acts_again_stays_ready(acting: tuple[Any, Any]) -> No
     """Else Kubernetes ends it, in favour of the successor that has just failed."""
     daemon, host = acting
     host.start.side_effect = asyncio.Event().wait
-    host.keeper_problem = "the keeper was not asked yet"
+    host.keeper_problem = "the keeper has not been contacted yet"
     daemon._office.wanted.return_value = True
     while host.start.await_count < 2:
         await asyncio.sleep(0.001)

@@ -1,1 +1,5 @@
-"""The block package."""
+"""Block volumes that are attached to this node.
+
+`attachment` manages one volume from attach to detach. `loop_search` finds its loop device, and `loop_detach` removes it
+with a timeout. `orphans` cleans up mounts and devices that belong to no attached volume.
+"""

@@ -1,1 +1,5 @@
-"""The worker package."""
+"""Code that runs inside the data processes.
+
+`lifecycle` implements the stages and the control protocol that all of them share. `memory_protection` keeps a process
+that serves a block device from deadlocking under memory pressure.
+"""

@@ -151,7 +151,7 @@ async def test_another_disk_is_not_taken_for_a_missing_object(rig: Rig, folder_i
 
 
 async def test_an_object_that_was_damaged_on_its_way_is_not_stored(rig: Rig) -> None:
-    with pytest.raises(Unavailable, match="damaged"):
+    with pytest.raises(Unavailable, match="corrupted in transit"):
         await rig.store(5)._call(protocol.PUT, protocol.Ask(1, NAME, checksum=1), b"x")
     assert (rig.data / "1" / NAME).read_bytes() == b"0123456789"
 
