@@ -108,7 +108,7 @@ async def test_a_partition_table_is_left_alone(device: Path) -> None:
 
 
 async def test_less_than_was_asked_for_is_not_blank(device: Path) -> None:
-    with pytest.raises(Unavailable, match="only 4096 bytes of 8192 came"):
+    with pytest.raises(Unavailable, match="only 4096 of 8192 bytes were read"):
         await blank_check.read(str(device), SIZE - 4 * KiB, 8 * KiB)
 
 

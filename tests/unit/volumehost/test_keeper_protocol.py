@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -106,7 +107,8 @@ def test_a_blob_without_a_descriptor_needs_a_known_name() -> None:
 
 def test_the_keeper_is_small_and_needs_nothing() -> None:
     source = Path(keeper_module.__file__)
-    assert len(source.read_text().splitlines()) < 200
+    code = re.sub(r'(?s)""".*?"""\s*', "", source.read_text())
+    assert len(code.splitlines()) < 185, "lines without docstrings"
     loaded = subprocess.run(
         [sys.executable, "-c", "import json, sys, curve_storage.volumehost.keeper; print(json.dumps([*sys.modules]))"],
         capture_output=True, text=True, check=True,
