@@ -122,7 +122,7 @@ volumehost:
   fileCache: {}
   # Mounts of file systems take no leases: each change and each close waits for the metaservers
   filesInStep: false
-  # Additional keys for the volume host's configuration file (see docs/configuration.md). For example, late_writes.limit
+  # Additional keys for the volume host's configuration file (see docs/reference/configuration.md). For example, late_writes.limit
   # is the time in seconds (3600) within which a returning node's unsynced writes are still applied.
   config: {}
 
