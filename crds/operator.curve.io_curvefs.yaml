@@ -46,7 +46,7 @@ spec:
         type: object
         required:
         - spec
-        description: 'A Curve cluster for file systems alone, as the earlier operator spelled it: etcd, MDS and
+        description: 'A Curve cluster for file systems only, in the format of the earlier operator: etcd, MDS and
           metaservers'
         properties:
           apiVersion:
@@ -56,13 +56,14 @@ spec:
           metadata:
             type: object
           spec:
+            description: The desired state of a Curve cluster that has file systems but no block storage.
             properties:
               image:
                 maxLength: 512
                 minLength: 1
                 pattern: ^\S+$
                 type: string
-                description: Curve image; the operator's own unless given
+                description: Image of the Curve daemons. Defaults to the operator's image
               imagePullPolicy:
                 enum:
                 - IfNotPresent
@@ -81,19 +82,21 @@ spec:
                   type: string
                 maxItems: 1000
                 type: array
-                description: Nodes of etcd and MDS, and of storage when storage names none
+                description: Nodes for etcd and the MDS, and for chunkservers if storage lists no nodes
               dataDir:
                 maxLength: 512
                 pattern: ^/[^\s:]*$
                 type: string
-                description: Directory on the nodes for etcd and MDS; /var/lib/curve unless given
+                description: Host directory for the data of etcd and other daemons. Defaults to /var/lib/curve
               etcd:
+                description: The etcd cluster in which the MDS stores its metadata.
                 properties:
                   resources:
                     type: object
-                    description: Requests and limits of the container
+                    description: Resource requests and limits of the container
                     x-kubernetes-preserve-unknown-fields: true
                   placement:
+                    description: Scheduling constraints for pods.
                     properties:
                       nodeSelector:
                         type: object
@@ -116,14 +119,15 @@ spec:
                   config:
                     maxProperties: 100
                     type: object
-                    description: Keys of the daemon's configuration file (dots go into sections) and their values
-                      as YAML
+                    description: Overrides for the daemon's configuration file. Dots in a key separate sections,
+                      and values are YAML
                     additionalProperties:
                       maxLength: 4096
                       type: string
                   count:
                     default: 3
-                    description: 'Members; they are added and removed one by one. One keeps no copy: only for tests'
+                    description: Number of members. They are added and removed one at a time. A single member has
+                      no redundancy and is only for tests
                     enum:
                     - 1
                     - 3
@@ -131,8 +135,8 @@ spec:
                     type: integer
                   replaceAfter:
                     default: 600
-                    description: Seconds that a member may be away before another takes its place; on a cordoned
-                      node at least two hours
+                    description: Seconds that a member may be unavailable before it is replaced. On a cordoned node
+                      the wait is at least two hours
                     maximum: 31536000
                     minimum: 10
                     type: integer
@@ -141,7 +145,7 @@ spec:
                     minLength: 1
                     pattern: ^\S+$
                     type: string
-                    description: The etcd project's own image unless given
+                    description: etcd image. Defaults to the etcd project's official image
                   endpoints:
                     items:
                       maxLength: 512
@@ -149,12 +153,14 @@ spec:
                       type: string
                     maxItems: 16
                     type: array
-                    description: host:port or http(s)://host:port of an existing etcd; the operator then runs none
+                    description: Addresses of an external etcd, as host:port or http(s)://host:port. If set, the
+                      operator runs no etcd
                   tlsSecretName:
                     maxLength: 253
                     type: string
-                    description: 'With endpoints: Secret with ca.crt, tls.crt and tls.key for the existing etcd'
+                    description: Secret with ca.crt, tls.crt and tls.key for the external etcd in endpoints
                   volumeClaim:
+                    description: Store the members' data on PersistentVolumeClaims instead of in host directories
                     properties:
                       storageClassName:
                         maxLength: 253
@@ -165,18 +171,18 @@ spec:
                         pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
                         type: string
                     type: object
-                    description: Keep members on claims of a StorageClass; otherwise in directories of the nodes
                   backup:
+                    description: Scheduled backups of the metadata. Disabled by default
                     properties:
                       schedule:
                         default: '@hourly'
-                        description: As that of a CronJob
+                        description: Backup schedule in CronJob syntax
                         maxLength: 128
                         pattern: ^(@(hourly|daily|midnight|weekly|monthly|yearly|annually)|([0-9A-Za-z*?,/-]+ +){4}[0-9A-Za-z*?,/-]+)$
                         type: string
                       keep:
                         default: 48
-                        description: The newest so many stay
+                        description: Number of most recent backups to keep
                         maximum: 100000
                         minimum: 1
                         type: integer
@@ -184,9 +190,10 @@ spec:
                         maxLength: 253
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         type: string
-                        description: Name of a PersistentVolumeClaim in this namespace, of other storage than this
-                          cluster
+                        description: Name of a PersistentVolumeClaim in this namespace for the backups. It must
+                          not be stored in this cluster
                       s3:
+                        description: S3 bucket for the backups, as an alternative to volumeClaim
                         properties:
                           caBundle:
                             maxLength: 65536
@@ -219,7 +226,7 @@ spec:
                             type: integer
                             description: Request timeout; the default is 30
                           bucket:
-                            description: It must exist
+                            description: Name of an existing bucket
                             maxLength: 255
                             pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
                             type: string
@@ -227,17 +234,18 @@ spec:
                             maxLength: 512
                             pattern: ^\S*$
                             type: string
-                            description: Within the bucket
+                            description: Key prefix within the bucket
                           endpoint:
                             maxLength: 512
                             pattern: ^https?://\S+$
                             type: string
-                            description: URL of the server; Amazon's unless given
+                            description: URL of the S3 server. Defaults to Amazon S3
                           region:
                             maxLength: 64
                             type: string
-                            description: Of the bucket
+                            description: Region of the bucket
                           secretRef:
+                            description: S3 credentials. If unset, the node's IAM role is used
                             properties:
                               name:
                                 description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
@@ -247,16 +255,13 @@ spec:
                             required:
                             - name
                             type: object
-                            description: Without it, the machines' own role is used
                         required:
                         - bucket
                         type: object
-                        description: A bucket, in place of a claim
                     type: object
                     x-kubernetes-validations:
-                    - message: 'etcd.backup needs one place: give volumeClaim or s3'
+                    - message: 'etcd.backup needs exactly one destination: set either volumeClaim or s3'
                       rule: has(self.volumeClaim) != has(self.s3)
-                    description: Of the metadata, on a schedule; none unless given
                   clientPort:
                     default: 2379
                     maximum: 65535
@@ -271,32 +276,33 @@ spec:
                     maximum: 65535
                     minimum: 1
                     type: integer
-                    description: Older spelling of peerPort
+                    description: Deprecated alias of peerPort
                   listenPort:
                     maximum: 65535
                     minimum: 1
                     type: integer
-                    description: Older spelling of clientPort
+                    description: Deprecated alias of clientPort
                 type: object
                 x-kubernetes-validations:
-                - message: 'etcd.endpoints names an etcd that exists: remove etcd.volumeClaim, or remove the endpoints'
+                - message: 'etcd.endpoints selects an external etcd: remove etcd.volumeClaim, or remove the endpoints'
                   rule: '!has(self.endpoints) || size(self.endpoints) == 0 || !has(self.volumeClaim)'
-                - message: 'a cluster cannot move between its own etcd and an existing one: the metadata would be
-                    left behind. Set etcd.endpoints back'
+                - message: 'a cluster cannot move between its own etcd and an external one: the metadata would be
+                    left behind. Revert the change to etcd.endpoints'
                   rule: (has(self.endpoints) && size(self.endpoints) > 0) == (has(oldSelf.endpoints) && size(oldSelf.endpoints)
                     > 0)
-                - message: 'etcd.peerPort cannot change: members keep their peers'' addresses with their data. Set
-                    it back'
+                - message: etcd.peerPort cannot change because members store their peers' addresses with their data.
+                    Revert the change
                   rule: '(has(self.port) ? self.port : self.peerPort) == (has(oldSelf.port) ? oldSelf.port : oldSelf.peerPort)'
-                - message: 'etcd.clientPort cannot change: every MDS would lose etcd at once. Set it back'
+                - message: etcd.clientPort cannot change because every MDS would lose its connection to etcd. Revert
+                    the change
                   rule: '(has(self.listenPort) ? self.listenPort : self.clientPort) == (has(oldSelf.listenPort)
                     ? oldSelf.listenPort : oldSelf.clientPort)'
-                - message: 'etcd.volumeClaim cannot change: the members'' data would be left behind. Set it back;
-                    a cluster without volumes can be deleted and made again'
+                - message: 'etcd.volumeClaim cannot change: the members'' data would be left behind. Revert the
+                    change; a cluster without volumes can be deleted and recreated'
                   rule: has(self.volumeClaim) == has(oldSelf.volumeClaim) && (!has(self.volumeClaim) || self.volumeClaim
                     == oldSelf.volumeClaim)
-                - message: 'etcd.config: flags that name members, their addresses or their data cannot change. Set
-                    them back'
+                - message: 'etcd.config: flags that set the members'' names, addresses or data directory cannot
+                    change. Revert the change'
                   rule: (!(has(self.config)) || self.config.all(k, !k.matches('^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$')
                     || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
                     (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$')
@@ -307,12 +313,15 @@ spec:
                   clientPort: 2379
                   peerPort: 2380
               mds:
+                description: The metadata service (MDS), which manages topology, volumes and replica placement,
+                  like a Ceph monitor.
                 properties:
                   resources:
                     type: object
-                    description: Requests and limits of the container
+                    description: Resource requests and limits of the container
                     x-kubernetes-preserve-unknown-fields: true
                   placement:
+                    description: Scheduling constraints for pods.
                     properties:
                       nodeSelector:
                         type: object
@@ -335,14 +344,14 @@ spec:
                   config:
                     maxProperties: 100
                     type: object
-                    description: Keys of the daemon's configuration file (dots go into sections) and their values
-                      as YAML
+                    description: Overrides for the daemon's configuration file. Dots in a key separate sections,
+                      and values are YAML
                     additionalProperties:
                       maxLength: 4096
                       type: string
                   count:
                     default: 3
-                    description: One is active, the others take over
+                    description: Number of MDS pods. One is the leader and the others are standbys
                     maximum: 7
                     minimum: 1
                     type: integer
@@ -355,24 +364,24 @@ spec:
                     maximum: 65535
                     minimum: 1
                     type: integer
-                    description: Metrics and health; 6701 unless given
+                    description: Port for metrics and health checks. Defaults to 6701
                   dummyPort:
                     maximum: 65535
                     minimum: 1
                     type: integer
-                    description: Older spelling of httpPort
+                    description: Deprecated alias of httpPort
                   instances:
                     maximum: 7
                     minimum: 1
                     type: integer
-                    description: Older spelling of count
+                    description: Deprecated alias of count
                 type: object
                 x-kubernetes-validations:
-                - message: 'mds.port cannot change: chunkservers and attached volumes know the MDS by it. Set it
-                    back'
+                - message: mds.port cannot change because chunkservers and attached volumes connect to it. Revert
+                    the change
                   rule: has(self.port) == has(oldSelf.port) && (!has(self.port) || self.port == oldSelf.port)
-                - message: 'mds.config: the MDS''s name, addresses, cluster and place in etcd cannot change. Set
-                    them back'
+                - message: 'mds.config: the name, addresses, cluster ID and etcd location of the MDS cannot change.
+                    Revert the change'
                   rule: (!(has(self.config)) || self.config.all(k, !k.matches('^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$')
                     || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
                     (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$')
@@ -381,24 +390,26 @@ spec:
                   count: 3
                   port: 6700
               tls:
+                description: Encryption and authentication of the cluster's traffic.
                 properties:
                   enabled:
                     default: true
-                    description: Mutual TLS between all daemons and clients; certificates are made and renewed by
-                      the operator
+                    description: Use mutual TLS between all daemons and clients. The operator issues and renews
+                      the certificates
                     type: boolean
                     x-kubernetes-validations:
                     - message: tls.enabled cannot change on a running cluster
                       rule: self == oldSelf
                   sharedCertificate:
                     type: boolean
-                    description: 'Whether Secret <name>-client-tls holds a certificate that may do everything, as
-                      drivers before 0.2.0 need it on every node. Unset: a cluster that has one keeps it until the
-                      driver is upgraded and the feature level has risen to 2'
+                    description: Whether Secret <name>-client-tls holds a certificate with full access, which drivers
+                      before 0.2.0 need on every node. If unset, a cluster that has one keeps it until the driver
+                      is upgraded and the feature level is 2
                 type: object
                 default:
                   enabled: true
               placement:
+                description: Default placement for daemons that do not set their own
                 properties:
                   nodeSelector:
                     type: object
@@ -418,7 +429,6 @@ spec:
                     maxLength: 253
                     type: string
                 type: object
-                description: Of every daemon that gives none of its own
               logLevel:
                 default: info
                 enum:
@@ -433,16 +443,17 @@ spec:
                 - confirm
                 - ''
                 type: string
-                description: 'Confirm: deletion goes ahead while volumes exist, and the daemons'' data on the nodes
-                  is removed'
+                description: If set to Confirm, deleting the cluster proceeds even if volumes exist, and wipes the
+                  daemons' data from the nodes
               curveVersion:
+                description: 'Deprecated: use image and imagePullPolicy.'
                 properties:
                   image:
                     maxLength: 512
                     minLength: 1
                     pattern: ^\S+$
                     type: string
-                    description: Image of all daemons; `spec.image` is the present spelling
+                    description: Deprecated alias of spec.image
                   imagePullPolicy:
                     enum:
                     - IfNotPresent
@@ -455,23 +466,24 @@ spec:
                 maxLength: 512
                 pattern: ^/[^\s:]*$
                 type: string
-                description: Older spelling of dataDir
+                description: Deprecated alias of dataDir
               dataDirHostPath:
                 maxLength: 512
                 pattern: ^/[^\s:]*$
                 type: string
-                description: Older spelling of dataDir
+                description: Deprecated alias of dataDir
               logDir:
                 maxLength: 512
                 pattern: ^/[^\s:]*$
                 type: string
-                description: 'Not used: daemons log to standard error'
+                description: 'Ignored: daemons log to standard error'
               logDirHostPath:
                 maxLength: 512
                 pattern: ^/[^\s:]*$
                 type: string
-                description: 'Not used: daemons log to standard error'
+                description: 'Ignored: daemons log to standard error'
               snapShotClone:
+                description: 'Deprecated and ignored: the snapshot service of the earlier operator.'
                 properties:
                   enable:
                     default: false
@@ -489,15 +501,16 @@ spec:
                     minimum: 1
                     type: integer
                   s3Config:
+                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
                     properties:
                       ak:
                         maxLength: 256
                         type: string
-                        description: 'Not used: keys do not belong in a resource'
+                        description: Ignored. Do not put credentials in a resource
                       sk:
                         maxLength: 256
                         type: string
-                        description: 'Not used: keys do not belong in a resource'
+                        description: Ignored. Do not put credentials in a resource
                       nosAddress:
                         maxLength: 512
                         type: string
@@ -506,15 +519,16 @@ spec:
                         type: string
                     type: object
                   s3:
+                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
                     properties:
                       ak:
                         maxLength: 256
                         type: string
-                        description: 'Not used: keys do not belong in a resource'
+                        description: Ignored. Do not put credentials in a resource
                       sk:
                         maxLength: 256
                         type: string
-                        description: 'Not used: keys do not belong in a resource'
+                        description: Ignored. Do not put credentials in a resource
                       nosAddress:
                         maxLength: 512
                         type: string
@@ -529,6 +543,7 @@ spec:
                     maxProperties: 100
                 type: object
               snapshotclone:
+                description: 'Deprecated and ignored: the snapshot service of the earlier operator.'
                 properties:
                   enable:
                     default: false
@@ -546,15 +561,16 @@ spec:
                     minimum: 1
                     type: integer
                   s3Config:
+                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
                     properties:
                       ak:
                         maxLength: 256
                         type: string
-                        description: 'Not used: keys do not belong in a resource'
+                        description: Ignored. Do not put credentials in a resource
                       sk:
                         maxLength: 256
                         type: string
-                        description: 'Not used: keys do not belong in a resource'
+                        description: Ignored. Do not put credentials in a resource
                       nosAddress:
                         maxLength: 512
                         type: string
@@ -563,15 +579,16 @@ spec:
                         type: string
                     type: object
                   s3:
+                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
                     properties:
                       ak:
                         maxLength: 256
                         type: string
-                        description: 'Not used: keys do not belong in a resource'
+                        description: Ignored. Do not put credentials in a resource
                       sk:
                         maxLength: 256
                         type: string
-                        description: 'Not used: keys do not belong in a resource'
+                        description: Ignored. Do not put credentials in a resource
                       nosAddress:
                         maxLength: 512
                         type: string
@@ -586,6 +603,7 @@ spec:
                     maxProperties: 100
                 type: object
               monitor:
+                description: 'Deprecated and ignored: use the charts'' PodMonitors for monitoring.'
                 properties:
                   enable:
                     default: false
@@ -594,6 +612,7 @@ spec:
                     maxLength: 253
                     type: string
                   prometheus:
+                    description: 'Deprecated and ignored: the operator does not deploy Prometheus.'
                     properties:
                       containerImage:
                         maxLength: 512
@@ -615,6 +634,7 @@ spec:
                         type: string
                     type: object
                   grafana:
+                    description: 'Deprecated and ignored: the operator does not deploy Grafana.'
                     properties:
                       containerImage:
                         maxLength: 512
@@ -636,6 +656,7 @@ spec:
                         type: string
                     type: object
                   nodeExporter:
+                    description: 'Deprecated and ignored: the operator does not deploy the node exporter.'
                     properties:
                       containerImage:
                         maxLength: 512
@@ -649,12 +670,14 @@ spec:
                     type: object
                 type: object
               metaserver:
+                description: The metaservers, which store the inodes and directories of shared file systems.
                 properties:
                   resources:
                     type: object
-                    description: Requests and limits of the container
+                    description: Resource requests and limits of the container
                     x-kubernetes-preserve-unknown-fields: true
                   placement:
+                    description: Scheduling constraints for pods.
                     properties:
                       nodeSelector:
                         type: object
@@ -677,8 +700,8 @@ spec:
                   config:
                     maxProperties: 100
                     type: object
-                    description: Keys of the daemon's configuration file (dots go into sections) and their values
-                      as YAML
+                    description: Overrides for the daemon's configuration file. Dots in a key separate sections,
+                      and values are YAML
                     additionalProperties:
                       maxLength: 4096
                       type: string
@@ -686,8 +709,8 @@ spec:
                     maximum: 100
                     minimum: 1
                     type: integer
-                    description: So many, one on a node; unless given one for each replica of the pool, or for each
-                      of nodes
+                    description: Number of metaservers, one per node. Defaults to the pool's replicas or the number
+                      of nodes, whichever is larger
                   nodes:
                     items:
                       maxLength: 253
@@ -695,14 +718,14 @@ spec:
                       type: string
                     maxItems: 100
                     type: array
-                    description: Unless given they stand beside chunkservers, in distinct zones
+                    description: Nodes for the metaservers. By default they run on storage nodes in distinct zones
                   directory:
                     maxLength: 512
                     pattern: ^/[^\s:]*$
                     type: string
-                    description: "On the nodes, for the folders meta0, meta1 \u2026 of new metaservers; unless given,\
-                      \ one in dataDir with the cluster's namespace and name in it (in /var/lib/curve-meta where\
-                      \ dataDir is a disk)"
+                    description: Host directory in which new metaservers create meta0, meta1 and so on. Defaults
+                      to a directory named after the cluster in dataDir, or in /var/lib/curve-meta if dataDir is
+                      a chunkserver's disk
                   port:
                     default: 6800
                     maximum: 65535
@@ -714,43 +737,44 @@ spec:
                     minimum: 1
                     type: integer
                   pool:
+                    description: The pool in which file system metadata is stored.
                     properties:
                       replicas:
                         maximum: 7
                         minimum: 1
                         type: integer
-                        description: As in storage.pool unless given
+                        description: Number of replicas. Defaults to storage.pool.replicas
                       zones:
                         maximum: 7
                         minimum: 1
                         type: integer
-                        description: Distinct zones of a copyset
+                        description: Number of distinct zones that each copyset spans
                       copysets:
                         maximum: 1000
                         minimum: 1
                         type: integer
-                        description: In all; chosen by the MDS unless given
+                        description: Total number of copysets. By default the MDS chooses it
                     type: object
                     default: &id001 {}
                   externalPort:
                     maximum: 65535
                     minimum: 1
                     type: integer
-                    description: 'Not used: all clients connect to port'
+                    description: 'Ignored: all clients connect to port'
                   copySets:
                     maximum: 1000
                     minimum: 1
                     type: integer
-                    description: 'Not used: see pool.copysets'
+                    description: 'Ignored: use pool.copysets'
                   instances:
                     maximum: 64
                     minimum: 1
                     type: integer
-                    description: 'Not used: see count'
+                    description: 'Ignored: use count'
                 type: object
                 x-kubernetes-validations:
-                - message: 'metaserver.config: a metaserver''s name, addresses, place and folder cannot change.
-                    Set them back'
+                - message: 'metaserver.config: a metaserver''s name, addresses, topology and data directory cannot
+                    change. Revert the change'
                   rule: (!(has(self.config)) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
                     || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
                     (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
@@ -763,16 +787,18 @@ spec:
                 maximum: 1000
                 minimum: 1
                 type: integer
-                description: 'Not used: see metaserver.pool.copysets'
+                description: 'Ignored: use metaserver.pool.copysets'
             type: object
             x-kubernetes-validations:
-            - message: 'dataDir and hostDataDir are two spellings of one field: give one'
+            - message: 'hostDataDir is an alias of dataDir: set only one of them'
               rule: '!(has(self.dataDir) && has(self.hostDataDir)) || self.dataDir == self.hostDataDir'
-            - message: 'the data directory cannot change: the daemons'' data would be left behind. Set dataDir back'
+            - message: 'the data directory cannot change: the daemons'' data would be left behind. Revert the change
+                to dataDir'
               rule: '(has(self.dataDir) ? self.dataDir : has(self.hostDataDir) ? self.hostDataDir : has(self.dataDirHostPath)
                 ? self.dataDirHostPath : ''/var/lib/curve'') == (has(oldSelf.dataDir) ? oldSelf.dataDir : has(oldSelf.hostDataDir)
                 ? oldSelf.hostDataDir : has(oldSelf.dataDirHostPath) ? oldSelf.dataDirHostPath : ''/var/lib/curve'')'
           status:
+            description: The observed state of a Curve cluster.
             properties:
               observedGeneration:
                 type: integer
@@ -795,7 +821,7 @@ spec:
               message:
                 type: string
               reasons:
-                description: Why health is not Healthy, each with what to do
+                description: Why health is not Healthy, with suggested remedies
                 items:
                   type: string
                 type: array
@@ -805,16 +831,18 @@ spec:
                   type: string
                 type: array
               notes:
-                description: What older or unusual fields of this resource mean today
+                description: Notes on deprecated or unusual fields in spec
                 items:
                   type: string
                 type: array
               ready:
-                description: Daemons ready of those wanted
+                description: Ready daemons out of the desired number
                 type: string
               daemons:
+                description: Pod counts by component.
                 properties:
                   etcd:
+                    description: The number of ready and desired pods of one component.
                     properties:
                       ready:
                         type: integer
@@ -822,6 +850,7 @@ spec:
                         type: integer
                     type: object
                   mds:
+                    description: The number of ready and desired pods of one component.
                     properties:
                       ready:
                         type: integer
@@ -829,6 +858,7 @@ spec:
                         type: integer
                     type: object
                   chunkserver:
+                    description: The number of ready and desired pods of one component.
                     properties:
                       ready:
                         type: integer
@@ -836,6 +866,7 @@ spec:
                         type: integer
                     type: object
                   metaserver:
+                    description: The number of ready and desired pods of one component.
                     properties:
                       ready:
                         type: integer
@@ -845,9 +876,10 @@ spec:
                 type: object
               disks:
                 items:
+                  description: The state of one chunkserver or metaserver and its disk.
                   properties:
                     name:
-                      description: Of the daemon
+                      description: Name of the daemon's StatefulSet
                       type: string
                     node:
                       type: string
@@ -856,10 +888,10 @@ spec:
                     zone:
                       type: string
                     server:
-                      description: What the MDS takes for one machine
+                      description: Server name under which the daemon registers with the MDS
                       type: string
                     joins:
-                      description: The zone of its node, while copies are moved apart
+                      description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:
                       enum: &id002
@@ -871,20 +903,20 @@ spec:
                       - Removed
                       type: string
                     progress:
-                      description: Percent of the chunk pool prepared
+                      description: Percentage of the chunk files that have been preallocated
                       type: integer
                     message:
                       type: string
                     id:
-                      description: 'Its number in the MDS, as last seen; 0: not known'
+                      description: Last known ID of the daemon in the MDS, or 0 if unknown
                       type: integer
                     replaces:
-                      description: Numbers of the disks before it, until they are retired
+                      description: IDs of the disks that this one replaced, until they are retired
                       items:
                         type: integer
                       type: array
                     removedAt:
-                      description: Since when it is no longer in spec
+                      description: Time at which the disk was removed from spec
                       type: string
                   required: &id003
                   - name
@@ -894,9 +926,10 @@ spec:
                 type: array
               metaservers:
                 items:
+                  description: The state of one chunkserver or metaserver and its disk.
                   properties:
                     name:
-                      description: Of the daemon
+                      description: Name of the daemon's StatefulSet
                       type: string
                     node:
                       type: string
@@ -905,50 +938,51 @@ spec:
                     zone:
                       type: string
                     server:
-                      description: What the MDS takes for one machine
+                      description: Server name under which the daemon registers with the MDS
                       type: string
                     joins:
-                      description: The zone of its node, while copies are moved apart
+                      description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:
                       enum: *id002
                       type: string
                     progress:
-                      description: Percent of the chunk pool prepared
+                      description: Percentage of the chunk files that have been preallocated
                       type: integer
                     message:
                       type: string
                     id:
-                      description: 'Its number in the MDS, as last seen; 0: not known'
+                      description: Last known ID of the daemon in the MDS, or 0 if unknown
                       type: integer
                     replaces:
-                      description: Numbers of the disks before it, until they are retired
+                      description: IDs of the disks that this one replaced, until they are retired
                       items:
                         type: integer
                       type: array
                     removedAt:
-                      description: Since when it is no longer in spec
+                      description: Time at which the disk was removed from spec
                       type: string
                   required: *id003
                   type: object
                 type: array
               metaserversReleased:
-                description: 'Those that have gone: their folders are not used'
+                description: Names of removed metaservers, whose directories are not reused
                 items:
                   type: string
                 type: array
               etcdMembers:
                 items:
+                  description: A current or former etcd member.
                   properties:
                     name:
-                      description: Of the daemon
+                      description: Name of the member's StatefulSet
                       type: string
                     node:
-                      description: That has its data; empty with claims
+                      description: Node that holds the member's data. Empty if it uses a PersistentVolumeClaim
                       type: string
                     state:
-                      description: The data of one that is Removed are going to be deleted, those of one Kept are
-                        not
+                      description: For a former member, Removed means that its data will be deleted, and Kept that
+                        it will not
                       enum: &id004
                       - Voter
                       - Learner
@@ -961,24 +995,27 @@ spec:
                   type: object
                 type: array
               etcdFormerMembers:
-                description: Those whose data are still there
+                description: Removed etcd members whose data still exists
                 items:
+                  description: A current or former etcd member.
                   properties:
                     name:
-                      description: Of the daemon
+                      description: Name of the member's StatefulSet
                       type: string
                     node:
-                      description: That has its data; empty with claims
+                      description: Node that holds the member's data. Empty if it uses a PersistentVolumeClaim
                       type: string
                     state:
-                      description: The data of one that is Removed are going to be deleted, those of one Kept are
-                        not
+                      description: For a former member, Removed means that its data will be deleted, and Kept that
+                        it will not
                       enum: *id004
                       type: string
                   required: *id005
                   type: object
                 type: array
               copysets:
+                description: Counts of copysets, the Raft groups that replicate data. An available copyset has a
+                  quorum.
                 properties:
                   total:
                     type: integer
@@ -988,6 +1025,7 @@ spec:
                     type: integer
                 type: object
               capacity:
+                description: The cluster's capacity and usage, in bytes and in readable form.
                 properties:
                   totalBytes:
                     format: int64
@@ -1005,6 +1043,7 @@ spec:
                 type: object
               pools:
                 items:
+                  description: The health and usage of one pool.
                   properties:
                     name:
                       type: string
@@ -1025,38 +1064,39 @@ spec:
               volumes:
                 type: integer
               storeVolumes:
-                description: Those of them that are the store of a CurveFilesystem
+                description: Number of volumes that are the object store of a CurveFilesystem
                 type: integer
               filesystems:
                 type: integer
               filesystemsInUse:
-                description: Those of them that keep the cluster from being deleted
+                description: Number of file systems that block the cluster's deletion
                 type: integer
               clusterId:
-                description: Known once the MDS has answered
+                description: ID of the cluster, once the MDS has reported it
                 type: string
               poolCreated:
-                description: From then on volumes may exist
+                description: Whether the pool has been created, so that volumes may exist
                 type: boolean
               metaPoolCreated:
-                description: From then on file systems may exist
+                description: Whether the metaserver pool has been created, so that file systems may exist
                 type: boolean
               featureLevel:
-                description: 'As the MDS said it last; 0: it has not yet'
+                description: Feature level that the MDS last reported, or 0 if unknown
                 type: integer
               lastBackup:
-                description: When etcd.backup last succeeded
+                description: Time of the last successful metadata backup
                 type: string
               mdsLeader:
                 type: string
               version:
                 type: string
               versions:
-                description: More than one during an upgrade
+                description: Versions of the running daemons. There are several during an upgrade
                 items:
                   type: string
                 type: array
               endpoints:
+                description: The addresses and objects that clients need to connect to the cluster.
                 properties:
                   mds:
                     items:
@@ -1073,6 +1113,7 @@ spec:
                 type: object
               conditions:
                 items:
+                  description: A standard Kubernetes status condition.
                   properties:
                     type:
                       maxLength: 63
@@ -1108,19 +1149,19 @@ spec:
             default:
               observedGeneration: 0
               phase: Pending
-              message: 'no operator has seen this yet. If it stays so, none serves this namespace: add it to value
-                watchNamespaces of the chart curve-operator'
+              message: 'no operator has reconciled this resource yet. If this persists, the namespace is not watched:
+                add it to value watchNamespaces of the chart curve-operator'
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 30
-          message: 'a cluster''s name has at most 30 characters: the names of its pods are made from it'
+          message: a cluster's name can have at most 30 characters, because pod names are derived from it
         - rule: '!(has(self.status) && has(self.status.poolCreated) && self.status.poolCreated) || !has(self.spec.etcd.endpoints)
             || !has(oldSelf.spec.etcd.endpoints) || size(oldSelf.spec.etcd.endpoints) == 0 || oldSelf.spec.etcd.endpoints.exists(one,
             one in self.spec.etcd.endpoints)'
-          message: etcd.endpoints must keep one of the present addresses, or it may be another etcd, without the
-            metadata. Add the new addresses first, and remove the old ones after that
+          message: etcd.endpoints must keep one of the current addresses, or it could point to another etcd without
+            the metadata. Add the new addresses first, then remove the old ones
         - rule: '!(has(self.status) && has(self.status.metaPoolCreated) && self.status.metaPoolCreated && has(oldSelf.spec.metaserver))
             || has(self.spec.metaserver)'
-          message: 'metaserver cannot be taken away since their pool was made: file systems may live there. Keep
+          message: 'metaserver cannot be removed after its pool is created, because it may hold file systems. Keep
             at least `metaserver: {}` in spec'
         - rule: '!(has(self.status) && has(self.status.metaPoolCreated) && self.status.metaPoolCreated && has(oldSelf.spec.metaserver))
             || !has(self.spec.metaserver) || (has(self.spec.metaserver.pool.replicas) == has(oldSelf.spec.metaserver.pool.replicas)
@@ -1129,4 +1170,4 @@ spec:
             || self.spec.metaserver.pool.zones == oldSelf.spec.metaserver.pool.zones) && has(self.spec.metaserver.pool.copysets)
             == has(oldSelf.spec.metaserver.pool.copysets) && (!has(self.spec.metaserver.pool.copysets) || self.spec.metaserver.pool.copysets
             == oldSelf.spec.metaserver.pool.copysets))'
-          message: metaserver.pool is fixed since the pool was made. Set it back
+          message: metaserver.pool cannot change after the pool is created. Revert the change

@@ -1,6 +1,6 @@
-"""`curve-operator`: stand by for the Lease, then watch and reconcile until it is lost.
+"""Run the Curve operator: wait for the leader Lease, then watch and reconcile resources until the Lease is lost.
 
-`curve-operator disk …` prepares and mounts a disk inside a chunkserver's pod.
+`curve-operator disk ...` prepares and mounts a disk inside a chunkserver's pod.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ DEFAULT_HTTP = "0.0.0.0:8080"
 
 def main() -> None:
     if sys.argv[1:2] == ["disk"]:
-        # without kopf and the rest: an init container starts in a moment
+        # Import only the disk tool, without kopf and the controllers, so that init containers start quickly.
         from curve_operator.disk_setup.main import main as disk_main
 
         sys.exit(disk_main(sys.argv[2:]))
@@ -27,8 +27,10 @@ def main() -> None:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="curve-operator", description=__doc__)
-    parser.add_argument("--image", default=os.environ.get("CURVE_IMAGE", ""), help="image of the daemons")
-    parser.add_argument("--namespace", action="append", default=[], help="watch only this one; may be repeated")
+    parser.add_argument(
+        "--image", default=os.environ.get("CURVE_IMAGE", ""), help="default container image of the daemons"
+    )
+    parser.add_argument("--namespace", action="append", default=[], help="watch only this namespace; may be repeated")
     parser.add_argument("--lease-namespace", default=os.environ.get("POD_NAMESPACE", "default"))
     parser.add_argument("--lease-name", default="curve-operator")
     parser.add_argument("--identity", default=os.environ.get("POD_NAME") or f"{socket.gethostname()}-{os.getpid()}")
@@ -59,7 +61,7 @@ async def _run(arguments: argparse.Namespace) -> int:
             http=(host or "0.0.0.0", int(port)),
         ).run(stop)
     except CurveError as error:
-        log.error("operator cannot run", error=str(error))
+        log.error("the operator failed and is exiting", error=str(error))
         return 1
 
 

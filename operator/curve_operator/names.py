@@ -1,4 +1,7 @@
-"""Names and labels of everything the operator makes. Deterministic: the same resource always gets the same names."""
+"""Names, labels and annotations of the objects that the operator creates.
+
+All names are deterministic: the same resource always produces the same names.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,14 @@ FILESYSTEM_FINALIZER = f"{GROUP}/filesystem-protection"
 
 APPLICATION = "curve"
 STORE_APPLICATION = "curve-objectserver"
-"""Not the cluster's: a store is no daemon of it, and must not go when those do."""
+"""The application label of object servers. It differs from the cluster's, so its teardown does not select them."""
 OBJECT_SERVER = "objectserver"
 ETCD_CLIENT = "etcd-client"
-"""The role of the certificate with which MDS and operator speak to etcd."""
+"""The component name of the certificate with which the MDS and the operator connect to etcd."""
 META_POOL = "fs_meta"
-"""No pool of volumes can have this name."""
+"""The name of the metaserver pool. The underscore makes it invalid as the name of a block pool."""
 STORE_FOLDER = "/object-stores"
-"""Of the volumes of stores, at the MDS; the driver has its own in /csi."""
+"""The MDS directory of the object store volumes. The CSI driver's volumes are in /csi."""
 
 LABEL_NAME = "app.kubernetes.io/name"
 LABEL_COMPONENT = "app.kubernetes.io/component"
@@ -57,12 +60,14 @@ KEEP = {
     "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
     "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
 }
-"""On everything without an owner: Argo CD takes what carries `app.kubernetes.io/instance` for its own, and would remove
-it as unknown to its source."""
+"""Annotations for every object without an owner reference.
+
+Argo CD treats objects with the label `app.kubernetes.io/instance` as its own, and would otherwise prune them.
+"""
 
 MAX_CLUSTER_NAME = 30
 MAX_WORKLOAD_NAME = 52
-"""A StatefulSet's name with its revision hash must fit a label value of 63 characters."""
+"""The longest StatefulSet name that, with its revision hash, fits into a label value of 63 characters."""
 
 _BAD = re.compile(r"[^a-z0-9]+")
 
@@ -80,7 +85,7 @@ def paused(annotations: Mapping[str, str]) -> bool:
 
 
 def some(items: Sequence[str], shown: int = 5) -> str:
-    """The first few, and how many more."""
+    """Join the first `shown` items for a message, and append the number of omitted ones."""
     return ", ".join(items[:shown]) + (f" and {len(items) - shown} more" if len(items) > shown else "")
 
 
@@ -93,12 +98,12 @@ def metaserver_name(cluster: str, node: str, path: str) -> str:
 
 
 def store_name(filesystem: str) -> str:
-    """Of the object servers of a file system: their Deployment or StatefulSet, Service and ConfigMap."""
+    """Return the name of the object servers' Deployment or StatefulSet, Service and ConfigMap."""
     return f"{filesystem}-objects"
 
 
 def store_claim(filesystem: str) -> str:
-    """Its beginning tells a store's PersistentVolume from others when the claim is gone."""
+    """Return the name of an object store's PVC. Its prefix identifies the PersistentVolume after the PVC is gone."""
     return f"curve-objects-{filesystem}"
 
 
@@ -107,7 +112,7 @@ def store_volume(filesystem: str) -> str:
 
 
 def _disk_name(cluster: str, role: str, node: str, path: str) -> str:
-    """Readable where it fits, with a hash of node and path always: two disks never get one name."""
+    """Return a daemon's name: a readable part as far as it fits, and a hash of node and path that makes it unique."""
     digest = short_hash(f"{node}\0{path}")
     room = MAX_WORKLOAD_NAME - len(f"{cluster}-{role}--{digest}")
     readable = slug(f"{node}-{path.removeprefix('/dev/').rsplit('/', 1)[-1]}")[: max(room, 0)].strip("-")

@@ -50,7 +50,7 @@ spec:
         type: object
         required:
         - spec
-        description: A shared file system of a Curve cluster, and the store of its data
+        description: A shared file system in a Curve cluster, and the object store for its data
         properties:
           apiVersion:
             type: string
@@ -59,14 +59,16 @@ spec:
           metadata:
             type: object
           spec:
+            description: The desired state of a shared file system.
             properties:
               clusterName:
                 default: curve
-                description: CurveCluster or Curvefs in this namespace
+                description: Name of the CurveCluster or Curvefs in this namespace
                 maxLength: 30
                 pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                 type: string
               s3:
+                description: Store the file data in this S3 bucket
                 properties:
                   caBundle:
                     maxLength: 65536
@@ -99,7 +101,7 @@ spec:
                     type: integer
                     description: Request timeout; the default is 30
                   bucket:
-                    description: It must exist
+                    description: Name of an existing bucket
                     maxLength: 255
                     pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
                     type: string
@@ -107,16 +109,17 @@ spec:
                     maxLength: 512
                     pattern: ^\S*$
                     type: string
-                    description: Within the bucket
+                    description: Key prefix within the bucket
                   endpoint:
                     maxLength: 512
                     pattern: ^https?://\S+$
                     type: string
-                    description: URL of the server; Amazon's unless given
+                    description: URL of the S3 server. Defaults to Amazon S3
                   region:
                     maxLength: 64
                     type: string
                   secretRef:
+                    description: S3 credentials. If unset, the workload identity or the node's IAM role is used
                     properties:
                       name:
                         description: Secret in this namespace with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and
@@ -128,22 +131,22 @@ spec:
                     required:
                     - name
                     type: object
-                    description: Without it, the workload identity or the node's role is used
                 required:
                 - bucket
                 type: object
                 x-kubernetes-validations:
-                - message: 's3.bucket and s3.path cannot change: the data lie there. Set them back'
+                - message: s3.bucket and s3.path cannot change because the data is stored there. Revert the change
                   rule: has(self.bucket) == has(oldSelf.bucket) && (!has(self.bucket) || self.bucket == oldSelf.bucket)
                     && has(self.path) == has(oldSelf.path) && (!has(self.path) || self.path == oldSelf.path)
-                description: Keep the data in this bucket
               objectServer:
+                description: The object servers that store the file data if s3 is not set
                 properties:
                   resources:
                     type: object
-                    description: Requests and limits of the container
+                    description: Resource requests and limits of the container
                     x-kubernetes-preserve-unknown-fields: true
                   placement:
+                    description: Scheduling constraints for pods.
                     properties:
                       nodeSelector:
                         type: object
@@ -166,8 +169,8 @@ spec:
                   config:
                     maxProperties: 100
                     type: object
-                    description: Keys of the daemon's configuration file (dots go into sections) and their values
-                      as YAML
+                    description: Overrides for the daemon's configuration file. Dots in a key separate sections,
+                      and values are YAML
                     additionalProperties:
                       maxLength: 4096
                       type: string
@@ -175,50 +178,52 @@ spec:
                     maxLength: 253
                     minLength: 1
                     type: string
-                    description: One pod on a claim of this class, in place of two on a volume of the cluster
+                    description: Run one object server on a PersistentVolumeClaim of this StorageClass, instead
+                      of two on a block volume of the cluster
                   size:
                     default: 10Gi
-                    description: 'Of its volume or claim: all that the file system can hold. It can only grow'
+                    description: Size of the volume or PersistentVolumeClaim, which limits the file system's capacity.
+                      It can only be increased
                     maxLength: 16
                     pattern: ^[1-9][0-9]{0,5}(\.[0-9]+)?[MGT]i?$
                     type: string
                 type: object
                 x-kubernetes-validations:
-                - message: 'objectServer.config: its addresses and where its data lie are the operator''s to set.
-                    Leave them out'
+                - message: objectServer.config must not set addresses or data locations, which the operator manages.
+                    Remove those keys
                   rule: '!has(self.config) || self.config.all(k, !k.matches(''^(data|volume([.].*)?|advertise|listen|http)$''))'
                 default:
                   size: 10Gi
-                description: 'Without s3: the pods that keep the data, and where'
               quota:
+                description: Quota of the whole file system. PersistentVolumeClaims in it also have their own quotas
                 properties:
                   size:
                     maxLength: 16
                     pattern: ^[1-9][0-9]{0,5}(\.[0-9]+)?[MGT]i?$
                     type: string
-                    description: Of all data; no limit unless given
+                    description: Maximum total size of all files. Unlimited by default
                   files:
                     maximum: 1000000000000000
                     minimum: 1
                     type: integer
-                    description: Files and directories; no limit unless given
+                    description: Maximum number of files and directories. Unlimited by default
                     format: int64
                 type: object
-                description: Of the whole file system; claims have their own besides
             type: object
             x-kubernetes-validations:
-            - message: 'clusterName cannot change: the file system lies in that cluster. Set it back'
+            - message: clusterName cannot change because the file system is stored in that cluster. Revert the change
               rule: has(self.clusterName) == has(oldSelf.clusterName) && (!has(self.clusterName) || self.clusterName
                 == oldSelf.clusterName)
-            - message: 'a file system cannot move between S3 and its own store: the data would be left behind. Set
-                s3 back'
+            - message: 'a file system cannot move between S3 and its own object store: the data would be left behind.
+                Revert the change to s3'
               rule: has(self.s3) == has(oldSelf.s3)
-            - message: 'objectServer.storageClassName cannot change, come or go: the data would be left behind.
-                Set it back to what kubectl get shows (curve-block was once the default); a file system without
-                data can be deleted and made again'
+            - message: 'objectServer.storageClassName cannot change, be added or be removed: the data would be left
+                behind. Set it back to what kubectl get shows (curve-block was once the default); an empty file
+                system can be deleted and recreated'
               rule: has(self.s3) || has(self.objectServer.storageClassName) == has(oldSelf.objectServer.storageClassName)
                 && (!has(self.objectServer.storageClassName) || self.objectServer.storageClassName == oldSelf.objectServer.storageClassName)
           status:
+            description: The observed state of a shared file system.
             properties:
               observedGeneration:
                 type: integer
@@ -243,16 +248,16 @@ spec:
                   type: string
                 type: array
               id:
-                description: At the MDS, from its creation on
+                description: ID of the file system in the MDS, once it has been created
                 format: int64
                 type: integer
               clusterId:
-                description: Of the cluster that it was made in
+                description: ID of the cluster in which the file system was created
                 type: string
               store:
                 type: string
               volumeId:
-                description: Of the volume with its data, if any
+                description: ID of the block volume that holds the data, if any
                 format: int64
                 type: integer
               usedBytes:
@@ -261,16 +266,17 @@ spec:
               used:
                 type: string
               files:
-                description: And directories, without its root
+                description: Number of files and directories, excluding the root
                 format: int64
                 type: integer
               mounts:
                 type: integer
               inUse:
-                description: 'What its deletion would lose; empty: nothing'
+                description: What would be lost if the file system were deleted. Empty if nothing
                 type: string
               conditions:
                 items:
+                  description: A standard Kubernetes status condition.
                   properties:
                     type:
                       maxLength: 63
@@ -306,10 +312,11 @@ spec:
             default:
               observedGeneration: 0
               phase: Pending
-              message: 'no operator has seen this yet. If it stays so, none serves this namespace: add it to value
-                watchNamespaces of the chart curve-operator'
+              message: 'no operator has reconciled this resource yet. If this persists, the namespace is not watched:
+                add it to value watchNamespaces of the chart curve-operator'
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 30
-          message: 'a file system''s name has at most 30 characters: the names of its pods are made from it'
+          message: a file system's name can have at most 30 characters, because pod names are derived from it
         - rule: self.metadata.name.matches('^[a-z][a-z0-9-]*$')
-          message: 'a file system''s name begins with a letter and has no dots: it becomes the name of a Service'
+          message: a file system's name must begin with a letter and contain no dots, because it is used in the
+            name of a Service

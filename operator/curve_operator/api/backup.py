@@ -1,4 +1,4 @@
-"""`spec.etcd.backup`: when and where the metadata are backed up."""
+"""The model of `spec.etcd.backup`: the schedule and destination of metadata backups."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ _CRON = r"^(@(hourly|daily|midnight|weekly|monthly|yearly|annually)|([0-9A-Za-z*
 
 
 class BackupSecret(ApiModel):
+    """A reference to a Secret with S3 credentials."""
+
     name: str = Field(
         max_length=253,
         pattern=_NAME,
@@ -20,27 +22,44 @@ class BackupSecret(ApiModel):
 
 
 class BackupS3(S3Connection):
-    bucket: str = Field(max_length=255, pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", description="It must exist")
-    path: str | None = Field(default=None, max_length=512, pattern=r"^\S*$", description="Within the bucket")
-    endpoint: str | None = Field(
-        default=None, max_length=512, pattern=r"^https?://\S+$", description="URL of the server; Amazon's unless given"
+    """An S3 bucket for metadata backups."""
+
+    bucket: str = Field(
+        max_length=255, pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", description="Name of an existing bucket"
     )
-    region: str | None = Field(default=None, max_length=64, description="Of the bucket")
-    secret_ref: BackupSecret | None = Field(default=None, description="Without it, the machines' own role is used")
+    path: str | None = Field(default=None, max_length=512, pattern=r"^\S*$", description="Key prefix within the bucket")
+    endpoint: str | None = Field(
+        default=None,
+        max_length=512,
+        pattern=r"^https?://\S+$",
+        description="URL of the S3 server. Defaults to Amazon S3",
+    )
+    region: str | None = Field(default=None, max_length=64, description="Region of the bucket")
+    secret_ref: BackupSecret | None = Field(
+        default=None, description="S3 credentials. If unset, the node's IAM role is used"
+    )
 
 
 class Backup(ApiModel):
+    """Scheduled backups of the cluster's metadata."""
+
     model_config = ConfigDict(
         json_schema_extra=rules(
-            rule("has(self.volumeClaim) != has(self.s3)", "etcd.backup needs one place: give volumeClaim or s3")
+            rule(
+                "has(self.volumeClaim) != has(self.s3)",
+                "etcd.backup needs exactly one destination: set either volumeClaim or s3",
+            )
         )
     )
-    schedule: str = Field(default="@hourly", max_length=128, pattern=_CRON, description="As that of a CronJob")
-    keep: int = Field(default=48, ge=1, le=100000, description="The newest so many stay")
+    schedule: str = Field(
+        default="@hourly", max_length=128, pattern=_CRON, description="Backup schedule in CronJob syntax"
+    )
+    keep: int = Field(default=48, ge=1, le=100000, description="Number of most recent backups to keep")
     volume_claim: str | None = Field(
         default=None,
         max_length=253,
         pattern=_NAME,
-        description="Name of a PersistentVolumeClaim in this namespace, of other storage than this cluster",
+        description="Name of a PersistentVolumeClaim in this namespace for the backups. It must not be stored in this "
+        "cluster",
     )
-    s3: BackupS3 | None = Field(default=None, description="A bucket, in place of a claim")
+    s3: BackupS3 | None = Field(default=None, description="S3 bucket for the backups, as an alternative to volumeClaim")

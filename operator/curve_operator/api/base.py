@@ -1,4 +1,4 @@
-"""What every model of the resource shares: camelCase names on the wire, CEL rules kept beside the fields they guard."""
+"""The base model and field types of all resources, and helpers that build CEL validation rules."""
 
 from __future__ import annotations
 
@@ -24,17 +24,20 @@ def _secret_name(given: Any) -> str:
 
 
 SECRET_REFERENCE = Annotated[str, BeforeValidator(_secret_name)]
-"""As in a pod, or the name alone."""
+"""A Secret's name, written either as `{name: NAME}` like in a pod, or as a plain string."""
 
 
 class ApiModel(BaseModel):
-    """Unknown fields are ignored here: the API server has refused or pruned them before the operator sees them."""
+    """A model with camelCase field names in JSON.
+
+    Unknown fields are ignored, because the API server has already rejected or pruned them.
+    """
 
     model_config = ConfigDict(extra="ignore", alias_generator=to_camel, populate_by_name=True, frozen=True)
 
 
 def rule(expression: str, message: str, **more: Any) -> dict[str, Any]:
-    """One CEL rule of `x-kubernetes-validations`."""
+    """Return one CEL rule for `x-kubernetes-validations`."""
     return {"rule": expression, "message": message, **more}
 
 
@@ -43,10 +46,15 @@ def rules(*items: dict[str, Any]) -> dict[str, Any]:
 
 
 def fixed(*fields: str, within: str = "") -> str:
-    """A CEL expression: none of `fields` was changed, added or removed.
+    """Return a CEL expression that is true if none of `fields` was changed, added or removed.
 
-    Spellings of one field are joined by `|`, the one that wins first, the one with a default last. `within`: the path
-    from the rule to them. A rule on a field itself would not do: it is not evaluated when the field comes or goes.
+    The rule belongs on a parent object, because a rule on the field itself is not evaluated when the field is added or
+    removed.
+
+    Args:
+        *fields: Field names. Aliases of one field are joined by `|`, with the one that takes precedence first and the
+            one that has a default last.
+        within: The path from the rule's object to the fields.
     """
 
     def same(spellings: str) -> str:
@@ -64,7 +72,7 @@ def fixed(*fields: str, within: str = "") -> str:
 
 
 def fixed_keys(config: str, pattern: str) -> str:
-    """A CEL expression: no key of the map `config` that matches `pattern` was changed, added or removed."""
+    """Return a CEL expression that is true if no key of `config` matching `pattern` was changed, added or removed."""
     parts = config.split(".")
 
     def present(side: str) -> str:
@@ -78,5 +86,5 @@ def fixed_keys(config: str, pattern: str) -> str:
 
 
 def opaque() -> dict[str, Any]:
-    """A part of the pod specification that is handed on as it is; the API server checks it in the pods."""
+    """Return the schema of a field that is copied into pods unchanged. The API server validates it there."""
     return {"type": "object", "x-kubernetes-preserve-unknown-fields": True}

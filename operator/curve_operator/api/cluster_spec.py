@@ -1,4 +1,4 @@
-"""`spec` of a `CurveCluster` or a `Curvefs`: what an administrator asks for."""
+"""The `spec` of a `CurveCluster` or `Curvefs`, with its CEL validation rules."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from curve_operator.api.legacy import ChunkserverSection, CurveVersion, Monitor,
 
 IMMUTABLE = "self == oldSelf"
 
-# Keys of `config` by which running parts find one another or their data.
+# These patterns match the `config` keys through which running daemons find each other or their data.
 ETCD_KEYS = (
     "^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls"
     "|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$"
 )
-"""Not initial-cluster-state: it is ignored, and those who once had to set it may take it out."""
+"""The immutable etcd flags. `initial-cluster-state` is ignored, so users who once had to set it may remove it."""
 MDS_KEYS = "^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$"
 CHUNKSERVER_KEYS = "^(name|data|listen|advertise|mds|server|zone|physical_pool)$"
 
@@ -40,15 +40,15 @@ ENDPOINTS = "spec.etcd.endpoints"
 AFTER_THE_POOL = [
     rule(
         f"!({POOL_MADE}) || ({fixed('name', 'replicas', 'zones', 'copysets', within='spec.storage.pool.')})",
-        "name, replicas, zones and copysets of storage.pool are fixed since the pool was made. Set them back",
+        "name, replicas, zones and copysets of storage.pool cannot change after the pool is created. Revert the change",
     ),
 ]
-"""Rules of the whole resource: they look at its status. Before there is a pool, all of this can still be corrected."""
+"""Rules on the whole resource, because they read its status. The fields can be corrected until the pool exists."""
 KEEP_ETCD = rule(
     f"!({POOL_MADE}) || !has(self.{ENDPOINTS}) || !has(oldSelf.{ENDPOINTS}) || size(oldSelf.{ENDPOINTS}) == 0"
     f" || oldSelf.{ENDPOINTS}.exists(one, one in self.{ENDPOINTS})",
-    "etcd.endpoints must keep one of the present addresses, or it may be another etcd, without the metadata. "
-    "Add the new addresses first, and remove the old ones after that",
+    "etcd.endpoints must keep one of the current addresses, or it could point to another etcd without the metadata. "
+    "Add the new addresses first, then remove the old ones",
 )
 _HAD_META_POOL = (
     "has(self.status) && has(self.status.metaPoolCreated) && self.status.metaPoolCreated"
@@ -57,18 +57,20 @@ _HAD_META_POOL = (
 AFTER_THE_META_POOL = [
     rule(
         f"!({_HAD_META_POOL}) || has(self.spec.metaserver)",
-        "metaserver cannot be taken away since their pool was made: file systems may live there. "
-        "Keep at least `metaserver: {}` in spec",
+        "metaserver cannot be removed after its pool is created, because it may hold file systems. Keep at least "
+        "`metaserver: {}` in spec",
     ),
     rule(
         f"!({_HAD_META_POOL}) || !has(self.spec.metaserver)"
         f" || ({fixed('replicas', 'zones', 'copysets', within='spec.metaserver.pool.')})",
-        "metaserver.pool is fixed since the pool was made. Set it back",
+        "metaserver.pool cannot change after the pool is created. Revert the change",
     ),
 ]
 
 
 class Placement(ApiModel):
+    """Scheduling constraints for pods."""
+
     node_selector: dict[str, str] | None = None
     tolerations: list[dict[str, Any]] | None = Field(
         default=None,
@@ -80,136 +82,163 @@ class Placement(ApiModel):
 
 
 class Daemon(ApiModel):
+    """Options that every kind of daemon has."""
+
     resources: dict[str, Any] | None = Field(
-        default=None, description="Requests and limits of the container", json_schema_extra=opaque()
+        default=None, description="Resource requests and limits of the container", json_schema_extra=opaque()
     )
     placement: Placement | None = None
     config: DaemonConfig | None = Field(
         default=None,
         max_length=100,
-        description="Keys of the daemon's configuration file (dots go into sections) and their values as YAML",
+        description="Overrides for the daemon's configuration file. Dots in a key separate sections, and values "
+        "are YAML",
     )
 
 
 class EtcdStorage(ApiModel):
+    """The PersistentVolumeClaim template of the etcd members."""
+
     storage_class_name: str | None = Field(default=None, max_length=253)
     size: QUANTITY = "4Gi"
 
 
 class Etcd(Daemon):
+    """The etcd cluster in which the MDS stores its metadata."""
+
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
                 "!has(self.endpoints) || size(self.endpoints) == 0 || !has(self.volumeClaim)",
-                "etcd.endpoints names an etcd that exists: remove etcd.volumeClaim, or remove the endpoints",
+                "etcd.endpoints selects an external etcd: remove etcd.volumeClaim, or remove the endpoints",
             ),
             rule(
                 "(has(self.endpoints) && size(self.endpoints) > 0) =="
                 " (has(oldSelf.endpoints) && size(oldSelf.endpoints) > 0)",
-                "a cluster cannot move between its own etcd and an existing one: the metadata would be left behind. "
-                "Set etcd.endpoints back",
+                "a cluster cannot move between its own etcd and an external one: the metadata would be left behind. "
+                "Revert the change to etcd.endpoints",
             ),
             rule(
                 fixed("port|peerPort"),
-                "etcd.peerPort cannot change: members keep their peers' addresses with their data. Set it back",
+                "etcd.peerPort cannot change because members store their peers' addresses with their data. Revert "
+                "the change",
             ),
             rule(
                 fixed("listenPort|clientPort"),
-                "etcd.clientPort cannot change: every MDS would lose etcd at once. Set it back",
+                "etcd.clientPort cannot change because every MDS would lose its connection to etcd. Revert the change",
             ),
             rule(
                 fixed("volumeClaim"),
-                "etcd.volumeClaim cannot change: the members' data would be left behind. Set it back; "
-                "a cluster without volumes can be deleted and made again",
+                "etcd.volumeClaim cannot change: the members' data would be left behind. Revert the change; a "
+                "cluster without volumes can be deleted and recreated",
             ),
             rule(
                 fixed_keys("config", ETCD_KEYS),
-                "etcd.config: flags that name members, their addresses or their data cannot change. Set them back",
+                "etcd.config: flags that set the members' names, addresses or data directory cannot change. Revert "
+                "the change",
             ),
         )
     )
     count: Literal[1, 3, 5] = Field(
         default=3,
-        description="Members; they are added and removed one by one. One keeps no copy: only for tests",
+        description="Number of members. They are added and removed one at a time. A single member has no "
+        "redundancy and "
+        "is only for tests",
     )
     replace_after: int = Field(
         default=600,
         ge=10,
         le=31536000,
-        description="Seconds that a member may be away before another takes its place; on a cordoned node at least "
-        "two hours",
+        description="Seconds that a member may be unavailable before it is replaced. On a cordoned node the wait is at "
+        "least two hours",
     )
-    image: IMAGE | None = Field(default=None, description="The etcd project's own image unless given")
+    image: IMAGE | None = Field(default=None, description="etcd image. Defaults to the etcd project's official image")
     endpoints: list[str] | None = Field(
         default=None,
         max_length=16,
-        description="host:port or http(s)://host:port of an existing etcd; the operator then runs none",
+        description="Addresses of an external etcd, as host:port or http(s)://host:port. If set, the operator "
+        "runs no etcd",
         json_schema_extra={"items": {"type": "string", "maxLength": 512, "minLength": 1}},
     )
     tls_secret_name: str | None = Field(
         default=None,
         max_length=253,
-        description="With endpoints: Secret with ca.crt, tls.crt and tls.key for the existing etcd",
+        description="Secret with ca.crt, tls.crt and tls.key for the external etcd in endpoints",
     )
     volume_claim: EtcdStorage | None = Field(
         default=None,
-        description="Keep members on claims of a StorageClass; otherwise in directories of the nodes",
+        description="Store the members' data on PersistentVolumeClaims instead of in host directories",
     )
-    backup: Backup | None = Field(default=None, description="Of the metadata, on a schedule; none unless given")
+    backup: Backup | None = Field(default=None, description="Scheduled backups of the metadata. Disabled by default")
     client_port: PORT = 2379
     peer_port: PORT = 2380
-    port: PORT | None = Field(default=None, description="Older spelling of peerPort")
-    listen_port: PORT | None = Field(default=None, description="Older spelling of clientPort")
+    port: PORT | None = Field(default=None, description="Deprecated alias of peerPort")
+    listen_port: PORT | None = Field(default=None, description="Deprecated alias of clientPort")
 
 
 class Mds(Daemon):
+    """The metadata service (MDS), which manages topology, volumes and replica placement, like a Ceph monitor."""
+
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
                 fixed("port"),
-                "mds.port cannot change: chunkservers and attached volumes know the MDS by it. Set it back",
+                "mds.port cannot change because chunkservers and attached volumes connect to it. Revert the change",
             ),
             rule(
                 fixed_keys("config", MDS_KEYS),
-                "mds.config: the MDS's name, addresses, cluster and place in etcd cannot change. Set them back",
+                "mds.config: the name, addresses, cluster ID and etcd location of the MDS cannot change. Revert the "
+                "change",
             ),
         )
     )
-    count: int = Field(default=3, ge=1, le=7, description="One is active, the others take over")
+    count: int = Field(
+        default=3, ge=1, le=7, description="Number of MDS pods. One is the leader and the others are standbys"
+    )
     port: PORT = 6700
-    http_port: PORT | None = Field(default=None, description="Metrics and health; 6701 unless given")
-    dummy_port: PORT | None = Field(default=None, description="Older spelling of httpPort")
-    instances: int | None = Field(default=None, ge=1, le=7, description="Older spelling of count")
+    http_port: PORT | None = Field(default=None, description="Port for metrics and health checks. Defaults to 6701")
+    dummy_port: PORT | None = Field(default=None, description="Deprecated alias of httpPort")
+    instances: int | None = Field(default=None, ge=1, le=7, description="Deprecated alias of count")
 
 
 class Device(ApiModel):
+    """A block device that one chunkserver formats and uses."""
+
     name: str = Field(
         max_length=512,
         pattern=r"^[^\s]+$",
         description="Block device: /dev/vdc, vdc, or a stable /dev/disk/by-id/... path",
     )
     mount_path: ABSOLUTE_PATH | None = Field(
-        default=None, description="Accepted from older resources; the mount lives inside the pod only"
+        default=None, description="Deprecated and ignored: the device is mounted only inside the pod"
     )
-    percentage: int = Field(default=90, ge=1, le=100, description="Share of the disk prepared as chunk files")
+    percentage: int = Field(
+        default=90, ge=1, le=100, description="Percentage of the disk to preallocate as chunk files"
+    )
 
 
 class Directory(ApiModel):
+    """A host directory that one chunkserver uses."""
+
     model_config = ConfigDict(
         json_schema_extra=rules(
-            rule("!(has(self.size) && has(self.percentage))", "give size or percentage of a directory, not both")
+            rule("!(has(self.size) && has(self.percentage))", "set either size or percentage of a directory, not both")
         )
     )
     path: ABSOLUTE_PATH | None = Field(
         default=None,
-        description="Directory on the node, created when it is missing; unless given, one in dataDir with the "
-        "cluster's namespace and name in it",
+        description="Path on the node, created if missing. Defaults to a directory in dataDir that is named after the "
+        "cluster",
     )
-    size: QUANTITY | None = Field(default=None, description="Bytes prepared as chunk files")
-    percentage: int | None = Field(default=None, ge=1, le=100, description="Share of the free space instead of a size")
+    size: QUANTITY | None = Field(default=None, description="Space to preallocate as chunk files")
+    percentage: int | None = Field(
+        default=None, ge=1, le=100, description="Percentage of the free space to preallocate, instead of a size"
+    )
 
 
 class SelectedNode(ApiModel):
+    """The zone and disks of one storage node."""
+
     node: NODE_NAME
     zone: str | None = Field(default=None, max_length=63, pattern=r"^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$")
     devices: list[Device] | None = Field(default=None, max_length=64)
@@ -217,16 +246,22 @@ class SelectedNode(ApiModel):
 
 
 class Pool(ApiModel):
+    """The pool in which block volumes are stored."""
+
     name: str = Field(default="default", max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")
     replicas: int = Field(default=3, ge=1, le=7)
     zones: int | None = Field(
-        default=None, ge=1, le=7, description="Distinct zones of a copyset; replicas unless given"
+        default=None, ge=1, le=7, description="Number of distinct zones that each copyset spans. Defaults to replicas"
     )
-    copysets: int | None = Field(default=None, ge=1, le=100000, description="In all; chosen by the MDS unless given")
+    copysets: int | None = Field(
+        default=None, ge=1, le=100000, description="Total number of copysets. By default the MDS chooses it"
+    )
     scatter_width: int | None = Field(default=None, ge=0, le=100)
 
 
 class Storage(Daemon):
+    """The chunkservers, which store block volumes, and their disks."""
+
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
@@ -239,40 +274,56 @@ class Storage(Daemon):
             ),
             rule(
                 fixed_keys("config", CHUNKSERVER_KEYS),
-                "storage.config: a chunkserver's name, addresses, place and folder cannot change. Set them back",
+                "storage.config: a chunkserver's name, addresses, topology and data directory cannot change. Revert "
+                "the change",
             ),
         )
     )
-    use_all_nodes: bool = Field(default=False, description="Every node that nodeSelector and the taints admit")
-    node_selector: dict[str, str] | None = Field(default=None, description="With useAllNodes: only nodes so labelled")
-    nodes: list[NODE_NAME] | None = Field(default=None, max_length=1000, description="The same disks on each of these")
+    use_all_nodes: bool = Field(
+        default=False, description="Use every node that matches nodeSelector and whose taints are tolerated"
+    )
+    node_selector: dict[str, str] | None = Field(
+        default=None, description="Restricts useAllNodes to nodes with these labels"
+    )
+    nodes: list[NODE_NAME] | None = Field(
+        default=None, max_length=1000, description="Storage nodes, all of which use the same devices and directories"
+    )
     use_selected_nodes: bool = False
     selected_nodes: list[SelectedNode] | None = Field(default=None, max_length=1000)
     devices: list[Device] | None = Field(default=None, max_length=64)
     directories: list[Directory] | None = Field(default=None, max_length=64)
     port: PORT = 8200
     http_port: PORT = 8201
-    copy_sets: int | None = Field(default=None, ge=1, le=1000, description="Copysets per chunkserver")
-    copysets: int | None = Field(default=None, ge=1, le=1000, description="Older spelling of copySets")
+    copy_sets: int | None = Field(default=None, ge=1, le=1000, description="Number of copysets per chunkserver")
+    copysets: int | None = Field(default=None, ge=1, le=1000, description="Deprecated alias of copySets")
     wipe_devices: bool = Field(
         default=False,
-        description="Prepare devices that hold other data: THAT DATA IS LOST. Without it they are refused",
+        description="Format devices that hold other data. THAT DATA IS LOST. By default such devices are refused",
     )
     pool: Pool = Pool()
 
 
 class MetaPool(ApiModel):
-    replicas: int | None = Field(default=None, ge=1, le=7, description="As in storage.pool unless given")
-    zones: int | None = Field(default=None, ge=1, le=7, description="Distinct zones of a copyset")
-    copysets: int | None = Field(default=None, ge=1, le=1000, description="In all; chosen by the MDS unless given")
+    """The pool in which file system metadata is stored."""
+
+    replicas: int | None = Field(
+        default=None, ge=1, le=7, description="Number of replicas. Defaults to storage.pool.replicas"
+    )
+    zones: int | None = Field(default=None, ge=1, le=7, description="Number of distinct zones that each copyset spans")
+    copysets: int | None = Field(
+        default=None, ge=1, le=1000, description="Total number of copysets. By default the MDS chooses it"
+    )
 
 
 class Metaserver(Daemon):
+    """The metaservers, which store the inodes and directories of shared file systems."""
+
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
                 fixed_keys("config", CHUNKSERVER_KEYS),
-                "metaserver.config: a metaserver's name, addresses, place and folder cannot change. Set them back",
+                "metaserver.config: a metaserver's name, addresses, topology and data directory cannot change. "
+                "Revert the change",
             )
         )
     )
@@ -280,106 +331,124 @@ class Metaserver(Daemon):
         default=None,
         ge=1,
         le=100,
-        description="So many, one on a node; unless given one for each replica of the pool, or for each of nodes",
+        description="Number of metaservers, one per node. Defaults to the pool's replicas or the number of nodes, "
+        "whichever is larger",
     )
     nodes: list[NODE_NAME] | None = Field(
-        default=None, max_length=100, description="Unless given they stand beside chunkservers, in distinct zones"
+        default=None,
+        max_length=100,
+        description="Nodes for the metaservers. By default they run on storage nodes in distinct zones",
     )
     directory: ABSOLUTE_PATH | None = Field(
         default=None,
-        description="On the nodes, for the folders meta0, meta1 … of new metaservers; unless given, one in dataDir "
-        "with the cluster's namespace and name in it (in /var/lib/curve-meta where dataDir is a disk)",
+        description="Host directory in which new metaservers create meta0, meta1 and so on. Defaults to a directory "
+        "named after the cluster in dataDir, or in /var/lib/curve-meta if dataDir is a chunkserver's disk",
     )
     port: PORT = 6800
     http_port: PORT = 6801
     pool: MetaPool = MetaPool()
-    external_port: PORT | None = Field(default=None, description="Not used: all clients connect to port")
-    copy_sets: int | None = Field(default=None, ge=1, le=1000, description="Not used: see pool.copysets")
-    instances: int | None = Field(default=None, ge=1, le=64, description="Not used: see count")
+    external_port: PORT | None = Field(default=None, description="Ignored: all clients connect to port")
+    copy_sets: int | None = Field(default=None, ge=1, le=1000, description="Ignored: use pool.copysets")
+    instances: int | None = Field(default=None, ge=1, le=64, description="Ignored: use count")
 
 
 class Tls(ApiModel):
+    """Encryption and authentication of the cluster's traffic."""
+
     enabled: bool = Field(
         default=True,
-        description="Mutual TLS between all daemons and clients; certificates are made and renewed by the operator",
+        description="Use mutual TLS between all daemons and clients. The operator issues and renews the certificates",
         json_schema_extra=rules(rule(IMMUTABLE, "tls.enabled cannot change on a running cluster")),
     )
     shared_certificate: bool | None = Field(
         default=None,
-        description="Whether Secret <name>-client-tls holds a certificate that may do everything, as drivers before "
-        "0.2.0 need it on every node. Unset: a cluster that has one keeps it until the driver is upgraded "
-        "and the feature level has risen to 2",
+        description="Whether Secret <name>-client-tls holds a certificate with full access, which drivers before 0.2.0 "
+        "need on every node. If unset, a cluster that has one keeps it until the driver is upgraded and the "
+        "feature level is 2",
     )
 
 
 _DATA_DIR = (
     rule(
         "!(has(self.dataDir) && has(self.hostDataDir)) || self.dataDir == self.hostDataDir",
-        "dataDir and hostDataDir are two spellings of one field: give one",
+        "hostDataDir is an alias of dataDir: set only one of them",
     ),
     rule(
         "(has(self.dataDir) ? self.dataDir : has(self.hostDataDir) ? self.hostDataDir :"
         " has(self.dataDirHostPath) ? self.dataDirHostPath : '/var/lib/curve') =="
         " (has(oldSelf.dataDir) ? oldSelf.dataDir : has(oldSelf.hostDataDir) ? oldSelf.hostDataDir :"
         " has(oldSelf.dataDirHostPath) ? oldSelf.dataDirHostPath : '/var/lib/curve')",
-        "the data directory cannot change: the daemons' data would be left behind. Set dataDir back",
+        "the data directory cannot change: the daemons' data would be left behind. Revert the change to dataDir",
     ),
 )
 
 
 class _Cluster(ApiModel):
-    image: IMAGE | None = Field(default=None, description="Curve image; the operator's own unless given")
+    """The fields that CurveCluster and Curvefs have in common."""
+
+    image: IMAGE | None = Field(
+        default=None, description="Image of the Curve daemons. Defaults to the operator's image"
+    )
     image_pull_policy: Literal["IfNotPresent", "Always", "Never"] | None = None
-    # a structural schema has no type for "text or object"
+    # A structural schema has no type for "string or object".
     image_pull_secrets: list[SECRET_REFERENCE] | None = Field(
         default=None, max_length=16, json_schema_extra={"items": {"x-kubernetes-preserve-unknown-fields": True}}
     )
     nodes: list[NODE_NAME] | None = Field(
         default=None,
         max_length=1000,
-        description="Nodes of etcd and MDS, and of storage when storage names none",
+        description="Nodes for etcd and the MDS, and for chunkservers if storage lists no nodes",
     )
     data_dir: ABSOLUTE_PATH | None = Field(
-        default=None, description="Directory on the nodes for etcd and MDS; /var/lib/curve unless given"
+        default=None, description="Host directory for the data of etcd and other daemons. Defaults to /var/lib/curve"
     )
     etcd: Etcd = Etcd()
     mds: Mds = Mds()
     tls: Tls = Tls()
-    placement: Placement | None = Field(default=None, description="Of every daemon that gives none of its own")
+    placement: Placement | None = Field(
+        default=None, description="Default placement for daemons that do not set their own"
+    )
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     cleanup_confirm: Literal["Confirm", "confirm", ""] | None = Field(
         default=None,
-        description="Confirm: deletion goes ahead while volumes exist, and the daemons' data on the nodes is removed",
+        description="If set to Confirm, deleting the cluster proceeds even if volumes exist, and wipes the daemons' "
+        "data from the nodes",
     )
     curve_version: CurveVersion | None = None
-    host_data_dir: ABSOLUTE_PATH | None = Field(default=None, description="Older spelling of dataDir")
-    data_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Older spelling of dataDir")
-    log_dir: ABSOLUTE_PATH | None = Field(default=None, description="Not used: daemons log to standard error")
-    log_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Not used: daemons log to standard error")
+    host_data_dir: ABSOLUTE_PATH | None = Field(default=None, description="Deprecated alias of dataDir")
+    data_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Deprecated alias of dataDir")
+    log_dir: ABSOLUTE_PATH | None = Field(default=None, description="Ignored: daemons log to standard error")
+    log_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Ignored: daemons log to standard error")
     snap_shot_clone: SnapShotClone | None = None
     snapshotclone: SnapShotClone | None = None
     monitor: Monitor | None = None
 
 
 class ClusterSpec(_Cluster):
+    """The desired state of a Curve cluster."""
+
     model_config = ConfigDict(
         json_schema_extra=rules(
             *_DATA_DIR,
             rule(
                 fixed_keys("chunkserver.config", CHUNKSERVER_KEYS),
-                "chunkserver.config: a chunkserver's name, addresses, place and folder cannot change. Set them back",
+                "chunkserver.config: a chunkserver's name, addresses, topology and data directory cannot change. "
+                "Revert the change",
             ),
         )
     )
     storage: Storage = Storage()
     metaserver: Metaserver | None = Field(
-        default=None, description="Daemons for the metadata of shared file systems; none unless given, {} suffices"
+        default=None,
+        description="Metaservers for shared file systems. None run by default; {} enables them with default settings",
     )
-    copysets: int | None = Field(default=None, ge=1, le=1000, description="Older spelling of storage.copySets")
+    copysets: int | None = Field(default=None, ge=1, le=1000, description="Deprecated alias of storage.copySets")
     chunkserver: ChunkserverSection | None = None
 
 
 class CurvefsSpec(_Cluster):
+    """The desired state of a Curve cluster that has file systems but no block storage."""
+
     model_config = ConfigDict(json_schema_extra=rules(*_DATA_DIR))
     metaserver: Metaserver = Metaserver()
-    copysets: int | None = Field(default=None, ge=1, le=1000, description="Not used: see metaserver.pool.copysets")
+    copysets: int | None = Field(default=None, ge=1, le=1000, description="Ignored: use metaserver.pool.copysets")

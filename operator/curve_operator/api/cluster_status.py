@@ -1,4 +1,4 @@
-"""`CurveCluster.status`: what an administrator asks, answered."""
+"""The `status` of a `CurveCluster` or `Curvefs`."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ ConditionStatus = Literal["True", "False", "Unknown"]
 
 
 class Condition(ApiModel):
+    """A standard Kubernetes status condition."""
+
     type: str = Field(max_length=63)
     status: ConditionStatus
     reason: str = Field(max_length=128)
@@ -23,11 +25,15 @@ class Condition(ApiModel):
 
 
 class DaemonCount(ApiModel):
+    """The number of ready and desired pods of one component."""
+
     ready: int = 0
     desired: int = 0
 
 
 class Daemons(ApiModel):
+    """Pod counts by component."""
+
     etcd: DaemonCount = DaemonCount()
     mds: DaemonCount = DaemonCount()
     chunkserver: DaemonCount = DaemonCount()
@@ -35,12 +41,16 @@ class Daemons(ApiModel):
 
 
 class CopysetCount(ApiModel):
+    """Counts of copysets, the Raft groups that replicate data. An available copyset has a quorum."""
+
     total: int = 0
     healthy: int = 0
     available: int = 0
 
 
 class Capacity(ApiModel):
+    """The cluster's capacity and usage, in bytes and in readable form."""
+
     total_bytes: int = Field(default=0, json_schema_extra={"format": "int64"})
     used_bytes: int = Field(default=0, json_schema_extra={"format": "int64"})
     volume_bytes: int = Field(default=0, json_schema_extra={"format": "int64"})
@@ -49,6 +59,8 @@ class Capacity(ApiModel):
 
 
 class PoolStatus(ApiModel):
+    """The health and usage of one pool."""
+
     name: str
     replicas: int = 0
     copysets: int = 0
@@ -58,30 +70,40 @@ class PoolStatus(ApiModel):
 
 
 class DiskStatus(ApiModel):
-    name: str = Field(description="Of the daemon")
+    """The state of one chunkserver or metaserver and its disk."""
+
+    name: str = Field(description="Name of the daemon's StatefulSet")
     node: str
     path: str
     zone: str = ""
-    server: str = Field(default="", description="What the MDS takes for one machine")
-    joins: str = Field(default="", description="The zone of its node, while copies are moved apart")
+    server: str = Field(default="", description="Server name under which the daemon registers with the MDS")
+    joins: str = Field(
+        default="", description="Zone to which the disk is moving while replicas are spread over more nodes"
+    )
     state: Literal["Waiting", "Preparing", "Formatting", "Ready", "Failed", "Removed"] = "Waiting"
-    progress: int = Field(default=0, description="Percent of the chunk pool prepared")
+    progress: int = Field(default=0, description="Percentage of the chunk files that have been preallocated")
     message: str = ""
-    id: int = Field(default=0, description="Its number in the MDS, as last seen; 0: not known")
-    replaces: list[int] = Field(default=[], description="Numbers of the disks before it, until they are retired")
-    removed_at: str = Field(default="", description="Since when it is no longer in spec")
+    id: int = Field(default=0, description="Last known ID of the daemon in the MDS, or 0 if unknown")
+    replaces: list[int] = Field(
+        default=[], description="IDs of the disks that this one replaced, until they are retired"
+    )
+    removed_at: str = Field(default="", description="Time at which the disk was removed from spec")
 
 
 class EtcdMember(ApiModel):
-    name: str = Field(description="Of the daemon")
-    node: str = Field(description="That has its data; empty with claims")
+    """A current or former etcd member."""
+
+    name: str = Field(description="Name of the member's StatefulSet")
+    node: str = Field(description="Node that holds the member's data. Empty if it uses a PersistentVolumeClaim")
     state: Literal["Voter", "Learner", "Removed", "Kept"] = Field(
         default="Voter",
-        description="The data of one that is Removed are going to be deleted, those of one Kept are not",
+        description="For a former member, Removed means that its data will be deleted, and Kept that it will not",
     )
 
 
 class Endpoints(ApiModel):
+    """The addresses and objects that clients need to connect to the cluster."""
+
     mds: list[str] = []
     etcd: list[str] = []
     client_config_map: str = ""
@@ -89,35 +111,49 @@ class Endpoints(ApiModel):
 
 
 class ClusterStatus(ApiModel):
+    """The observed state of a Curve cluster."""
+
     observed_generation: int = 0
     phase: Phase = "Pending"
     health: Health = "Unknown"
     message: str = ""
-    reasons: list[str] = Field(default=[], description="Why health is not Healthy, each with what to do")
+    reasons: list[str] = Field(default=[], description="Why health is not Healthy, with suggested remedies")
     waiting_for: list[str] = Field(default=[], description="What the operator is waiting for")
-    notes: list[str] = Field(default=[], description="What older or unusual fields of this resource mean today")
-    ready: str = Field(default="", description="Daemons ready of those wanted")
+    notes: list[str] = Field(default=[], description="Notes on deprecated or unusual fields in spec")
+    ready: str = Field(default="", description="Ready daemons out of the desired number")
     daemons: Daemons = Daemons()
     disks: list[DiskStatus] = []
     metaservers: list[DiskStatus] = []
-    metaservers_released: list[str] = Field(default=[], description="Those that have gone: their folders are not used")
+    metaservers_released: list[str] = Field(
+        default=[], description="Names of removed metaservers, whose directories are not reused"
+    )
     etcd_members: list[EtcdMember] = []
-    etcd_former_members: list[EtcdMember] = Field(default=[], description="Those whose data are still there")
+    etcd_former_members: list[EtcdMember] = Field(
+        default=[], description="Removed etcd members whose data still exists"
+    )
     copysets: CopysetCount = CopysetCount()
     capacity: Capacity = Capacity()
     pools: list[PoolStatus] = []
     volumes: int = 0
-    store_volumes: int = Field(default=0, description="Those of them that are the store of a CurveFilesystem")
+    store_volumes: int = Field(
+        default=0, description="Number of volumes that are the object store of a CurveFilesystem"
+    )
     filesystems: int = 0
-    filesystems_in_use: int = Field(default=0, description="Those of them that keep the cluster from being deleted")
-    cluster_id: str = Field(default="", description="Known once the MDS has answered")
-    pool_created: bool = Field(default=False, description="From then on volumes may exist")
-    meta_pool_created: bool = Field(default=False, description="From then on file systems may exist")
-    feature_level: int = Field(default=0, description="As the MDS said it last; 0: it has not yet")
-    last_backup: str = Field(default="", description="When etcd.backup last succeeded")
+    filesystems_in_use: int = Field(default=0, description="Number of file systems that block the cluster's deletion")
+    cluster_id: str = Field(default="", description="ID of the cluster, once the MDS has reported it")
+    pool_created: bool = Field(
+        default=False, description="Whether the pool has been created, so that volumes may exist"
+    )
+    meta_pool_created: bool = Field(
+        default=False, description="Whether the metaserver pool has been created, so that file systems may exist"
+    )
+    feature_level: int = Field(default=0, description="Feature level that the MDS last reported, or 0 if unknown")
+    last_backup: str = Field(default="", description="Time of the last successful metadata backup")
     mds_leader: str = ""
     version: str = ""
-    versions: list[str] = Field(default=[], description="More than one during an upgrade")
+    versions: list[str] = Field(
+        default=[], description="Versions of the running daemons. There are several during an upgrade"
+    )
     endpoints: Endpoints = Endpoints()
     conditions: list[Condition] = Field(
         default=[],

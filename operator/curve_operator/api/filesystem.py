@@ -1,4 +1,4 @@
-"""`CurveFilesystem`: a shared file system of a cluster, and where its data lie."""
+"""The spec and status of a `CurveFilesystem`, a shared file system in a cluster."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ _INT64: dict[str, Any] = {"format": "int64"}
 
 
 class SecretRef(ApiModel):
+    """A reference to a Secret with S3 credentials."""
+
     name: str = Field(
         min_length=1,
         max_length=253,
@@ -26,28 +28,41 @@ class SecretRef(ApiModel):
 
 
 class S3(S3Connection):
+    """An S3 bucket that stores a file system's data."""
+
     model_config = ConfigDict(
         json_schema_extra=rules(
-            rule(fixed("bucket", "path"), "s3.bucket and s3.path cannot change: the data lie there. Set them back")
+            rule(
+                fixed("bucket", "path"),
+                "s3.bucket and s3.path cannot change because the data is stored there. Revert the change",
+            )
         )
     )
-    bucket: str = Field(max_length=255, pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", description="It must exist")
-    path: str | None = Field(default=None, max_length=512, pattern=r"^\S*$", description="Within the bucket")
+    bucket: str = Field(
+        max_length=255, pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", description="Name of an existing bucket"
+    )
+    path: str | None = Field(default=None, max_length=512, pattern=r"^\S*$", description="Key prefix within the bucket")
     endpoint: str | None = Field(
-        default=None, max_length=512, pattern=r"^https?://\S+$", description="URL of the server; Amazon's unless given"
+        default=None,
+        max_length=512,
+        pattern=r"^https?://\S+$",
+        description="URL of the S3 server. Defaults to Amazon S3",
     )
     region: str | None = Field(default=None, max_length=64)
     secret_ref: SecretRef | None = Field(
-        default=None, description="Without it, the workload identity or the node's role is used"
+        default=None, description="S3 credentials. If unset, the workload identity or the node's IAM role is used"
     )
 
 
 class ObjectServer(Daemon):
+    """The object servers that store a file system's data when it does not use S3."""
+
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
                 "!has(self.config) || self.config.all(k, !k.matches('^(data|volume([.].*)?|advertise|listen|http)$'))",
-                "objectServer.config: its addresses and where its data lie are the operator's to set. Leave them out",
+                "objectServer.config must not set addresses or data locations, which the operator manages. Remove "
+                "those keys",
             )
         )
     )
@@ -55,37 +70,48 @@ class ObjectServer(Daemon):
         default=None,
         min_length=1,
         max_length=253,
-        description="One pod on a claim of this class, in place of two on a volume of the cluster",
+        description="Run one object server on a PersistentVolumeClaim of this StorageClass, instead of two on a block "
+        "volume of the cluster",
     )
     size: SIZE = Field(
-        default="10Gi", description="Of its volume or claim: all that the file system can hold. It can only grow"
+        default="10Gi",
+        description="Size of the volume or PersistentVolumeClaim, which limits the file system's capacity. It can only "
+        "be increased",
     )
 
 
 class Quota(ApiModel):
-    size: SIZE | None = Field(default=None, description="Of all data; no limit unless given")
+    """Limits on the contents of a file system."""
+
+    size: SIZE | None = Field(default=None, description="Maximum total size of all files. Unlimited by default")
     files: int | None = Field(
         default=None,
         ge=1,
         le=10**15,
-        description="Files and directories; no limit unless given",
+        description="Maximum number of files and directories. Unlimited by default",
         json_schema_extra=_INT64,
     )
 
 
 class FilesystemSpec(ApiModel):
+    """The desired state of a shared file system."""
+
     model_config = ConfigDict(
         json_schema_extra=rules(
-            rule(fixed("clusterName"), "clusterName cannot change: the file system lies in that cluster. Set it back"),
+            rule(
+                fixed("clusterName"),
+                "clusterName cannot change because the file system is stored in that cluster. Revert the change",
+            ),
             rule(
                 "has(self.s3) == has(oldSelf.s3)",
-                "a file system cannot move between S3 and its own store: the data would be left behind. Set s3 back",
+                "a file system cannot move between S3 and its own object store: the data would be left behind. "
+                "Revert the change to s3",
             ),
             rule(
                 f"has(self.s3) || {fixed('storageClassName', within='objectServer.')}",
-                "objectServer.storageClassName cannot change, come or go: the data would be left behind. Set it back "
-                "to what kubectl get shows (curve-block was once the default); "
-                "a file system without data can be deleted and made again",
+                "objectServer.storageClassName cannot change, be added or be removed: the data would be left "
+                "behind. Set it back to what kubectl get shows (curve-block was once the default); an empty file "
+                "system can be deleted and recreated",
             ),
         )
     )
@@ -93,30 +119,41 @@ class FilesystemSpec(ApiModel):
         default="curve",
         max_length=30,
         pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$",
-        description="CurveCluster or Curvefs in this namespace",
+        description="Name of the CurveCluster or Curvefs in this namespace",
     )
-    s3: S3 | None = Field(default=None, description="Keep the data in this bucket")
+    s3: S3 | None = Field(default=None, description="Store the file data in this S3 bucket")
     object_server: ObjectServer = Field(
-        default=ObjectServer(), description="Without s3: the pods that keep the data, and where"
+        default=ObjectServer(), description="The object servers that store the file data if s3 is not set"
     )
-    quota: Quota | None = Field(default=None, description="Of the whole file system; claims have their own besides")
+    quota: Quota | None = Field(
+        default=None,
+        description="Quota of the whole file system. PersistentVolumeClaims in it also have their own quotas",
+    )
 
 
 class FilesystemStatus(ApiModel):
+    """The observed state of a shared file system."""
+
     observed_generation: int = 0
     phase: Literal["Pending", "Creating", "Ready", "Unavailable", "Deleting", "Failed"] = "Pending"
     message: str = ""
     waiting_for: list[str] = Field(default=[], description="What the operator is waiting for")
     notes: list[str] = []
-    id: int = Field(default=0, description="At the MDS, from its creation on", json_schema_extra=_INT64)
-    cluster_id: str = Field(default="", description="Of the cluster that it was made in")
+    id: int = Field(
+        default=0, description="ID of the file system in the MDS, once it has been created", json_schema_extra=_INT64
+    )
+    cluster_id: str = Field(default="", description="ID of the cluster in which the file system was created")
     store: str = ""
-    volume_id: int = Field(default=0, description="Of the volume with its data, if any", json_schema_extra=_INT64)
+    volume_id: int = Field(
+        default=0, description="ID of the block volume that holds the data, if any", json_schema_extra=_INT64
+    )
     used_bytes: int = Field(default=0, json_schema_extra=_INT64)
     used: str = ""
-    files: int = Field(default=0, description="And directories, without its root", json_schema_extra=_INT64)
+    files: int = Field(
+        default=0, description="Number of files and directories, excluding the root", json_schema_extra=_INT64
+    )
     mounts: int = 0
-    in_use: str = Field(default="", description="What its deletion would lose; empty: nothing")
+    in_use: str = Field(default="", description="What would be lost if the file system were deleted. Empty if nothing")
     conditions: list[Condition] = Field(
         default=[],
         json_schema_extra={"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"]},

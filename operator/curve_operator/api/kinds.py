@@ -1,4 +1,4 @@
-"""The kinds of resources that the operator looks after. Watches, API paths, definitions and rounds read this table."""
+"""The table of custom resource kinds, from which the CRDs, API paths, watches and reconcilers are derived."""
 
 from __future__ import annotations
 
@@ -11,12 +11,17 @@ from curve_operator.api.base import ApiModel, Rule
 from curve_operator.api.cluster_status import ClusterStatus
 
 Column = tuple[str, str, str, int]
-"""Of `kubectl get`: title, type, path, priority (1: only with -o wide)."""
+"""A column of `kubectl get`: title, type, JSON path and priority. Priority 1 is shown only with `-o wide`."""
 
 
 @dataclass(frozen=True)
 class Resource:
-    """label: `app.kubernetes.io/name` of what is made for one; rules: of the whole resource."""
+    """The definition of one custom resource kind.
+
+    Attributes:
+        label: The `app.kubernetes.io/name` of the objects created for a resource of this kind.
+        rules: CEL rules that apply to the whole resource.
+    """
 
     kind: str
     plural: str
@@ -32,8 +37,8 @@ class Resource:
 def _short(what: str) -> Rule:
     return {
         "rule": f"size(self.metadata.name) <= {names.MAX_CLUSTER_NAME}",
-        "message": f"a {what}'s name has at most {names.MAX_CLUSTER_NAME} characters: "
-        "the names of its pods are made from it",
+        "message": f"a {what}'s name can have at most {names.MAX_CLUSTER_NAME} characters, because pod names "
+        "are derived from it",
     }
 
 
@@ -66,7 +71,7 @@ CLUSTER = Resource(
 CURVEFS = Resource(
     names.CURVEFS_KIND,
     "curvefs",
-    "A Curve cluster for file systems alone, as the earlier operator spelled it: etcd, MDS and metaservers",
+    "A Curve cluster for file systems only, in the format of the earlier operator: etcd, MDS and metaservers",
     names.APPLICATION,
     spec.CurvefsSpec,
     ClusterStatus,
@@ -76,7 +81,7 @@ CURVEFS = Resource(
 FILESYSTEM = Resource(
     names.FILESYSTEM_KIND,
     "curvefilesystems",
-    "A shared file system of a Curve cluster, and the store of its data",
+    "A shared file system in a Curve cluster, and the object store for its data",
     names.STORE_APPLICATION,
     filesystem.FilesystemSpec,
     filesystem.FilesystemStatus,
@@ -92,7 +97,9 @@ FILESYSTEM = Resource(
         _short("file system"),
         {
             "rule": "self.metadata.name.matches('^[a-z][a-z0-9-]*$')",
-            "message": "a file system's name begins with a letter and has no dots: it becomes the name of a Service",
+            "message": "a file system's name must begin with a letter and contain no dots, because it is used "
+            "in the name of a "
+            "Service",
         },
     ),
 )

@@ -1,6 +1,6 @@
-"""Fields of the earlier Go operator that are accepted so that its sample resources apply unchanged.
+"""Fields of the earlier Go operator, accepted so that its sample resources can be applied unchanged.
 
-`interpret` turns them into present-day settings and writes what they mean into `status.notes`.
+`parse_spec` converts them to current settings and explains their effect in `status.notes`.
 """
 
 from __future__ import annotations
@@ -13,18 +13,24 @@ from curve_operator.api.base import IMAGE, PORT, ApiModel, DaemonConfig
 
 
 class CurveVersion(ApiModel):
-    image: IMAGE | None = Field(default=None, description="Image of all daemons; `spec.image` is the present spelling")
+    """Deprecated: use image and imagePullPolicy."""
+
+    image: IMAGE | None = Field(default=None, description="Deprecated alias of spec.image")
     image_pull_policy: Literal["IfNotPresent", "Always", "Never", ""] | None = None
 
 
 class S3Config(ApiModel):
-    ak: str | None = Field(default=None, max_length=256, description="Not used: keys do not belong in a resource")
-    sk: str | None = Field(default=None, max_length=256, description="Not used: keys do not belong in a resource")
+    """Deprecated and ignored: the S3 settings of the earlier snapshot service."""
+
+    ak: str | None = Field(default=None, max_length=256, description="Ignored. Do not put credentials in a resource")
+    sk: str | None = Field(default=None, max_length=256, description="Ignored. Do not put credentials in a resource")
     nos_address: str | None = Field(default=None, max_length=512)
     bucket_name: str | None = Field(default=None, max_length=256)
 
 
 class SnapShotClone(ApiModel):
+    """Deprecated and ignored: the snapshot service of the earlier operator."""
+
     enable: bool = False
     port: PORT | None = None
     dummy_port: PORT | None = None
@@ -35,6 +41,8 @@ class SnapShotClone(ApiModel):
 
 
 class Prometheus(ApiModel):
+    """Deprecated and ignored: the operator does not deploy Prometheus."""
+
     container_image: IMAGE | None = None
     data_dir: str | None = Field(default=None, max_length=512)
     listen_port: PORT | None = None
@@ -43,6 +51,8 @@ class Prometheus(ApiModel):
 
 
 class Grafana(ApiModel):
+    """Deprecated and ignored: the operator does not deploy Grafana."""
+
     container_image: IMAGE | None = None
     data_dir: str | None = Field(default=None, max_length=512)
     listen_port: PORT | None = None
@@ -51,11 +61,15 @@ class Grafana(ApiModel):
 
 
 class NodeExporter(ApiModel):
+    """Deprecated and ignored: the operator does not deploy the node exporter."""
+
     container_image: IMAGE | None = None
     listen_port: PORT | None = None
 
 
 class Monitor(ApiModel):
+    """Deprecated and ignored: use the charts' PodMonitors for monitoring."""
+
     enable: bool = False
     monitor_host: str | None = Field(default=None, max_length=253)
     prometheus: Prometheus | None = None
@@ -64,6 +78,10 @@ class Monitor(ApiModel):
 
 
 class ChunkserverSection(ApiModel):
-    port: PORT | None = Field(default=None, description="`storage.port` is the present spelling")
-    instances: int | None = Field(default=None, ge=1, le=64, description="Chunkservers per node, in directories")
-    config: DaemonConfig | None = Field(default=None, description="`storage.config` is the present spelling")
+    """Deprecated: use storage."""
+
+    port: PORT | None = Field(default=None, description="Deprecated alias of storage.port")
+    instances: int | None = Field(
+        default=None, ge=1, le=64, description="Number of chunkservers per node, each in its own directory"
+    )
+    config: DaemonConfig | None = Field(default=None, description="Deprecated alias of storage.config")

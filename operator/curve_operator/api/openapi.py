@@ -1,4 +1,4 @@
-"""A pydantic model's JSON schema → the structural OpenAPI v3 schema that a CRD takes."""
+"""Convert a pydantic model's JSON schema to the structural OpenAPI v3 schema that a CRD requires."""
 
 from __future__ import annotations
 
@@ -11,9 +11,12 @@ RULES = "x-kubernetes-validations"
 
 
 def structural(model: type[BaseModel], *, defaults: bool = True) -> dict[str, Any]:
-    """References inlined, optional fields without null: what the API server accepts.
+    """Return the model's schema with references inlined and without null types, as the API server requires.
 
-    defaults: keep them (a spec is filled in when it is stored) or leave them out (a status says only what was seen).
+    Args:
+        model: The model to convert.
+        defaults: Whether to keep default values. The API server fills them into a spec, but a status should contain
+            only what was observed.
     """
     document = model.model_json_schema(by_alias=True, mode="validation")
     schema = _convert(document, document.get("$defs", {}))
@@ -28,7 +31,8 @@ def _settle_defaults(schema: dict[str, Any], keep: bool) -> None:
     if not keep:
         schema.pop("default", None)
     elif isinstance(schema.get("default"), dict):
-        # complete, because the API server checks a default against the rules before it fills in what is inside
+        # Spell out the nested defaults, because the API server validates a default against the rules before it fills
+        # them in.
         children = schema.get("properties", {}).items()
         schema["default"] = {name: child["default"] for name, child in children if "default" in child}
 
@@ -37,7 +41,7 @@ def _convert(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any
     merged = dict(node)
     reference = merged.pop("$ref", None)
     if reference is not None:
-        # rules of the field and of the referenced class both apply
+        # The rules of the field and those of the referenced class both apply.
         target = dict(definitions[reference.rsplit("/", 1)[1]])
         both = target.get(RULES, []) + merged.get(RULES, [])
         merged = {**target, **merged}
@@ -53,7 +57,7 @@ def _convert(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any
             raise ValueError(f"a field of several types has no structural schema: {options}")
         if merged.get("default", ...) is None:
             del merged["default"]
-        # what the field says itself (items, rules, description) stands above the option
+        # The field's own items, rules and description override those of its type.
         return _convert({**options[0], **merged}, definitions)
     result: dict[str, Any] = {key: value for key, value in merged.items() if key not in DROPPED}
     if "const" in merged:

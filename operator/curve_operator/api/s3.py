@@ -10,6 +10,8 @@ from curve_operator.api.base import ApiModel
 
 
 class S3Connection(ApiModel):
+    """Optional settings for the connection to an S3 server."""
+
     ca_bundle: str | None = Field(
         default=None, max_length=65536, description="CA certificates of the server in PEM format, if its CA is private"
     )

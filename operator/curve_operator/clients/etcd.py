@@ -1,4 +1,4 @@
-"""Speaking to the members of etcd, each at the address of its pod: one look, and the changes that a plan asks for."""
+"""A client for the etcd members of a cluster, addressed by pod IP: status queries and membership changes."""
 
 from __future__ import annotations
 
@@ -27,11 +27,14 @@ LOOK_TIMEOUT = 2.0
 CHANGE_TIMEOUT = 10.0
 DEFRAGMENT_TIMEOUT = 120.0
 NOT_YET = ("unhealthy cluster", "in sync with leader", "not enough started members", "not leader")
-"""etcd's own checks: members must have been connected for five seconds, a learner must have caught up."""
+"""Parts of the errors with which etcd rejects a change as premature.
+
+For example, members must have been connected for five seconds, and a learner must have caught up.
+"""
 
 
 class _Reply(NamedTuple):
-    """members: none from a learner, which may not be asked for them."""
+    """One member's replies. `members` is empty for a learner, which does not serve MemberList, or without a leader."""
 
     address: str
     status: Any
@@ -40,7 +43,7 @@ class _Reply(NamedTuple):
 
 
 async def look(settings: Settings, observed: Observed, members: list[str]) -> EtcdView:
-    """Asks the pods of these members. Never an exception."""
+    """Query the pods of the given members and return etcd's status. Failures are reported in its `error` field."""
     hosts = {name: (pod.get("status") or {}).get("podIP") for name in members for pod in observed.pods_of(name)}
     port = settings.etcd.client_port
     asked = {name: f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for name, host in hosts.items() if host}
@@ -49,12 +52,17 @@ async def look(settings: Settings, observed: Observed, members: list[str]) -> Et
     found = await asyncio.gather(*(_ask(settings, observed, address) for address in asked.values()))
     replies = {name: reply for name, reply in zip(asked, found, strict=True) if isinstance(reply, _Reply)}
     if not any(reply.members for reply in replies.values()):
-        return EtcdView(error=next((each for each in found if isinstance(each, str)), "no majority answers"))
+        return EtcdView(
+            error=next((each for each in found if isinstance(each, str)), "no quorum of members is responding")
+        )
     return _view(settings, replies)
 
 
 def _view(settings: Settings, replies: Mapping[str, _Reply]) -> EtcdView:
-    """A pod may run on the directory of another cluster, or of another member: its word does not count."""
+    """Combine the members' replies.
+
+    A pod may be running on the directory of another cluster or another member. Its reply is ignored.
+    """
     voters = [reply for reply in replies.values() if reply.members]
     ((cluster, _),) = Counter(reply.status.header.cluster_id for reply in voters).most_common(1)
     ours = [reply for reply in voters if reply.status.header.cluster_id == cluster]
@@ -63,7 +71,7 @@ def _view(settings: Settings, replies: Mapping[str, _Reply]) -> EtcdView:
     for each in newest.members:
         name = each.name or member_at(str(urlsplit(each.peerURLs[0]).hostname))
         if not name.startswith(f"{settings.etcd_service}-"):
-            return EtcdView(error=f"its member {name} was added by hand: remove it with etcdctl")
+            return EtcdView(error=f"etcd member {name} was added manually: remove it with etcdctl")
         members.append(Listed(each.ID, name, each.isLearner, bool(each.clientURLs)))
         if reply := replies.get(name):
             status = reply.status
@@ -74,11 +82,12 @@ def _view(settings: Settings, replies: Mapping[str, _Reply]) -> EtcdView:
 
 
 def member_at(host: str) -> str:
-    """etcd learns a member's name only when it starts."""
+    """Derive a member's name from its host name. etcd learns the name only when the member first starts."""
     return host.partition(".")[0].removesuffix("-0")
 
 
 async def _ask(settings: Settings, observed: Observed, address: str) -> _Reply | str:
+    """Query one member and return its replies, or an error message."""
     try:
         async with _channel(settings, observed, address) as channel:
             maintenance = rpc.MaintenanceStub(channel)
@@ -88,7 +97,8 @@ async def _ask(settings: Settings, observed: Observed, address: str) -> _Reply |
             request = rpc.MemberListRequest(linearizable=True)
             listed = await rpc.ClusterStub(channel).MemberList(request, timeout=LOOK_TIMEOUT)
             alarms = ()
-            if status.errors:  # asking for them is a write
+            # Listing alarms is a Raft write, so do it only if the member reports errors.
+            if status.errors:
                 alarms = (await maintenance.Alarm(rpc.AlarmRequest(), timeout=LOOK_TIMEOUT)).alarms
             return _Reply(address, status, listed.members, alarms)
     except aio.AioRpcError as error:
@@ -96,10 +106,15 @@ async def _ask(settings: Settings, observed: Observed, address: str) -> _Reply |
 
 
 async def change(settings: Settings, observed: Observed, action: ChangeEtcd) -> bool:
-    """False: etcd says that it is too early. Raises Unavailable; the next look tells whether it has happened."""
+    """Apply a change to etcd. Return False if etcd rejects it as premature.
+
+    Raises:
+        Unavailable: The request failed. The next status query shows whether it took effect.
+    """
     view, addresses = observed.etcd, [action.address]
     if action.step in ("add", "remove"):
-        # A member goes on taking a peer for unconnected when a late error came from that peer's former address.
+        # Try the other voters too. After a late error from a peer's previous address, a member keeps treating that peer
+        # as disconnected and rejects the change.
         voters = [each.name for each in view.members if not each.learner and each.name != action.member]
         addresses += [view.answers[name].address for name in voters if name in view.answers]
     for address in dict.fromkeys(addresses):
@@ -127,7 +142,9 @@ async def _ask_for(settings: Settings, observed: Observed, action: ChangeEtcd, a
         said = error.details() or error.code().name
         if not any(words in said for words in NOT_YET):
             raise Unavailable(said, where=f"etcd {address}") from error
-        log.info("etcd is not ready for it", step=action.step, member=action.member, answer=said)
+        log.info(
+            "etcd is not ready for the change yet; will retry", step=action.step, member=action.member, answer=said
+        )
         return False
     return True
 
@@ -141,6 +158,6 @@ def _channel(settings: Settings, observed: Observed, address: str) -> aio.Channe
     if not settings.tls:
         return aio.insecure_channel(address, options=options)
     files = (data(_secret(settings, observed), name) for name in ("ca.crt", "tls.key", "tls.crt"))
-    # the one name that every certificate of the members has had
+    # "localhost" is the only name that the member certificates of every release contain.
     named = [*options, ("grpc.ssl_target_name_override", "localhost")]
     return aio.secure_channel(address, grpc.ssl_channel_credentials(*files), options=named)

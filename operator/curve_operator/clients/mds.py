@@ -1,4 +1,4 @@
-"""The MDS as the operator sees it: one look, with a deadline, never an exception."""
+"""Connect to a cluster's MDS and query its status."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _DISK_STATES = {
 
 
 class MdsConnection:
-    """To one cluster; its TLS files live in a private folder and follow the Secret."""
+    """A connection to one cluster. Its TLS files are kept in a private directory and follow the Secret."""
 
     def __init__(self) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="curve-operator-")
@@ -50,7 +50,7 @@ class MdsConnection:
         return (await self.cluster(settings, secret)).mds
 
     async def cluster(self, settings: Settings, secret: object) -> Cluster:
-        """The connection, made anew when addresses or certificates changed."""
+        """Return the connection, reconnecting if the addresses or certificates have changed."""
         files = {name: data(secret, name) for name in ("ca.crt", "tls.crt", "tls.key")} if settings.tls else {}  # type: ignore[arg-type]
         key = (tuple(settings.mds_addresses), tuple(sorted(files.items())))
         if self._cluster is not None and key == self._key:
@@ -71,15 +71,20 @@ class MdsConnection:
 
 
 async def look(client: MdsClient, *, want_names: bool, volumes: bool = True) -> MdsView:
-    """want_names: also the paths of some volumes, for a deletion that must say what blocks it.
+    """Query the MDS and return its status. Failures are reported in the result's `error` field.
 
-    volumes False: the cluster is meant to have no pool for them."""
+    Args:
+        client: The connection to the MDS.
+        want_names: Also list some volume paths, to show what blocks a deletion.
+        volumes: False for a cluster without block storage, for which a missing pool is not a health problem.
+    """
     try:
-        # in this order: what is said of copysets is then at least as new as the zones of their members
+        # List the chunkservers first, so that the copyset counts are at least as recent as the members' zones.
         servers = await client.topology.ListChunkServers(pb.ListChunkServersRequest(), timeout=TIMEOUT)
         status = await client.admin.GetStatus(pb.Empty(), timeout=TIMEOUT)
         for reason in status.reasons:
-            if reason.code in ("metadata_restoring", "metadata_outdated"):  # its disks are those of a backup
+            # The MDS's list of disks comes from a backup, and nothing may be planned from it.
+            if reason.code in ("metadata_restoring", "metadata_outdated"):
                 return MdsView(error=reason.message)
         paths: tuple[str, ...] = ()
         if want_names and status.volumes:
@@ -89,7 +94,8 @@ async def look(client: MdsClient, *, want_names: bool, volumes: bool = True) -> 
             paths = tuple(entry.path for entry in listing.entries if not entry.directory)[:NAMES_SHOWN]
         filesystems: tuple[str, ...] = ()
         stores: tuple[str, ...] = ()
-        if any(pool.kind == pb.POOL_KIND_META for pool in status.pools):  # an older MDS knows of none
+        # An older MDS has neither metaserver pools nor the file system service.
+        if any(pool.kind == pb.POOL_KIND_META for pool in status.pools):
             listed = await client.filesystems.List(filesystems_pb2.ListRequest(), timeout=TIMEOUT)
             filesystems = tuple(item.name for item in listed.filesystems)
             with suppress(NotFound):
@@ -106,6 +112,7 @@ async def look(client: MdsClient, *, want_names: bool, volumes: bool = True) -> 
 
 
 def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple[str, ...] = ()) -> MdsView:
+    """Convert the MDS's replies to an `MdsView`."""
     return MdsView(
         cluster_id=status.cluster_id,
         health=status.health,
@@ -143,7 +150,8 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 capacity=item.capacity,
             )
             for item in servers.chunkservers
-            if item.admin != pb.ADMIN_STATE_RETIRED  # the MDS lists it for good
+            # The MDS lists retired daemons permanently.
+            if item.admin != pb.ADMIN_STATE_RETIRED
         ),
         retired=frozenset(item.id for item in servers.chunkservers if item.admin == pb.ADMIN_STATE_RETIRED),
         copysets=status.copysets,

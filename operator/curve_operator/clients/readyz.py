@@ -1,4 +1,4 @@
-"""Why a running daemon is not ready, in its own words: the answer of its /readyz. Never an exception."""
+"""Query the /readyz endpoint of running daemons to learn why they are not ready."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ import aiohttp
 from curve_operator.model.observed import ready_since
 
 TIMEOUT = 2.0
-"""Seconds for all answers together: a round must not wait for a pod that says nothing."""
+"""The timeout in seconds. The queries run in parallel, and a reconcile must not wait for an unresponsive pod."""
 ASKED = 8
-"""Pods asked in a round; the status shows fewer."""
+"""The maximum number of pods queried in one reconcile. The status shows fewer than that."""
 LENGTH = 400
+"""The maximum length of a reason, in characters."""
 
 
 def unready(pods: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
-    """(name, address) of pods that run and are not ready. Pure."""
+    """Return the name and IP address of each pod that is running but not ready."""
     found = []
     for pod in pods:
         status = pod.get("status") or {}
@@ -28,7 +29,7 @@ def unready(pods: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
 
 
 async def complaints(pods: Sequence[Mapping[str, Any]], port: int) -> dict[str, str]:
-    """Pod → its reason. Pods that are ready, do not answer in time or give no reason are left out."""
+    """Return the reason that each unready pod gives, by pod name. Pods that fail to give one are omitted."""
     asked = unready(pods)[:ASKED]
     if not asked:
         return {}

@@ -1,6 +1,6 @@
-"""The CustomResourceDefinitions, generated from the models.
+"""Generate the CustomResourceDefinitions and the chart's values schema from the API models.
 
-`python -m curve_operator.codegen.crd [REPOSITORY]` writes them and what else follows from the models; a test fails on drift.
+`python -m curve_operator.codegen.crd [REPOSITORY]` writes the files. A test fails if they are out of date.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ HEADER = "# Generated from the models of curve_operator: change those, then run 
 UNSEEN = {
     "observedGeneration": 0,
     "phase": "Pending",
-    "message": "no operator has seen this yet. If it stays so, none serves this namespace: "
-    "add it to value watchNamespaces of the chart curve-operator",
+    "message": "no operator has reconciled this resource yet. If this persists, the namespace is not watched: "
+    "add it to value "
+    "watchNamespaces of the chart curve-operator",
 }
-"""The status until an operator writes one; the API server says it where no operator may."""
+"""The default status. The API server supplies it, so it appears even in namespaces that no operator watches."""
 
 
 def definition(resource: Resource = CLUSTER) -> dict[str, Any]:
@@ -81,7 +82,7 @@ def render(resource: Resource = CLUSTER) -> str:
 
 
 def files() -> dict[Path, str]:
-    """Every generated file of the repository, by its path in it."""
+    """Return the content of every generated file, by its path in the repository."""
     found = {Path("charts/curve-cluster/values.schema.json"): values_schema.render()}
     for resource in kinds.ALL:
         text = render(resource)

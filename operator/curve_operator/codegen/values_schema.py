@@ -1,4 +1,7 @@
-"""`values.schema.json` of the curve-cluster chart: its `spec` is the resource's own, so a typo fails at install."""
+"""Generate `values.schema.json` of the curve-cluster chart.
+
+The schema of `spec` is that of the resource, so Helm rejects a misspelled field at installation.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +91,7 @@ def _closed(properties: dict[str, Any], required: list[str] | None = None) -> di
 
 
 def _strict(node: Any) -> Any:
-    """The resource's schema as plain JSON schema: unknown fields refused, Kubernetes' extensions left out."""
+    """Convert a CRD schema to plain JSON Schema that rejects unknown fields and has no Kubernetes extensions."""
     if isinstance(node, list):
         return [_strict(item) for item in node]
     if not isinstance(node, dict):

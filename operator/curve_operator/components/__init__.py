@@ -1,7 +1,12 @@
-"""The kinds of daemons that a cluster runs, one module each; `base.Role` says what such a module has."""
+"""The components of a cluster: one module for each kind of daemon. No module performs I/O.
+
+`etcd`, `mds`, `chunkserver` and `metaserver` each parse their section of the spec and implement the `base.Component`
+protocol. `replica_server` has what chunkservers and metaservers share. `disruption_budget` plans the one
+PodDisruptionBudget of all daemons with data on a node.
+"""
 
 from curve_operator.components import chunkserver, etcd, mds, metaserver
 from curve_operator.components.base import Role
 
 ROLES: tuple[Role, ...] = (etcd, mds, chunkserver, metaserver)
-"""In the order of an upgrade."""
+"""All components, in the order in which they are upgraded."""

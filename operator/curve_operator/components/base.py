@@ -1,4 +1,4 @@
-"""What every role of daemons answers, and the parts of those answers that are the same for all. Pure."""
+"""The interface that every component implements, and helpers that the implementations share."""
 
 from __future__ import annotations
 
@@ -21,12 +21,15 @@ from curve_storage.wire.tls import SERVER_NAME
 
 CLUSTER_DOMAIN = "cluster.local"
 REASONS_SHOWN = 3
+"""The maximum number of failing pods that a condition's message lists."""
 MISSING = "SomeMissing"
-"""Reason of a role that serves with fewer daemons than it should have: the cluster is degraded."""
+"""The condition reason of a component that serves with fewer daemons than desired, which degrades the cluster."""
 
 
 @dataclass(frozen=True)
 class Situation:
+    """The inputs of planning one reconcile, with derived etcd state that is computed once."""
+
     settings: Settings
     observed: Observed
     where: Layout
@@ -46,7 +49,7 @@ class Situation:
 
     @property
     def etcd_of_two(self) -> bool:
-        """It has two voters, or will after the next change: both are the majority."""
+        """Whether etcd has two voters now or after the next change, in which case the quorum needs both."""
         change, voters = self.etcd_next.change, [each.name for each in self.roster.voters]
         after = len(voters)
         if change is not None:
@@ -55,53 +58,70 @@ class Situation:
 
     @property
     def etcd_endpoints(self) -> list[str]:
-        """Without learners: they refuse nearly every request."""
+        """The client URLs of etcd. Learners are excluded because they reject almost all requests."""
         return self.settings.etcd_endpoints(each.name for each in self.roster.voters)
 
     def workload(self, name: str) -> Mapping[str, object] | None:
         return self.observed.get("StatefulSet", name)
 
     def ready(self, workloads: Sequence[str]) -> int:
-        """Pods of these."""
+        """Return the total number of ready pods in these StatefulSets."""
         return sum(ready_replicas(self.workload(name)) for name in workloads)
 
 
 class Progress(NamedTuple):
-    """serves: enough of a role's daemons run; done: all run as wanted."""
+    """The state of a component after planning.
+
+    Attributes:
+        serves: Enough daemons are running for the component to work.
+        done: All daemons are running with the desired configuration.
+    """
 
     serves: bool
     done: bool
 
 
 class Certificate(NamedTuple):
-    """sans: every name a peer may use, and the one our own clients check. A client has none."""
+    """A certificate that a component needs.
+
+    Attributes:
+        sans: Every name under which peers reach the server, and the fixed name that Curve clients verify. Empty for a
+            client certificate.
+    """
 
     role: str
     sans: list[str]
 
 
 class Role(Protocol):
-    """NAME: its component label. WIPE: the option of `curve-operator disk wipe` for its directories."""
+    """The interface of a component's module.
+
+    Attributes:
+        NAME: The value of its component label.
+        WIPE_OPTION: The option of `curve-operator disk wipe` for its directories.
+    """
 
     NAME: str
     WIPE: str
 
-    def certificates(self, settings: Settings) -> list[Certificate]: ...
+    def certificates(self, settings: Settings) -> list[Certificate]:
+        """Return the certificates that the cluster CA must issue for the component."""
 
     def objects(self, here: Situation) -> list[Manifest]:
-        """Services, configuration and disruption budgets: may change at any time."""
+        """Return the objects that can be updated at any time: Services, ConfigMaps and PodDisruptionBudgets."""
 
     def advance(self, here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
-        """Plans its workloads and what follows from them. earlier: of the roles before it, by name."""
+        """Plan the component's workloads and conditions. `earlier` has the progress of the components before it."""
 
-    def count(self, here: Situation) -> DaemonCount: ...
+    def count(self, here: Situation) -> DaemonCount:
+        """Return the number of ready and desired daemons."""
 
     def host_paths(self, settings: Settings, where: Layout) -> list[tuple[str, str]]:
-        """(node, directory or device) that it asks for."""
+        """Return the (node, directory or device) pairs that the component requests."""
 
 
 def names_of(hosts: Sequence[str], *, ours: bool = True) -> list[str]:
-    """SANs of a server. ours: a daemon of Curve, whose clients all check one name."""
+    """Return a server's subject alternative names. `ours` adds the fixed name that Curve clients verify."""
     both = [name for host in hosts for name in (host, f"{host}.{CLUSTER_DOMAIN}")]
     return [*([SERVER_NAME] if ours else []), *both, "localhost", "127.0.0.1"]
 
@@ -117,6 +137,13 @@ def report(
     good: bool,
     todo: str = "",
 ) -> None:
+    """Set a component's readiness condition, listing the failing pods, and wait for those that are not ready.
+
+    Args:
+        what: The plural noun for the daemons in the message.
+        good: Whether enough daemons are ready for the component to work.
+        hint: Advice to append to the message.
+    """
     if ready >= wanted and good:
         plan.findings.append(Finding(type_, True, "AllReady", f"{ready}/{wanted} {what} ready"))
         return
@@ -134,7 +161,10 @@ def report(
 
 
 def _forgotten(observed: Observed, component: str) -> int:
-    """Pods that run, though Kubernetes calls them not ready since their node was away (see `observed.RETURN`)."""
+    """Count the running pods that Kubernetes has wrongly left unready after their node recovered.
+
+    See `NODE_RECOVERY_GRACE`.
+    """
     answering = {node.name for node in observed.nodes if node.ready}
     return sum(
         containers_ready(pod) and not ready_since(pod) and (pod.get("spec") or {}).get("nodeName") in answering

@@ -1,4 +1,4 @@
-"""Chunkservers: one for each disk or directory of `spec.storage`, and the pool of volumes on them. Pure."""
+"""The chunkserver component: one daemon for each device or directory in `spec.storage`, and the block pool."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from curve_operator.planning.scale_in import Disks, plan_scale_in
 
 NAME = "chunkserver"
 USUAL_COPYSETS = 24
-"""Per chunkserver: the MDS's default."""
+"""The MDS's default number of copysets per chunkserver."""
 WIPE = "--directory"
 REQUESTS = {"requests": {"cpu": "200m", "memory": "512Mi"}}
 EARLIER_DIRECTORY = "/var/lib/curve/disk0"
-"""What the chart named for every cluster before a directory could be left out."""
+"""The directory that the chart set for every cluster before the path became optional."""
 
 
 def _replicas(settings: Settings) -> Replicas:
@@ -62,13 +62,13 @@ def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Pro
     if not storage.wanted:
         return Progress(True, True)
     if not where.slots:
-        plan.wait("a node that can hold data: none matches spec.storage, or all are tainted or cordoned")
+        plan.wait("a storage node: no node matches spec.storage, or all matching nodes are tainted or cordoned")
     daemons = _replicas(here.settings)
-    first = "" if all(each.done for each in earlier.values()) else "etcd and MDS come first"
+    first = "" if all(each.done for each in earlier.values()) else "etcd and the MDS must be updated first"
     wanted = PoolWish(
         pool_of(storage),
         "PoolReady",
-        "add disks or nodes in spec.storage, or make a smaller pool in spec.storage.pool",
+        "add disks or nodes in spec.storage, or reduce the replicas or zones in spec.storage.pool",
         storage.copysets_per_chunkserver,
     )
     disks = Disks("DisksRemoved", where.slots, where.removed, wanted.pool, where.missing_nodes)
@@ -86,13 +86,14 @@ def host_paths(settings: Settings, where: Layout) -> list[tuple[str, str]]:
 
 
 def none(reader: Reader) -> StorageSettings:
-    """Of a cluster without volumes."""
+    """Return the storage settings of a cluster without block storage."""
     empty = Storage()
     pods = options_of(empty, reader.common, {})
     return StorageSettings(False, {}, (), (), empty.port, empty.http_port, 0, False, empty.pool, pods, wanted=False)
 
 
 def read(reader: Reader) -> StorageSettings:
+    """Parse and validate `spec.storage` and its deprecated equivalents."""
     storage = reader.spec.storage
     older = reader.spec.chunkserver
     copysets = reader.one_of(
@@ -103,13 +104,14 @@ def read(reader: Reader) -> StorageSettings:
     )
     if copysets and copysets > 2 * USUAL_COPYSETS:
         reader.notes.append(
-            f"{copysets} copysets per chunkserver are many: there are {USUAL_COPYSETS} unless storage.copySets is "
-            "given, and each is a raft group that costs memory and processor time. It is read when the pool is made"
+            f"{copysets} copysets per chunkserver is a high number: the default of storage.copySets is "
+            f"{USUAL_COPYSETS}, and each copyset is a Raft group that costs memory and CPU time. The value applies "
+            "when the pool is created"
         )
     port = storage.port
     if older and older.port and older.port != port:
         port = older.port
-        reader.notes.append("chunkserver.port is an older spelling of storage.port")
+        reader.notes.append("chunkserver.port is a deprecated alias of storage.port")
     if port == storage.http_port:
         reader.problems.append(f"storage.port and storage.httpPort are both {port}: give two ports")
     disks = _disks(reader, "storage", storage.devices, storage.directories)
@@ -165,7 +167,8 @@ def _requests(reader: Reader, storage: Storage, disks: tuple[DiskRequest, ...]) 
     if storage.use_selected_nodes or (selected and not storage.nodes and not storage.use_all_nodes):
         chosen = list(selected)
     elif storage.use_all_nodes:
-        chosen = list(selected)  # entries refine single nodes; the others come from the cluster
+        # The entries only customize individual nodes. The other nodes are discovered from Kubernetes.
+        chosen = list(selected)
     else:
         chosen = list(dict.fromkeys(storage.nodes or reader.spec.nodes or ()))
     requests = []
@@ -194,7 +197,7 @@ def _disks(
         path = (given or f"{reader.own_directory}/disk0").rstrip("/")
         if path in SYSTEM_DIRECTORIES:
             reader.problems.append(
-                f"{where}.directories: {directory.path} belongs to the system: use a folder of its own"
+                f"{where}.directories: {directory.path} is a system directory: use a dedicated directory"
             )
             continue
         if path in found:
@@ -209,5 +212,5 @@ def _disks(
     paths = sorted(item.path for item in found.values() if not item.device)
     for shorter, longer in itertools.pairwise(paths):
         if longer.startswith(shorter + "/"):
-            reader.problems.append(f"{where}.directories: {longer} lies inside {shorter}: give separate directories")
+            reader.problems.append(f"{where}.directories: {longer} is inside {shorter}: use separate directories")
     return tuple(found.values())

@@ -1,10 +1,11 @@
-"""Which of the daemons with data on a node a drain may evict: those of one node, while the others are whole. Pure.
+"""Plan the PodDisruptionBudget of daemons with data on a node, so that only one node can be drained at a time.
 
-Their pods are pinned, so the first that is evicted stays away, and would use up a plain budget for its neighbours.
-Hence the daemons of the node that is being drained are left out of the budget, and none of the others may go.
+These pods are pinned to their nodes. The first one evicted stays down, and would use up an ordinary budget before the
+other pods on its node could be evicted. The daemons of the node being drained are therefore excluded from the budget,
+and no other daemon may be evicted meanwhile.
 
-It is one object for chunkservers, metaservers and etcd: no moment has half of a change, and the first eviction decides
-whose turn it is. With one for each, two drains could get one each, and wait for each other for ever.
+Chunkservers, metaservers and etcd share one budget, so that it changes atomically and the first eviction decides which
+node goes first. With one budget each, two drains could each take one and wait for each other forever.
 """
 
 from __future__ import annotations
@@ -24,18 +25,26 @@ from curve_operator.planning import manifests
 from curve_operator.planning.rollout import keep
 
 CAUGHT_UP = timedelta(minutes=10)
-"""While no MDS can be asked, a daemon that has been ready for so long counts as having all its copies."""
+"""While the MDS is unreachable, a daemon that has been ready for this long is assumed to be up to date."""
 
 
 class Budget(NamedTuple):
-    """away: so many of the others may be. free: daemons that may be evicted whatever the others do."""
+    """The parameters of the PodDisruptionBudget.
+
+    Attributes:
+        max_unavailable: How many of the selected daemons may be down.
+        exempt: Daemons that may be evicted regardless of the others.
+    """
 
     away: int
     free: tuple[str, ...]
 
 
 class _Domain(NamedTuple):
-    """Daemons of one role that have no two copies of anything. node "": not known."""
+    """A failure domain: daemons of one component that never hold two replicas of the same data.
+
+    `node` is "" if unknown, and `part` is the zone or the etcd member's name.
+    """
 
     node: str
     part: str
@@ -43,7 +52,14 @@ class _Domain(NamedTuple):
 
 @dataclass(frozen=True)
 class _Role:
-    """domains: by daemon. missed: where copies are away. whole: no others are."""
+    """The availability of one component.
+
+    Attributes:
+        domains: The failure domain of each daemon.
+        down: The daemons without a ready pod.
+        degraded: The domains in which replicas are unavailable.
+        otherwise_healthy: Whether all replicas outside those domains are healthy.
+    """
 
     domains: Mapping[str, _Domain]
     down: frozenset[str]
@@ -52,7 +68,10 @@ class _Role:
 
 
 def pinned(settings: Settings) -> list[str]:
-    """The roles with data on nodes. The budget has the name of the first, as it had when each had its own."""
+    """Return the components with data on nodes.
+
+    The budget is named after the first, which is the name that it had when each component had its own budget.
+    """
     own_etcd = not settings.etcd.external and settings.etcd.claim is None
     wanted = {"chunkserver": settings.storage.wanted, "metaserver": settings.metaserver is not None, "etcd": own_etcd}
     return [role for role, there in wanted.items() if there]
@@ -63,14 +82,24 @@ def plan_budget(here: Situation, plan: Plan) -> None:
     first, *others = roles = pinned(settings)
     keep(plan, [manifests.disruption_budget(settings, first, *budget(here), roles)], observed.get)
     for name in (f"{settings.name}-{role}" for role in others):
-        if observed.get("PodDisruptionBudget", name):  # a pod in two budgets is never evicted
-            plan.add(Delete("policy/v1", "PodDisruptionBudget", name, f"its pods are in {settings.name}-{first}"))
+        # Kubernetes never evicts a pod that two budgets select.
+        if observed.get("PodDisruptionBudget", name):
+            plan.add(
+                Delete(
+                    "policy/v1",
+                    "PodDisruptionBudget",
+                    name,
+                    f"its pods are now covered by PodDisruptionBudget {settings.name}-{first}",
+                )
+            )
 
 
 def budget(here: Situation) -> Budget:
+    """Return how many daemons may be evicted now, and which ones are exempt from the limit."""
     known = identities(here.observed)
     roles = [_etcd(here) if role == "etcd" else _replicas(here, role, known) for role in pinned(here.settings)]
-    free = {name for role in roles for name in role.down if role.domains[name] not in role.missed}  # they hold nothing
+    # Daemons that are down and hold no replicas can always be evicted.
+    free = {name for role in roles for name in role.down if role.domains[name] not in role.missed}
     nodes = {domain.node for role in roles for domain in role.missed}
     usable = {node.name for node in here.observed.nodes if node.ready and not node.unschedulable}
     if len(nodes) == 1 and not nodes & usable:
@@ -92,7 +121,10 @@ def _etcd(here: Situation) -> _Role:
 
 
 def _replicas(here: Situation, role: str, known: Mapping[str, Identity]) -> _Role:
-    """The MDS still counts on a daemon for some seconds after its pod has gone."""
+    """Return the availability of the chunkservers or metaservers.
+
+    Pods are checked too, because the MDS considers a daemon online for some seconds after its pod has gone.
+    """
     mds, daemons = here.observed.mds, here.observed.existing(role)
     domains = {each.name: _Domain(each.node, each.zone) for each in daemons}
     down = _down(here, domains)
@@ -109,6 +141,7 @@ def _replicas(here: Situation, role: str, known: Mapping[str, Identity]) -> _Rol
 
 
 def _may_be(daemon: Existing, view: ChunkserverView) -> bool:
+    """Return whether the MDS's entry could be this daemon's, judging by zone and server."""
     return (view.zone, view.server) in ((daemon.zone, daemon.server or daemon.node), (daemon.joins, daemon.node))
 
 
@@ -117,7 +150,7 @@ def _away(view: ChunkserverView) -> bool:
 
 
 def _otherwise_whole(here: Situation, role: str) -> bool:
-    """No copyset lacks a copy but those of daemons that are away."""
+    """Return whether every unhealthy copyset can be explained by the daemons that are unavailable."""
     observed, meta = here.observed, role == "metaserver"
     if observed.mds.known:
         lacking = sum(pool.copysets - pool.copysets_healthy for pool in observed.mds.pools if pool.meta == meta)

@@ -1,4 +1,4 @@
-"""etcd: one StatefulSet for each member, or none when the resource names an etcd that exists. Pure."""
+"""The etcd component: one StatefulSet for each member, or none if the spec names an external etcd."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ _EARLIER = re.compile(r"(?:etcd-)?([a-z0-9]{1,6})(?:=([a-z0-9.-]+))?")
 
 
 def read(reader: Reader, annotations: Mapping[str, str]) -> EtcdSettings:
+    """Parse and validate `spec.etcd` and the annotations that control etcd."""
     etcd = reader.spec.etcd
     external = tuple(etcd.endpoints or ())
     peer = etcd.port if etcd.port else etcd.peer_port
@@ -42,9 +43,11 @@ def read(reader: Reader, annotations: Mapping[str, str]) -> EtcdSettings:
     if peer == client:
         reader.problems.append(f"etcd.peerPort and etcd.clientPort are both {peer}: give two ports")
     if etcd.tls_secret_name and not external:
-        reader.problems.append("etcd.tlsSecretName is for an existing etcd: give etcd.endpoints too, or remove it")
+        reader.problems.append(
+            "etcd.tlsSecretName applies only to an external etcd: set etcd.endpoints too, or remove it"
+        )
     if etcd.config:
-        reader.notes.append("etcd.config becomes etcd's command-line flags")
+        reader.notes.append("etcd.config is passed to etcd as command-line flags")
     flags = {key.lower().replace("_", "-").lstrip("-"): value for key, value in (etcd.config or {}).items()}
     if flags.pop(STATE, None):
         reader.notes.append(f"{STATE} in etcd.config is not used: members that lost their data are replaced")
@@ -59,26 +62,30 @@ def read(reader: Reader, annotations: Mapping[str, str]) -> EtcdSettings:
         claim=etcd.volume_claim.model_dump(exclude_none=True) if etcd.volume_claim else None,
         pods=options_of(etcd, reader.common, flags),
         replace_after=etcd.replace_after,
-        quota=int(quota) or 2 << 30 if quota.isdecimal() else QUOTA,  # 0 is etcd's own default
+        # A quota of 0 selects etcd's own default of 2 GiB.
+        quota=int(quota) or 2 << 30 if quota.isdecimal() else QUOTA,
         anew=annotations.get(names.ANNOTATION_ETCD_ANEW, ""),
         earlier=_earlier(reader, annotations.get(names.ANNOTATION_ETCD_MEMBERS, "")),
     )
 
 
 def _earlier(reader: Reader, text: str) -> tuple[tuple[str, str], ...]:
+    """Parse the `etcd-members` annotation into (name suffix, node) pairs."""
     claims, found = reader.spec.etcd.volume_claim is not None, {}
     for part in filter(None, map(str.strip, text.split(","))):
         match = _EARLIER.fullmatch(part)
         if match is None or claims == bool(match[2]):
             example = "etcd-a,etcd-3f09c1" if claims else "etcd-a=node-1,etcd-3f09c1=node-2"
-            reader.problems.append(f"annotation {names.ANNOTATION_ETCD_MEMBERS} has {part!r}: write it like {example}")
+            reader.problems.append(
+                f"annotation {names.ANNOTATION_ETCD_MEMBERS} has the invalid entry {part!r}: use the format {example}"
+            )
             return ()
         found[match[1]] = match[2] or ""
     return tuple(found.items())
 
 
 def certificates(settings: Settings) -> list[Certificate]:
-    """None of the cluster's authority: see `cluster.etcd_authority`."""
+    """Return no certificates, because etcd has its own CA; see `controllers.cluster.etcd_ca`."""
     return []
 
 
@@ -88,44 +95,56 @@ def objects(here: Situation) -> list[Manifest]:
         return []
     ports = {"client": settings.etcd.client_port, "peer": settings.etcd.peer_port, "http": 2381}
     away = int(not here.etcd_of_two)
-    # members on nodes are in the budget of all that is pinned: see `budget`
+    # Members with host directories are covered by the shared budget in `disruption_budget`.
     own_budget = [manifests.disruption_budget(settings, NAME, away)] if settings.etcd.claim is not None else []
     return [manifests.service(settings, NAME, ports), *own_budget]
 
 
 def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    """Plan the members' StatefulSets and ConfigMap, and at most one membership change."""
     settings, observed, roster = here.settings, here.observed, here.roster
     if settings.etcd.external:
         plan.findings.append(Finding("EtcdReady", None, "External", f"etcd at {', '.join(settings.etcd.external)}"))
         return Progress(True, True)
     if not roster.members:
-        plan.wait("a node for etcd: none of those wanted exists")
+        plan.wait("a node for etcd: none of the nodes in spec exists")
         plan.findings.append(Finding("EtcdReady", False, "NoNodes", "no node can hold etcd's data"))
         return Progress(False, False)
     if data_adoption.plan_make_way(settings, observed, plan):
-        plan.wait("the members of etcd to stop: those that the annotation names start in their place")
-        plan.findings.append(Finding("EtcdReady", False, "NotReady", "its members make way for earlier ones"))
+        plan.wait(
+            f"the current etcd members to stop, so that those in annotation {names.ANNOTATION_ETCD_MEMBERS} can start"
+        )
+        plan.findings.append(
+            Finding(
+                "EtcdReady",
+                False,
+                "NotReady",
+                "stopping the current etcd members so that the members listed in the annotation "
+                f"{names.ANNOTATION_ETCD_MEMBERS} can start with their existing data. No action is required",
+            )
+        )
         return Progress(False, False)
     if advice := data_adoption.advice(settings, observed, majority_lost=roster.lost_since is not None):
         plan.wait(advice)
     change, waiting = here.etcd_next
     if roster != rosters.stored(settings, observed):
-        change = None  # first written down: a learner must not vote while it may still start without data
+        # Store the member list first. A learner must not be promoted while it is still allowed to start without data.
+        change = None
     elif change is not None and change.step == "defragment":
         roster = replace(roster, defragmented=here.now)
     keep(plan, [_config_map(settings, roster)], observed.get)
     token, trust = observed.etcd_token(), _trust(here)
     placed = [each for each in roster.members if each.node or not here.etcd.pinned]
-    # Kubernetes forgets of some pods that they are ready
+    # Count voters that respond too, because Kubernetes can leave a running pod unready after its node recovers.
     ready = sum(here.etcd.ready(each) or (each.votes and each.name in observed.etcd.answers) for each in roster.members)
     members = len(roster.members)
     gate = "" if ready == members else f"{ready} of {members} etcd members are ready"
     if observed.etcd.known and (change or len(roster.voters) == 2):
-        gate = gate or "its members are changing"
+        gate = gate or "the etcd membership is changing"
     secrets = [observed.get("Secret", settings.tls_secret(role)) for role in (NAME, names.ETCD_CLIENT)]
     certified = not settings.tls or None not in secrets
     if not certified:
-        gate = "their certificates come first"
+        gate = "their certificates must be issued first"
     done = roll(
         plan,
         "etcd member(s)",
@@ -141,42 +160,53 @@ def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Pro
     nodes = [each.node for each in roster.voters]
     if roster.inherited:
         if here.etcd.pinned and (better := here.etcd.sites.better(nodes, roster.shunned, here.now)):
-            plan.held.append(f"a member of etcd moves to {better}")
+            plan.held.append(f"an etcd member will move to {better}")
     elif observed.etcd.known and len(set(nodes)) < len(nodes) and here.etcd.pinned:
         moving = members > settings.etcd.count or here.etcd.sites.better(nodes, roster.shunned, here.now)
-        plan.spread += [Spread(MOVING, "members of etcd that share a node move, one at a time")] if moving else []
+        plan.spread += (
+            [Spread(MOVING, "etcd members that share a node are being moved, one at a time")] if moving else []
+        )
     quorum = 2 * count(here).ready > len(roster.voters)
     _report(here, plan, waiting, quorum=quorum)
     return Progress(quorum, done and certified and len(placed) == members)
 
 
 def _budget_changes(plan: Plan) -> bool:
-    """Then the step to two members waits a round: till it is stored, one of them could be evicted."""
+    """Return whether the plan updates a PodDisruptionBudget.
+
+    If so, the change to two voters waits for the next reconcile. Until the budget is stored, one of the two could be
+    evicted.
+    """
     return any(isinstance(each, Apply) and each.manifest["kind"] == "PodDisruptionBudget" for each in plan.actions)
 
 
 def _report(here: Situation, plan: Plan, waiting: str, *, quorum: bool) -> None:
+    """Set the EtcdReady condition, with recovery instructions if etcd has lost its quorum."""
     settings, roster, counted = here.settings, here.roster, count(here)
     if word := rosters.confirmation(settings, roster):
         waiting = (
-            "etcd has no majority. Bring its members back; only if their data are lost for good, start it empty with "
-            f"`kubectl annotate --overwrite {settings.kind.lower()} {settings.name} -n {settings.namespace} "
-            f"{names.ANNOTATION_ETCD_ANEW}={word}`, and restore a backup of the metadata"
+            "etcd has no quorum. Bring its members back. Only if their data is permanently lost, recreate etcd "
+            f"empty with `kubectl annotate --overwrite {settings.kind.lower()} {settings.name} -n "
+            f"{settings.namespace} {names.ANNOTATION_ETCD_ANEW}={word}` and then restore a metadata backup"
         )
         if settings.etcd.anew == word:
-            waiting = "etcd starts anew when a node of the resource is ready and not cordoned"
+            waiting = "etcd will be recreated when one of the cluster's nodes is ready and not cordoned"
     present = replace(here.observed, pods=[pod for name in roster.names for pod in here.observed.pods_of(name)])
     report(plan, present, "EtcdReady", NAME, "etcd members", counted.ready, counted.desired, quorum, waiting)
     if waiting and counted.ready == counted.desired:
         plan.wait(waiting)
         if any(kind == NOSPACE for _, kind in here.observed.etcd.alarms):
-            plan.findings.append(Finding("EtcdReady", True, MISSING, f"etcd takes no writes: waiting for {waiting}"))
+            plan.findings.append(
+                Finding("EtcdReady", True, MISSING, f"etcd is rejecting writes: waiting for {waiting}")
+            )
 
 
 def _config_map(settings: Settings, roster: Roster) -> Manifest:
-    """The roster, and what a member without data starts with: not in its pod, which would restart when that changes.
+    """Return the ConfigMap with the member list and the flags that a member uses when it starts without data.
 
-    One that may not start so is told of no peer, from which etcd could learn who it is, and ends."""
+    The flags are not in the pod template, because changing them would restart the pod. A member that must not start
+    without data is given no peers from which it could learn its identity, so it exits.
+    """
 
     def peers(members: tuple[Member, ...]) -> str:
         return ",".join(f"{each.name}={settings.etcd_url(each.name, settings.etcd.peer_port)}" for each in members)
@@ -194,7 +224,10 @@ def _trust(here: Situation) -> str:
 
 
 def trust_of(bundle: bytes) -> str:
-    """Changes with the CAs in etcd's bundle, which it reads only when it starts; "" while there is just one."""
+    """Return a hash of the CAs in etcd's trust bundle, or "" if there is only one.
+
+    etcd reads the bundle only at startup. The hash goes into the pod template, so that a change restarts the members.
+    """
     authorities = sorted(bundle.decode(errors="replace").split("-----BEGIN")[1:])
     return names.short_hash("".join(authorities), 16) if len(authorities) > 1 else ""
 
@@ -210,8 +243,13 @@ def host_paths(settings: Settings, where: Layout) -> list[tuple[str, str]]:
 
 
 def workload(settings: Settings, name: str, node: str, token: str = "", trust: str = "") -> Manifest:
-    """One member. node "": its data is on a claim and the scheduler chooses. token: see `command`.
-    trust: another one restarts it."""
+    """Return the StatefulSet of one member.
+
+    Args:
+        node: The node that holds its directory, or "" if it uses a PVC and the scheduler chooses.
+        token: See `command`.
+        trust: The result of `trust_hash`.
+    """
     options = settings.etcd
     labels = names.labels(settings.name, "etcd")
     return manifests.render(
@@ -240,7 +278,10 @@ def workload(settings: Settings, name: str, node: str, token: str = "", trust: s
 
 
 def same_user(here: Situation, wanted: Manifest) -> Manifest:
-    """A member that runs as root goes on so: its files are root's, and not every driver gives a claim to a group."""
+    """Return the manifest, adjusted so that a member that already runs as root continues to do so.
+
+    Its files are owned by root, and not every CSI driver applies fsGroup.
+    """
     present = here.observed.get("StatefulSet", wanted["metadata"]["name"])
     if present is None or present["spec"]["template"]["spec"].get("securityContext", {}).get("runAsNonRoot"):
         return wanted
@@ -249,10 +290,12 @@ def same_user(here: Situation, wanted: Manifest) -> Manifest:
 
 
 def command(settings: Settings, name: str, token: str = "") -> list[str]:
-    """token: `--initial-cluster-token` of the members there are; "": they are made now.
+    """Return a member's command line.
 
-    etcd derives the cluster's id from it when it makes a member's data, and does not read it again. With the resource's
-    uid, a member with data of a deleted cluster is refused by those of the next one of that name."""
+    `token` is the `--initial-cluster-token` of the existing members, or "" for a new cluster. etcd derives its cluster
+    ID from the token when it creates a member's data. The default contains the resource's UID, so a recreated cluster
+    rejects members with data of its predecessor.
+    """
     etcd = settings.etcd
     scheme = "https" if settings.tls else "http"
     flags: dict[str, Any] = {

@@ -1,4 +1,4 @@
-"""The MDS: one StatefulSet, without data of its own. Pure."""
+"""The MDS component: one StatefulSet without persistent data, because the MDS stores its state in etcd."""
 
 from __future__ import annotations
 
@@ -25,11 +25,15 @@ NAME = "mds"
 WIPE = ""
 HTTP_PORT = 6701
 NO_ETCD = "etcd does not answer at "
-"""How an MDS begins to name its endpoints. One of an older release reads them only when it starts."""
+"""The start of an MDS's /readyz reply when it cannot reach etcd, which is followed by its etcd endpoints.
+
+An MDS of an older release reads the endpoints only at startup, and must be restarted if all have changed.
+"""
 REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
 
 
 def read(reader: Reader) -> MdsSettings:
+    """Parse and validate `spec.mds`."""
     mds = reader.spec.mds
     http = reader.one_of("mds.httpPort", mds.http_port, ("mds.dummyPort", mds.dummy_port)) or HTTP_PORT
     if http == mds.port:
@@ -45,7 +49,8 @@ def read(reader: Reader) -> MdsSettings:
 def certificates(settings: Settings) -> list[Certificate]:
     service = f"{settings.mds_service}.{settings.namespace}.svc"
     hosts = [*(settings.mds_host(index) for index in range(settings.mds.count)), service, f"*.{service}"]
-    return [Certificate(NAME, [*names_of(hosts), ADMINISTRATOR.uri])]  # it passes calls on, and has etcd anyway
+    # The MDS gets the administrator role because it forwards requests. It has full access to etcd anyway.
+    return [Certificate(NAME, [*names_of(hosts), ADMINISTRATOR.uri])]
 
 
 def objects(here: Situation) -> list[Manifest]:
@@ -76,16 +81,16 @@ def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Pro
             )
         ],
         here.workload,
-        gate="" if earlier["etcd"].done else "etcd comes first",
+        gate="" if earlier["etcd"].done else "etcd must be updated first",
         may_create="" if earlier["etcd"].serves else "etcd to have a quorum before the MDS starts",
         unseen=lambda name: observed.unseen([pod for pod in observed.pods if component_of(pod) == NAME], here.now),
     )
     if plan_mds_spread(settings, observed, here.now, plan, may_act=done and earlier["etcd"].done):
-        plan.spread.append(Spread(MOVING, "MDS pods that share a node move to others, one at a time"))
+        plan.spread.append(Spread(MOVING, "MDS pods that share a node are being moved, one at a time"))
     if earlier["etcd"].serves and not settings.etcd.external:
         for pod, text in observed.answers.items():
             if text.startswith(NO_ETCD) and not any(endpoint in text for endpoint in here.etcd_endpoints):
-                plan.add(Delete("v1", "Pod", pod, f"{pod} knows none of etcd's present members"))
+                plan.add(Delete("v1", "Pod", pod, f"{pod} knows none of the current etcd members"))
     if not ready and settings.etcd.external and observed.answers:
         endpoints = ", ".join(settings.etcd.external)
         todo = f"if etcd at {endpoints} is not reachable, start it or correct spec.etcd.endpoints"
@@ -106,10 +111,17 @@ def host_paths(settings: Settings, where: Layout) -> list[tuple[str, str]]:
 
 
 def workload(settings: Settings, nodes: tuple[str, ...], origin: str = "", *, require_role: bool = False) -> Manifest:
-    """nodes: where the resource wants the MDS; empty: anywhere. origin: of etcd; another one restarts it."""
+    """Return the MDS's StatefulSet.
+
+    Args:
+        nodes: The nodes on which the MDS may run. Empty means any.
+        origin: A token that changes when etcd is recreated or adopted, which restarts the MDS.
+        require_role: Whether the MDS rejects certificates that have no role.
+    """
     options = settings.mds
     labels = names.labels(settings.name, "mds")
-    config = configuration(settings, list(settings.etcd.external)) + origin  # it follows our members while it runs
+    # The hash omits the operator's own etcd members, because a running MDS picks up changes to them.
+    config = configuration(settings, list(settings.etcd.external)) + origin
     own = settings.tls_secret(names.ETCD_CLIENT) if settings.tls and not settings.etcd.external else ""
     return manifests.render(
         settings,
@@ -132,7 +144,8 @@ def workload(settings: Settings, nodes: tuple[str, ...], origin: str = "", *, re
         http_port=options.http_port,
         sources=manifests.sources(settings, f"{settings.name}-mds", "mds.yaml", "mds"),
         etcd_secret=own or settings.etcd.external_secret,
-        # not in the file: pods from before etcd had its own authority read that too, and lack the volume
+        # These paths are passed in the environment. Pods from before etcd had its own CA read the same configuration
+        # file but lack the volume.
         etcd_files=ETCD_TLS if own else {},
     )
 
@@ -144,7 +157,9 @@ def configuration(settings: Settings, endpoints: list[str]) -> str:
         if settings.etcd.external_secret:
             etcd["tls"] = ETCD_TLS
     elif settings.tls:
-        etcd["tls"] = dict(TLS)  # no alias in YAML: the variables that change these files would change the others
+        # Copy the dict to avoid a YAML alias. With one, the variables that override these paths would override the
+        # MDS's own TLS paths too.
+        etcd["tls"] = dict(TLS)
     config: dict[str, Any] = {
         "name": settings.mds_service,
         "listen": f"0.0.0.0:{settings.mds.port}",

@@ -1,4 +1,4 @@
-"""Metaservers: the daemons of `spec.metaserver`, each in a directory of a node, and the pool of file systems. Pure."""
+"""The metaserver component: the daemons of `spec.metaserver`, each in a host directory, and their pool."""
 
 from __future__ import annotations
 
@@ -21,18 +21,21 @@ WIPE = "--directory"
 REQUESTS = {"requests": {"cpu": "100m", "memory": "512Mi"}}
 LEVEL = Feature.FILE_SYSTEMS.level
 BESIDE_DISKS = f"{DEFAULT_DATA_DIR}-meta"
-"""In the place of dataDir where that is a disk: a cluster may get metaservers by an upgrade of its chart alone."""
+"""The default parent directory if dataDir is a chunkserver's disk.
+
+A default must always work, because a chart upgrade alone can add metaservers to a cluster.
+"""
 
 
 def read(reader: Reader, storage: StorageSettings) -> MetaserverSettings | None:
-    """None: the cluster has no file systems."""
+    """Parse and validate `spec.metaserver`. Return None if the cluster has no metaservers."""
     spec = reader.spec
     given = spec.metaserver
     if given is None:
         return None
     nodes = tuple(dict.fromkeys(given.nodes or (() if storage.wanted else spec.nodes) or ()))
     if not nodes and not storage.wanted:
-        reader.problems.append("no nodes for metaservers: list them in nodes")
+        reader.problems.append("no nodes for metaservers: list them in spec.nodes")
     replicas = given.pool.replicas or storage.pool.replicas
     zones = given.pool.zones or (replicas if given.pool.replicas else storage.pool.zones or replicas)
     count = given.count or max(replicas, len(nodes))
@@ -40,7 +43,7 @@ def read(reader: Reader, storage: StorageSettings) -> MetaserverSettings | None:
         reader.problems.append(f"metaserver.pool.zones {zones} exceeds replicas {replicas}: give at most replicas")
     if count < replicas:
         reader.problems.append(
-            f"metaserver.count {count} is less than the pool's {replicas} replicas: give at least that"
+            f"metaserver.count {count} is less than the pool's {replicas} replicas: set it to at least {replicas}"
         )
     if given.port == given.http_port:
         reader.problems.append(f"metaserver.port and metaserver.httpPort are both {given.port}: give two ports")
@@ -49,27 +52,27 @@ def read(reader: Reader, storage: StorageSettings) -> MetaserverSettings | None:
     if not given.directory and (around := _overlapped(directory, disks)):
         directory = f"{BESIDE_DISKS}/{reader.folder}"
         reader.notes.append(
-            f"new metaservers have their data in {directory}, outside the disk {around[0]}: metaserver.directory "
-            "names another place"
+            f"new metaservers store their data in {directory}, outside the disk {around[0]}: set "
+            "metaserver.directory to choose another location"
         )
     if directory in SYSTEM_DIRECTORIES or directory.startswith("/dev/"):
         reader.problems.append(
-            f"metaserver.directory: {given.directory} belongs to the system: use a folder of its own"
+            f"metaserver.directory: {given.directory} is a system directory: use a dedicated directory"
         )
     for path in _overlapped(directory, disks):
         reader.problems.append(
-            f"metaservers in {directory} would overlap the disk {path}: name another metaserver.directory"
+            f"metaservers in {directory} would overlap the disk {path}: set another metaserver.directory"
         )
     if given.external_port:
         reader.notes.append("metaserver.externalPort is not used: all clients connect to metaserver.port")
     if given.instances:
-        reader.notes.append("metaserver.instances is not used: give their number in all as metaserver.count")
+        reader.notes.append("metaserver.instances is not used: set the total number in metaserver.count")
     if given.copy_sets:
         reader.notes.append(
-            "metaserver.copySets is not used: a file system lies in one copyset. Their number in all is "
-            "metaserver.pool.copysets"
+            "metaserver.copySets is not used: each file system is stored in one copyset. Set the total number of "
+            "copysets in metaserver.pool.copysets"
         )
-    # beside chunkservers they need what lets those onto their nodes
+    # Metaservers on storage nodes need the placement that admits the chunkservers to those nodes.
     fallback = spec.storage if spec.storage.placement and not nodes else reader.common
     return MetaserverSettings(
         count=count,
@@ -85,7 +88,7 @@ def read(reader: Reader, storage: StorageSettings) -> MetaserverSettings | None:
 
 
 def _overlapped(directory: str, disks: Iterable[str]) -> list[str]:
-    """The disks that `directory` lies in, or that lie in one of its metaservers' folders."""
+    """Return the disks that contain `directory` or are inside one of its metaserver subdirectories."""
     return [
         path
         for path in sorted(disks)
@@ -98,7 +101,7 @@ def _replicas(settings: Settings, wanted: MetaserverSettings) -> Replicas:
 
 
 def certificates(settings: Settings) -> list[Certificate]:
-    """Also that of the file systems' object servers: only a cluster's round may use its CA."""
+    """Return the certificates of metaservers and object servers. Only the cluster's reconcile may use its CA."""
     if settings.metaserver is None:
         return []
     return [_replicas(settings, settings.metaserver).certificate(), Certificate(OBJECT_SERVER, names_of([]))]
@@ -112,7 +115,10 @@ def objects(here: Situation) -> list[Manifest]:
 
 
 def _may_start(here: Situation) -> bool:
-    """Before the feature level they could only wait, and the release before would not know them."""
+    """Return whether metaservers exist or the feature level allows them.
+
+    Below that level they could only wait, and the previous release would not recognize them after a downgrade.
+    """
     observed = here.observed
     return bool(observed.existing(NAME) or observed.remembered(NAME)) or observed.mds.level >= LEVEL
 
@@ -135,30 +141,36 @@ def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Pro
         return Progress(False, True)
     if len(where.metaservers) < wanted.count:
         plan.wait(
-            f"nodes for metaservers: there is room for {len(where.metaservers)} of {wanted.count}; add nodes, or name "
-            "them in spec.metaserver.nodes"
+            f"nodes for metaservers: only {len(where.metaservers)} of {wanted.count} can be placed; add nodes, or "
+            "list them in spec.metaserver.nodes"
         )
     daemons = _replicas(here.settings, wanted)
-    first = "" if all(each.done for each in earlier.values()) else "the other daemons come first"
+    first = "" if all(each.done for each in earlier.values()) else "the other daemons must be updated first"
     progress = daemons.roll(here, plan, where.metaservers, leaving, first)
     pool = PoolWish(
         create,
         "MetaPoolReady",
-        "add nodes, name them in spec.metaserver.nodes, or make a smaller pool in spec.metaserver.pool",
+        "add nodes, list them in spec.metaserver.nodes, or reduce the replicas or zones in spec.metaserver.pool",
     )
     daemons.plan_pool(here, plan, where.metaservers, pool, mds_serves=earlier["mds"].serves)
     return progress
 
 
 def _plan_level(here: Situation, plan: Plan) -> None:
-    """A cluster with a pool may have come from the release before: only its administrator closes the way back."""
+    """Raise the feature level of a new cluster, or report that file systems need a higher level.
+
+    A cluster that has a pool may have been upgraded from the previous release. Only its administrator may rule out a
+    downgrade.
+    """
     mds = here.observed.mds
     if not mds.known:
         plan.findings.append(Finding("MetaserverReady", None, "NoMds", mds.error))
         return
     if not mds.pools and mds.next_level >= LEVEL and not here.observed.status.get("poolCreated"):
-        plan.require(RaiseFeatureLevel("the cluster is new, and file systems need it"))
-        plan.findings.append(Finding("MetaserverReady", False, "Starting", "metaservers start in a moment"))
+        plan.require(RaiseFeatureLevel("the cluster is new, and file systems need a higher feature level"))
+        plan.findings.append(
+            Finding("MetaserverReady", False, "Starting", "raising the feature level before starting the metaservers")
+        )
         return
     text = f"file systems need feature level {LEVEL}: {mds.level_note or 'the MDS must be upgraded first'}"
     plan.findings.append(Finding("MetaserverReady", None, "FeatureLevel", text))

@@ -1,4 +1,4 @@
-"""What chunkservers and metaservers share: a StatefulSet for each disk, restarts while all is healthy, a pool. Pure."""
+"""What chunkservers and metaservers share: a StatefulSet for each disk, safe rolling restarts, and a pool."""
 
 from __future__ import annotations
 
@@ -21,14 +21,20 @@ from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import keep, roll, template_of
 
 CATCH_UP = timedelta(seconds=15)
-"""From a daemon's readiness to the next one's restart: the MDS has noticed by then whatever the restart did."""
+"""The delay between one daemon becoming ready and the next restart, in which the MDS notices any effects."""
 PATIENCE = timedelta(minutes=10)
-"""After this time a pool is made without the disks that are still missing, when the others suffice."""
+"""The cluster's age after which a pool is created without the missing disks, if the others suffice."""
 
 
 @dataclass(frozen=True)
 class Replicas:
-    """The daemons of one role. condition: that tells of them; pool: their physical pool; resources: the default."""
+    """The chunkservers or the metaservers of a cluster.
+
+    Attributes:
+        condition: The type of the condition that reports their readiness.
+        pool: The name of their physical pool.
+        resources: The default resource requests.
+    """
 
     settings: Settings
     role: str
@@ -59,7 +65,8 @@ class Replicas:
     def configuration(self, slot: Slot) -> str:
         config: dict[str, Any] = {
             "name": slot.name,
-            "data": f"{DATA}/store",  # beside the marker that `disk prepare` leaves
+            # The store is a subdirectory, next to the marker that `disk prepare` writes.
+            "data": f"{DATA}/store",
             "listen": f"0.0.0.0:{self.port}",
             "advertise": f"127.0.0.1:{self.port}",
             "http": f"0.0.0.0:{self.http_port}",
@@ -93,9 +100,9 @@ class Replicas:
             prepare += ["--device", slot.disk.path, *(["--wipe"] if self.wipe_devices else [])]
             serve = ["curve-operator", "disk", "serve", "--device", slot.disk.path, "--mount", DATA, "--", *serve]
             mounts.append({"name": "dev", "mountPath": "/dev"})
-        # mounting a disk needs the whole of it; a directory needs only its owner, root
+        # Mounting a device requires a privileged container. A directory requires only root's file access.
         security = {"privileged": True} if device else manifests.OWNER_OF_FILES
-        # optional: a pod must also start with the ConfigMap of an older operator, after a way back
+        # The file is optional, so that the pod can also start with an older operator's ConfigMap after a downgrade.
         owner = {"name": slot.name, "items": [{"key": manifests.OWNER, "path": manifests.OWNER}], "optional": True}
         return manifests.render(
             settings,
@@ -132,13 +139,17 @@ class Replicas:
     def roll(
         self, here: Situation, plan: Plan, slots: Sequence[Slot], removed: Sequence[Existing], first: str
     ) -> Progress:
-        """removed: those that run on until they are drained.
+        """Plan the daemons' StatefulSets and set their readiness condition.
 
-        first: who must be upgraded before these, as a sentence; empty: nobody."""
+        Args:
+            removed: Daemons that are no longer in the spec and keep running until they are drained.
+            blocker: A message about the components that must be updated first, or "".
+        """
         observed = here.observed
         leaving = [self._leaving(here, plan, item) for item in removed]
         ready = here.ready([slot.name for slot in slots])
-        # one node alone that is not ready takes its cure at once; of several, those that the MDS hears take turns
+        # If only one failure domain is unready, it gets the new settings immediately, since they may be the fix. If
+        # several are, the daemons that still send heartbeats are restarted in turn.
         domains = {slot.name: (slot.node, slot.zone) for slot in slots}
         domains |= {item.name: (item.node, item.zone) for item in removed}
         several = len({domains[name] for name in domains if not here.ready([name])}) > 1
@@ -157,7 +168,10 @@ class Replicas:
         return Progress(good, done)
 
     def _leaving(self, here: Situation, plan: Plan, item: Existing) -> Manifest:
-        """The workload of one that is no longer in the resource, with its disk as it was. Plans its ConfigMap."""
+        """Return the StatefulSet of a daemon that was removed from the spec, and plan its ConfigMap.
+
+        The disk settings are taken from the live objects.
+        """
         live: Any = here.workload(item.name)
         pod = live["spec"]["template"]["spec"]
         pool = here.observed.configuration(item.name, self.role).get("pool")
@@ -168,15 +182,16 @@ class Replicas:
         same = self.workload(slot)
         if template_of(same) == template_of(live):
             return same
-        # it must start again where its data are, whatever nodes are wanted by now; and its device is not ours to wipe
+        # The pod must be able to restart on the node with its data, whatever the spec selects now, and its device must
+        # not be wiped.
         pods = replace(self.pods, node_selector={}, node_affinity={}, tolerations=pod.get("tolerations") or [])
         return replace(self, pods=pods, wipe_devices=False).workload(slot)
 
     def _gate(self, observed: Observed, now: datetime) -> str:
-        """Why a healthy one must not be restarted now."""
+        """Return why a healthy daemon must not be restarted now, or "" if one may be."""
         mds = observed.mds
         if not mds.known:
-            return f"the MDS must answer first ({mds.error})"
+            return f"the MDS is unreachable ({mds.error})"
         if mds.copysets_healthy < mds.copysets:
             return f"{mds.copysets - mds.copysets_healthy} of {mds.copysets} copysets are not healthy"
         offline = [item for item in mds.chunkservers if not item.online]
@@ -185,12 +200,13 @@ class Replicas:
         for pod in observed.pods:
             since = ready_since(pod)
             if since is not None and now - since < CATCH_UP and component_of(pod) == self.role:
-                return f"{pod['metadata']['name']} became ready a moment ago: its copysets catch up first"
+                return f"{pod['metadata']['name']} has just become ready, and its copysets must catch up first"
         return ""
 
     def plan_pool(
         self, here: Situation, plan: Plan, slots: Sequence[Slot], wanted: PoolWish, *, mds_serves: bool
     ) -> None:
+        """Plan the creation of the pool once enough daemons have registered, and set the pool's condition."""
         mds, pool = here.observed.mds, wanted.pool
 
         def found(ok: bool | None, reason: str, text: str) -> None:
@@ -199,7 +215,7 @@ class Replicas:
         if not mds_serves or not mds.known:
             found(None, "NoMds", f"pool {pool.name}: {mds.error}")
             if mds_serves:
-                plan.wait(f"the MDS to answer: {mds.error}")
+                plan.wait(f"the MDS to respond: {mds.error}")
             return
         present = mds.pool(pool.name)
         if present is not None:
@@ -220,8 +236,8 @@ class Replicas:
             return
         if not enough:
             text = (
-                f"pool {pool.name} needs {pool.replicas} {many} in {pool.zones} zones, there are {len(online)} in "
-                f"{len(zones)}: {wanted.todo}"
+                f"pool {pool.name} needs {pool.replicas} {many} in {pool.zones} zones, but there are {len(online)} "
+                f"in {len(zones)}: {wanted.todo}"
             )
             plan.wait(text)
             found(False, f"TooFew{many.capitalize()}", text)
@@ -229,12 +245,18 @@ class Replicas:
         copysets = pool.copysets or max(wanted.each * len(online) // pool.replicas, 1 if wanted.each else 0)
         why = f"{len(online)} {many} in {len(zones)} zones are registered"
         plan.add(replace(pool, copysets=copysets, reason=why))
-        found(False, "Creating", f"pool {pool.name} is made")
+        found(False, "Creating", f"pool {pool.name} is being created")
 
 
 @dataclass(frozen=True)
 class PoolWish:
-    """condition: that tells of it. todo: when daemons are too few. each: copysets of a daemon, 0: the MDS chooses."""
+    """A desired pool and how to report on it.
+
+    Attributes:
+        condition: The type of the pool's condition.
+        hint: The advice to give if there are too few daemons.
+        copysets_per_daemon: The number of copysets on each daemon, or 0 to let the MDS choose.
+    """
 
     pool: CreatePool
     condition: str

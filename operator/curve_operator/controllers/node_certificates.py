@@ -1,8 +1,8 @@
-"""A certificate for each node, through Kubernetes' CertificateSigningRequests.
+"""Issue a certificate to each node through Kubernetes CertificateSigningRequests (CSRs).
 
-The node plugin makes a key and asks the signer `operator.curve.io/<namespace>.<cluster>`. The API server notes in the
-request which pod has made it, and a kubelet gets tokens for its own pods only: so the node in the certificate is that
-pod's, whatever the request says.
+The CSI node plugin generates a key and submits a CSR to the signer `operator.curve.io/<namespace>.<cluster>`. The API
+server records which pod submitted it, and a kubelet can obtain tokens only for its own pods. The certificate therefore
+names that pod's node, whatever the CSR itself claims.
 """
 
 from __future__ import annotations
@@ -30,19 +30,22 @@ ACCOUNT = "curve-csi-node"
 _REQUESTS = ("certificates.k8s.io/v1", "CertificateSigningRequest")
 _SELECTOR = f"{names.LABEL_NAME}=curve-csi"
 _AGAIN = 20
-"""Seconds after which a request that could not be answered is looked at again."""
+"""Seconds after which the watch restarts, which retries the CSRs that could not be processed."""
 _PAUSE = 2.0
+"""Seconds to wait after the watch has failed."""
 
 log = logs.get("curve_operator.controllers.node_certificates")
 
 
 class Addressee(NamedTuple):
+    """The cluster that a CSR's signer name refers to."""
+
     namespace: str
     cluster: str
 
 
 def addressee(request: Mapping[str, Any]) -> Addressee | None:
-    """None: it is another signer's, or has its answer."""
+    """Return the cluster that should sign the CSR, or None if it is for another signer or already finished."""
     domain, _, path = request["spec"]["signerName"].partition("/")
     namespace, _, cluster = path.partition(".")
     status = request.get("status") or {}
@@ -51,25 +54,35 @@ def addressee(request: Mapping[str, Any]) -> Addressee | None:
 
 
 def asking_pod(request: Mapping[str, Any], namespace: str) -> tuple[str, str]:
-    """Its name and uid. Raises PermissionDenied."""
+    """Return the name and UID of the pod that submitted the CSR.
+
+    Raises:
+        PermissionDenied: The requester is not a pod with the node plugin's service account.
+    """
     spec, account = request["spec"], f"system:serviceaccount:{namespace}:{ACCOUNT}"
     if spec.get("username") != account:
-        raise PermissionDenied(f"{spec.get('username')} has asked, and only {account} may")
+        raise PermissionDenied(
+            f"the request was made by {spec.get('username')}, but only {account} may request node certificates"
+        )
     name, uid = ((spec.get("extra") or {}).get(f"authentication.kubernetes.io/pod-{key}") for key in ("name", "uid"))
     if not name or not uid:
-        raise PermissionDenied("the token of the request is bound to no pod, and so tells no node")
+        raise PermissionDenied("the requester's token is not bound to a pod, so its node cannot be determined")
     return name[0], uid[0]
 
 
 def node_of(pod: Mapping[str, Any] | None, uid: str) -> str:
-    """Raises PermissionDenied."""
+    """Return the node of the pod, or raise PermissionDenied if the pod with this UID is gone or not scheduled."""
     if pod is None or pod["metadata"]["uid"] != uid or not pod["spec"].get("nodeName"):
-        raise PermissionDenied("the pod that has asked is on no node")
+        raise PermissionDenied("the requesting pod does not exist or is not scheduled on a node")
     return str(pod["spec"]["nodeName"])
 
 
 def certify(request: Mapping[str, Any], node: str, authority: tls.Authority, now: datetime) -> bytes:
-    """PEM. Of the request only the public key is taken. Raises PermissionDenied."""
+    """Return a PEM certificate for the node. Only the public key is taken from the CSR.
+
+    Raises:
+        PermissionDenied: The CSR has no valid ECDSA key.
+    """
     try:
         key = x509.load_pem_x509_csr(base64.b64decode(request["spec"]["request"])).public_key()
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
@@ -80,11 +93,16 @@ def certify(request: Mapping[str, Any], node: str, authority: tls.Authority, now
 
 
 async def answer(kube: Kube, request: Manifest, to: Addressee, now: datetime) -> None:
-    """Signs or denies it. Raises CurveError when it cannot be told yet which."""
+    """Approve and sign the CSR, or deny it.
+
+    Raises:
+        CurveError: The decision cannot be made yet.
+    """
     name = request["metadata"]["name"]
 
     async def conclude(verdict: str, message: str) -> None:
-        if (request.get("status") or {}).get("conditions"):  # approved already, which cannot be taken back
+        # The CSR is already approved. An approval cannot be withdrawn, so a denial is recorded as Failed.
+        if (request.get("status") or {}).get("conditions"):
             if verdict == "Approved":
                 return
             verdict = "Failed"
@@ -106,21 +124,23 @@ async def answer(kube: Kube, request: Manifest, to: Addressee, now: datetime) ->
     await conclude("Approved", f"pod {pod_name} is on node {node}")
     signed = {"status": {"certificate": base64.b64encode(certificate).decode()}}
     await kube.patch(*_REQUESTS, name, "", signed, subresource="status")
-    log.info("a node has got a certificate", node=node, cluster=f"{to.namespace}/{to.cluster}")
+    log.info("issued a node certificate", node=node, cluster=f"{to.namespace}/{to.cluster}")
 
 
 async def _authority(kube: Kube, to: Addressee) -> tls.Authority:
-    """That of the cluster's clients, and no other whose Secret has such a name."""
+    """Return the cluster's CA. The labels are checked, so that another CA whose Secret has this name is not used."""
     secret = await kube.get("v1", "Secret", f"{to.cluster}-ca", to.namespace) or {}
     ours = names.labels(to.cluster).items() <= (secret.get("metadata", {}).get("labels") or {}).items()
     authority = parse_authority(secret) if ours else None
     if authority is None:
-        raise Unavailable("there is no such cluster with TLS yet", where=f"{to.namespace}/{to.cluster}")
+        raise Unavailable(
+            "the cluster does not exist or has no certificate authority yet", where=f"{to.namespace}/{to.cluster}"
+        )
     return authority
 
 
 async def serve(kube: Kube, namespaces: Sequence[str]) -> None:
-    """Until cancelled. namespaces: of the clusters to sign for; none: all."""
+    """Process CSRs for the clusters in `namespaces`, or in all namespaces if it is empty, until cancelled."""
     while True:
         try:
             async for request in kube.watch(*_REQUESTS, _SELECTOR, _AGAIN):
@@ -128,12 +148,16 @@ async def serve(kube: Kube, namespaces: Sequence[str]) -> None:
                 if to is None or (namespaces and to.namespace not in namespaces):
                     continue
                 try:
-                    # as it is now: our own approval comes as an event, too
+                    # Read the current state, because the operator's own approval also produces a watch event.
                     fresh = await kube.get(*_REQUESTS, request["metadata"]["name"])
                     if fresh is not None and addressee(fresh) == to:
                         await answer(kube, fresh, to, datetime.now(UTC))
                 except CurveError as error:
-                    log.warning("a node's request waits", request=request["metadata"]["name"], reason=str(error))
+                    log.warning(
+                        "cannot process a node's certificate signing request yet; will retry",
+                        request=request["metadata"]["name"],
+                        reason=str(error),
+                    )
         except CurveError as error:
-            log.warning("nodes' requests for certificates cannot be read", reason=str(error))
+            log.warning("failed to watch certificate signing requests; retrying", reason=str(error))
             await asyncio.sleep(_PAUSE)

@@ -1,8 +1,9 @@
-"""One user for a file system on a node, by whatever name or path its disk is reached.
+"""A node-wide lock that ensures that only one process uses a file system, whatever device path leads to it.
 
-Two devices that lead to one disk (two paths, a copy) have nothing in common but the file system's UUID. Pods share the
-node's /dev, so the claim is a lock on the byte of /dev/null that has this number: it leaves nothing behind, ends with
-its process, and needs no look at other disks, which may hang."""
+Two devices for the same disk (multipath, or a clone) have only the file system's UUID in common. Pods share the node's
+/dev, so the lock is a byte-range lock on /dev/null at an offset derived from the UUID. It leaves no file behind, is
+released when the process exits, and does not access other disks, which may hang.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +14,10 @@ import struct
 
 
 def claim(uuid: str) -> int | None:
-    """A descriptor that holds the claim, also through exec, until it is closed; None: another process has it."""
+    """Lock the file system with this UUID and return the lock's file descriptor, or None if it is already locked.
+
+    The lock is held until the descriptor is closed, and survives exec.
+    """
     offset = int.from_bytes(hashlib.sha256(uuid.encode()).digest()[:7])
     descriptor = os.open(os.devnull, os.O_WRONLY)
     try:

@@ -1,7 +1,7 @@
-"""Inside a chunkserver's pod: make a disk or directory usable, refuse one that holds other data, wipe one when told.
+"""Prepare, mount or wipe a chunkserver's disk or directory. This program runs inside pods on the storage nodes.
 
-Little more than the standard library. What goes wrong is written as one sentence to the container's termination
-message, where the operator reads it and puts it into the cluster's status.
+Disks that hold other data are refused. Errors are written to the container's termination message, from which the
+operator copies them into the cluster's status. The program imports little beyond the standard library.
 """
 
 from __future__ import annotations
@@ -26,31 +26,40 @@ from curve_operator.disk_setup import store_owner
 from curve_operator.disk_setup.device_lock import claim
 
 MARKER = ".curve-cluster"
+"""The file that records which cluster owns a disk or directory."""
 COPY = MARKER + ".copy"
-"""The same again: one rotten bit in the marker must not make a full disk a stranger's."""
+"""A second copy of the marker, so that one corrupt bit does not make a disk look like another cluster's."""
 LABEL = "curve-data"
 TERMINATION_LOG = Path("/dev/termination-log")
 OWNER = Path("/etc/curve/owner.json")
-"""What the operator knows of the cluster; a file, because older images would refuse an option they do not know."""
+"""The cluster's identity, written by the operator. It is a file because older images reject unknown options."""
 ETCD_DATABASE = Path("member", "member", "snap", "db")
-"""In the folder of an etcd member; a running etcd holds its lock."""
+"""The database file, relative to an etcd member's directory. A running etcd holds a lock on it."""
 ETCD_SERVICE = "ETCD_SERVICE"
-"""Variable with the domain of our etcd's members; none from an older operator."""
+"""The environment variable with the DNS domain of this cluster's etcd members. Older operators do not set it."""
 _PEER = re.compile(rb'"peerURLs":\["https?://([^":/]+)')
 TOOL_TIMEOUT = 600
+"""The timeout of external tools such as mkfs, in seconds."""
 HEAD = 1 << 20
+"""The number of bytes at the start of a device that must be zero for it to count as blank."""
 HARMLESS = {"lost+found", MARKER, COPY, MARKER + ".new"}
+"""Directory entries that do not make a directory count as non-empty."""
 
 
 class Refused(Exception):
-    """One sentence for the administrator."""
+    """An operation on a disk was refused or failed. The message is meant for the administrator."""
 
 
 @dataclass(frozen=True)
 class Owner:
-    """uid: of the CurveCluster; name: its namespace/name, "" unknown; cluster_id: the MDS's, "" not known yet.
+    """The cluster that owns a disk.
 
-    served: see `daemon_config.owner_json`."""
+    Attributes:
+        uid: The UID of the CurveCluster.
+        name: Its namespace/name, or "" if unknown.
+        cluster_id: The ID that its MDS reports, or "" if not yet known.
+        served: Whether this disk has been in service; see `daemon_config.owner_json`.
+    """
 
     uid: str
     name: str = ""
@@ -62,13 +71,16 @@ class Owner:
 
 
 def owner_of(uid: str) -> Owner:
-    """With what the operator has written for this pod. uid "": from there too, if it is there."""
+    """Return the owner that the operator wrote to `owner.json`. A non-empty `uid` overrides the one in the file."""
     try:
         known = json.loads(OWNER.read_text())
-    except FileNotFoundError:  # made by an older operator
+    # Older operators do not write the file.
+    except FileNotFoundError:
         return Owner(uid)
     except ValueError as error:
-        raise Refused(f"{OWNER} is damaged ({error}): delete the ConfigMap, the operator writes it anew") from error
+        raise Refused(
+            f"{OWNER} is corrupt ({error}): delete the pod's ConfigMap, and the operator recreates it"
+        ) from error
     name, cluster_id = str(known.get("name", "")), str(known.get("clusterId", ""))
     return Owner(uid or str(known.get("uid", "")), name, cluster_id, bool(known.get("served")))
 
@@ -107,15 +119,20 @@ def _parser() -> argparse.ArgumentParser:
     one.add_argument("run", nargs="+")
     one = commands.add_parser("wipe", help="remove what carries this cluster's marker")
     one.add_argument("--cluster", required=True)
-    one.add_argument("--cluster-id", default="", help="of the MDS; a store registered with another one is left alone")
+    one.add_argument(
+        "--cluster-id",
+        default="",
+        help="the cluster ID of the MDS; data that is registered with another ID is not wiped",
+    )
     one.add_argument("--directory", type=Path, action="append", default=[])
-    one.add_argument("--etcd", type=Path, action="append", default=[], help="folder of an etcd member")
+    one.add_argument("--etcd", type=Path, action="append", default=[], help="data directory of an etcd member")
     one.add_argument("--device", type=Path, action="append", default=[])
     one.add_argument("--scratch", type=Path, default=Path("/tmp/wipe"))
     return parser
 
 
 def prepare(options: argparse.Namespace) -> None:
+    """Verify and mark the directory or device as this cluster's, formatting a blank device first."""
     if options.device is None:
         mark(options.mount, owner_of(options.cluster), "the directory")
         return
@@ -125,16 +142,22 @@ def prepare(options: argparse.Namespace) -> None:
 
 
 INTERESTING = {"TYPE", "PTTYPE", "LABEL", "UUID"}
+"""The blkid fields that are shown when a device is refused."""
 
 
 def serve(options: argparse.Namespace) -> None:
-    """Replaces this process by the command; the mount lives in this container and ends with it.
+    """Mount the device and replace this process with the command. The mount ends with the container.
 
-    The init container does not run again with this one, and another disk may have the name by now."""
+    Ownership is checked again here, because the init container does not rerun when this container restarts, and the
+    device name may refer to another disk by then.
+    """
     owner = owner_of("")
     check_device(options.device)
-    if not owner.uid and not probe(options.device):  # an older operator does not say whose it is to be
-        raise Refused(f"{options.device} on {node()} is blank: delete the pod, the next one formats it")
+    # An older operator does not provide the owner, so a blank device could not be marked here.
+    if not owner.uid and not probe(options.device):
+        raise Refused(
+            f"{options.device} on {node()} is blank: delete the pod, so that its replacement formats the device"
+        )
     with _mounted(options.device, options.mount, _ours(options.device, wipe=False)):
         if owner.uid:
             mark(options.mount, owner, str(options.device))
@@ -142,26 +165,32 @@ def serve(options: argparse.Namespace) -> None:
 
 
 def _ours(device: Path, *, wipe: bool) -> dict[str, str]:
-    """What `probe` says of it, formatted if it was blank. Raises Refused when it is not Curve's."""
+    """Format the device if it is blank or `wipe` is set, and return its blkid fields.
+
+    Raises:
+        DiskSetupError: The device holds data that is not Curve's.
+    """
     check_device(device)
     with device.open("rb") as held:
-        fcntl.flock(held, fcntl.LOCK_EX)  # another pod may have found it blank too, through a link
+        # Another pod may have found the same device blank through a symlink.
+        fcntl.flock(held, fcntl.LOCK_EX)
         found = probe(device)
         if found.get("LABEL") == LABEL and found.get("TYPE") == "ext4":
             return found
         if found and not wipe:
             what = ", ".join(f"{key} {value}" for key, value in sorted(found.items()) if key in INTERESTING)
             raise Refused(
-                f"{device} on {node()} holds other data ({what or 'a partition table'}): it is left alone. Choose "
-                f"another device, or lose that data: wipefs -a {device}; dd if=/dev/zero of={device} bs=1M count=1. "
-                "spec.storage.wipeDevices does that for devices that have not served yet"
+                f"{device} on {node()} holds other data ({what or 'a partition table'}) and was not modified. Choose "
+                f"another device, or erase the data: wipefs -a {device}; dd if=/dev/zero of={device} bs=1M count=1. "
+                "Setting spec.storage.wipeDevices does this for devices that have never been in service"
             )
         if found:
             _run(["wipefs", "-a", str(device)])
         try:
             _run(["mkfs.ext4", "-q", "-F", "-L", LABEL, "-m", "0", "-E", "lazy_itable_init=1", str(device)])
         except (Refused, subprocess.TimeoutExpired):
-            with suppress(OSError):  # half a file system would be a stranger's data at the next start
+            # A partially created file system would look like foreign data at the next start.
+            with suppress(OSError):
                 _blank(device)
             raise
         return probe(device)
@@ -169,12 +198,12 @@ def _ours(device: Path, *, wipe: bool) -> dict[str, str]:
 
 @contextmanager
 def _mounted(device: Path, target: Path, found: Mapping[str, str]) -> Iterator[None]:
-    """found: by `probe`."""
+    """Lock and mount the device for the duration of the block. `found` is the result of `probe`."""
     claimed = claim(found.get("UUID") or str(device))
     if claimed is None:
         raise Refused(
-            f"{device} on {node()} is in use under another name, or by a chunkserver that still runs: its data stay. "
-            "Name each disk once in spec.storage"
+            f"{device} on {node()} is in use under another name or by a running chunkserver, and was not modified. "
+            "List each disk only once in spec.storage"
         )
     try:
         mount(device, target)
@@ -187,7 +216,10 @@ def _mounted(device: Path, target: Path, found: Mapping[str, str]) -> Iterator[N
 
 
 def wipe(options: argparse.Namespace) -> None:
-    """What is not ours is left alone and named; only what is ours and cannot be removed is a failure."""
+    """Erase this cluster's data from the given directories and devices.
+
+    Foreign data is skipped with a warning. The wipe fails only if data that may be this cluster's cannot be removed.
+    """
     owner = Owner(options.cluster, cluster_id=options.cluster_id)
     left: list[str] = []
     failed: list[str] = []
@@ -195,14 +227,14 @@ def wipe(options: argparse.Namespace) -> None:
         try:
             _wipe_directory(directory, owner, left)
         except OSError as error:
-            failed.append(f"{directory} on {node()} cannot be emptied: {error}")
+            failed.append(f"failed to empty {directory} on {node()}: {error}")
         except Refused as error:
             failed.append(str(error))
     for directory in options.etcd:
         try:
             _wipe_etcd(directory, left)
         except OSError as error:
-            failed.append(f"{directory} on {node()} cannot be emptied: {error}")
+            failed.append(f"failed to empty {directory} on {node()}: {error}")
         except Refused as error:
             failed.append(str(error))
     for device in options.device:
@@ -217,21 +249,28 @@ def wipe(options: argparse.Namespace) -> None:
 
 
 def _foreign(directory: Path, owner: Owner, what: str) -> str:
-    """Why this is not ours; empty when it is. Call it with the store's lock held. Raises Refused when nobody can tell.
+    """Return why the directory is not this cluster's, or "" if it is. The caller must hold the store's lock.
 
-    The marker alone does not suffice: before it named its cluster, another one could have written over it."""
+    The marker alone is not proof: before markers contained the cluster's name, another cluster could overwrite them.
+
+    Raises:
+        DiskSetupError: The owner cannot be determined.
+    """
     if owner.uid not in _owners(directory):
-        return f"wipe refused: {what} on {node()} does not carry this cluster's marker: it is left alone"
+        return f"wipe refused: {what} on {node()} does not carry this cluster's marker and was not modified"
     registered = store_owner.cluster_of(directory / store_owner.STORE)
     if registered is None:
-        raise Refused(f"{what} on {node()} has a damaged identity, so its data may be another cluster's: empty it")
+        raise Refused(
+            f"{what} on {node()} has a damaged identity file, so its data may belong to another cluster: check "
+            "and empty it manually"
+        )
     if registered and not owner.cluster_id:
         raise Refused(
-            f"{what} on {node()} has data of cluster {registered}, and this resource never saw its own cluster's MDS: "
-            "the data stay; empty it if they are not needed"
+            f"{what} on {node()} has data of cluster {registered}, and this resource never learned its own cluster "
+            "ID from the MDS. The data was kept; erase it manually if it is not needed"
         )
     if registered and registered != owner.cluster_id:
-        return f"wipe refused: {what} on {node()} has data of cluster {registered}: it is left alone"
+        return f"wipe refused: {what} on {node()} has data of cluster {registered} and was not modified"
     return ""
 
 
@@ -245,44 +284,48 @@ def _wipe_directory(directory: Path, owner: Owner, left: list[str]) -> None:
             if foreign:
                 left.append(foreign)
                 return
-            # the lock last: no chunkserver may start in what is half removed
+            # Remove the lock file last, so that no chunkserver can start on a partially removed store.
             _remove(sorted(store.glob("*"), key=lambda entry: entry.name == store_owner.LOCK))
             ours = []
             for entry in directory.iterdir():
                 if entry.is_dir() and not entry.is_symlink() and entry.name not in (store_owner.STORE, "lost+found"):
-                    left.append(f"{entry} on {node()} was not made by this chunkserver: it is left alone")
+                    left.append(f"{entry} on {node()} was not created by this chunkserver and was not modified")
                 else:
                     ours.append(entry)
-            # the markers last: an interrupted wipe is taken up again
+            # Remove the markers last, so that an interrupted wipe can be resumed.
             _remove(sorted(ours, key=lambda entry: entry.name in (MARKER, COPY)))
     except store_owner.InUse:
-        raise Refused(f"wipe refused: a chunkserver runs on {directory} on {node()}: its data stay") from None
+        raise Refused(f"wipe refused: a chunkserver is running on {directory} on {node()}; its data was kept") from None
 
 
 def _wipe_etcd(directory: Path, left: list[str]) -> None:
-    """The folder is named after the cluster and has what etcd made in it, nothing else.
+    """Empty an etcd member's directory if it holds only etcd's files and belongs to this cluster.
 
-    `team-a/db` and `team/a-db` have the same folder: the members that the database names tell whose it is."""
+    The directory is named after the cluster, but `team-a/db` and `team/a-db` map to the same name. The member URLs in
+    the database show which cluster owns it.
+    """
     if not directory.is_dir() or not any(directory.iterdir()):
         return
     if {entry.name for entry in directory.iterdir()} != {"member"}:
-        left.append(f"{directory} on {node()} holds more than a member of etcd: it is left alone")
+        left.append(f"{directory} on {node()} contains files other than etcd's and was not modified")
         return
     try:
         with store_owner.locked(directory / ETCD_DATABASE):
             ours = os.environ.get(ETCD_SERVICE, "")
             peers = _peers(directory / ETCD_DATABASE)
-            # one of ours suffices: somebody may have added a member by an address or its full name
+            # One matching member suffices, because someone may have added another by IP address or by its full name.
             if ours and peers and not any(f".{ours}." in f"{host}." for host in peers):
-                left.append(f"{directory} on {node()} has metadata of another cluster, of {peers[0]}: it is left alone")
+                left.append(
+                    f"{directory} on {node()} has metadata of another cluster (member {peers[0]}) and was not modified"
+                )
                 return
             _remove(list(directory.iterdir()))
     except store_owner.InUse:
-        raise Refused(f"wipe refused: etcd runs on {directory} on {node()}: its data stay") from None
+        raise Refused(f"wipe refused: etcd is running on {directory} on {node()}; its data was kept") from None
 
 
 def _peers(database: Path) -> list[str]:
-    """Hosts of the members that a database of etcd names."""
+    """Return the host names of the members that an etcd database file lists."""
     if not database.exists() or not database.stat().st_size:
         return []
     with database.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
@@ -306,14 +349,15 @@ def _wipe_device(device: Path, owner: Owner, scratch: Path, left: list[str]) -> 
     if not found:
         return
     if found.get("LABEL") != LABEL:
-        left.append(f"{device} on {node()} was not formatted by Curve: it is left alone")
+        left.append(f"{device} on {node()} was not formatted by Curve and was not modified")
         return
     try:
-        # the lock is seen through every mount of one file system, also of a release that makes no claim
+        # The store's lock is visible through every mount of the file system. It also detects a chunkserver of an older
+        # release, which does not take the device lock.
         with _mounted(device, scratch, found), store_owner.locked(scratch / store_owner.STORE / store_owner.LOCK):
             foreign = _foreign(scratch, owner, str(device))
     except store_owner.InUse:
-        raise Refused(f"wipe refused: a chunkserver runs on {device} on {node()}: its data stay") from None
+        raise Refused(f"wipe refused: a chunkserver is running on {device} on {node()}; its data was kept") from None
     if foreign:
         left.append(foreign)
         return
@@ -321,15 +365,23 @@ def _wipe_device(device: Path, owner: Owner, scratch: Path, left: list[str]) -> 
 
 
 def _blank(device: Path) -> None:
-    """Not only its signature: `probe` must find it blank. O_EXCL refuses a device that is mounted anywhere."""
+    """Zero the start of the device, so that `probe` finds it blank.
+
+    Erasing the signature alone would not suffice. O_EXCL makes the open fail if the device is mounted anywhere.
+    """
     with open(os.open(device, os.O_WRONLY | os.O_EXCL | os.O_SYNC), "wb") as file:
         file.write(bytes(HEAD))
 
 
 def mark(directory: Path, owner: Owner, what: str) -> None:
-    """Takes a directory that is empty, was ours before, or has our own data; refuses everybody else's.
+    """Write this cluster's marker into a directory that is empty, already marked as ours, or holds our data.
 
-    A resource of the same namespace and name as ours is gone, or ours could not exist: its data are taken over."""
+    A directory marked with our namespace and name but another UID is adopted: that resource must have been deleted, or
+    ours could not exist.
+
+    Raises:
+        DiskSetupError: The directory holds other data or belongs to another cluster.
+    """
     present = _markers(directory)
     registered = store_owner.cluster_of(directory / store_owner.STORE)
     our_data = bool(registered) and registered == owner.cluster_id
@@ -338,8 +390,8 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
         others = sorted(entry.name for entry in directory.iterdir() if entry.name not in known)
         if others:
             raise Refused(
-                f"the directory on {node()} is not empty ({', '.join(others[:3])}"
-                f"{', …' if len(others) > 3 else ''}): it is left alone. Name an empty directory in spec.storage"
+                f"the directory on {node()} is not empty ({', '.join(others[:3])}{', …' if len(others) > 3 else ''}) "
+                "and was not modified. Name an empty directory in spec.storage"
             )
     elif (
         not our_data
@@ -348,8 +400,8 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
     ):
         whose = present[0].get("name") or f"with the uid {present[0]['cluster']}"
         raise Refused(
-            f"{what} on {node()} belongs to another CurveCluster, {whose}: it is left alone. Name another one in "
-            "spec.storage; if that cluster is gone and its data are not needed, empty it"
+            f"{what} on {node()} belongs to another CurveCluster, {whose}, and was not modified. Use another path in "
+            "spec.storage, or empty this one if that cluster is gone and its data is not needed"
         )
     wanted = owner.marker()
     for name in (MARKER, COPY):
@@ -364,8 +416,12 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
 
 
 def _abandoned(directory: Path, registered: str | None, markers: Sequence[Mapping[str, str]]) -> bool:
-    """Nobody can have data here: no chunkserver ever registered, none runs, the store has nothing else, and the markers
-    are of a release that wrote no name, so that the resource cannot be told from one of the same name made again."""
+    """Return whether a directory with another UID's marker can be adopted because it cannot contain data.
+
+    This requires that no chunkserver ever registered from it, that none is running, and that the store holds only files
+    created before registration. The markers must also be of a release that wrote no name, so that the owner cannot be
+    distinguished from an earlier resource with our name.
+    """
     if registered != "" or any(item.get("name") for item in markers):
         return False
     store = directory / store_owner.STORE
@@ -379,7 +435,7 @@ def _abandoned(directory: Path, registered: str | None, markers: Sequence[Mappin
 
 
 def read_marker(directory: Path) -> str | None:
-    """The uid of the cluster whose directory this is, by the copy where the marker is not readable; None: nobody's."""
+    """Return the UID of the cluster that owns the directory, or None. The copy is used if the marker is corrupt."""
     return next((str(item["cluster"]) for item in _markers(directory)), None)
 
 
@@ -388,7 +444,10 @@ def _owners(directory: Path) -> set[str]:
 
 
 def _markers(directory: Path) -> list[dict[str, str]]:
-    """What marker and copy say, as far as they are readable. They differ when one has rotted: either one counts."""
+    """Return the contents of the marker and its copy, skipping unreadable ones.
+
+    They differ if one is corrupt. Callers accept a match with either.
+    """
     found = []
     for name in (MARKER, COPY):
         try:
@@ -401,7 +460,7 @@ def _markers(directory: Path) -> list[dict[str, str]]:
 
 
 def _bytes(path: Path) -> bytes:
-    """Empty when it cannot be read: the other one counts then."""
+    """Return the file's content, or nothing if it cannot be read, in which case the other marker decides."""
     try:
         return path.read_bytes()
     except OSError:
@@ -409,6 +468,7 @@ def _bytes(path: Path) -> bytes:
 
 
 def check_device(device: Path) -> None:
+    """Raise DiskSetupError unless the path is a block device."""
     try:
         mode = device.stat().st_mode
     except OSError:
@@ -418,10 +478,14 @@ def check_device(device: Path) -> None:
 
 
 def probe(device: Path) -> dict[str, str]:
-    """What blkid sees on the device; empty when it is blank. Any doubt is an error, never "blank"."""
+    """Return the fields that blkid reports for the device, or an empty dict if it is blank.
+
+    Raises:
+        DiskSetupError: The device cannot be read. An unreadable device must never count as blank.
+    """
     if found := _signatures(device):
         return found
-    # blkid is silent about read errors: it looks again at the two ends once they have been read, and are cached
+    # blkid ignores read errors. Read both ends of the device first, then run blkid again on the cached data.
     with device.open("rb", buffering=0) as file:
         size = file.seek(0, os.SEEK_END)
         try:
@@ -429,12 +493,15 @@ def probe(device: Path) -> dict[str, str]:
         except OSError as error:
             raise Refused(f"{device} on {node()} cannot be examined: {error.strerror}. Check or replace it") from None
         if (least := min(len(head), len(tail))) < HEAD:
-            raise Refused(f"{device} on {node()} cannot be examined: it gives only {least} bytes. Connect it")
-        return _signatures(device) or ({"TYPE": "unknown data"} if any(head) else {})  # raw data have no signature
+            raise Refused(
+                f"{device} on {node()} cannot be examined: only {least} bytes are readable. Check that it is connected"
+            )
+        # Raw data has no signature, so check the bytes as well.
+        return _signatures(device) or ({"TYPE": "unknown data"} if any(head) else {})
 
 
 def _signatures(device: Path) -> dict[str, str]:
-    """Without a partition's entry in the table of its disk, which says nothing of what it holds."""
+    """Run blkid and return its fields, without the partition table entry, which says nothing about the content."""
     command = ["blkid", "-p", "-o", "export", str(device)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TOOL_TIMEOUT, check=False)
     if done.returncode != 0 and (done.returncode != 2 or done.stdout.strip()):

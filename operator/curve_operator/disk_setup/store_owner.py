@@ -1,6 +1,7 @@
-"""Whose a chunkserver's store is, as the store itself says: its identity, and the lock of a process that uses it.
+"""Read which cluster a chunkserver's store belongs to, and check whether a daemon is using it.
 
-Only looks, and needs nothing but the standard library and the checksum: it runs where disks are prepared and wiped.
+The module never modifies the store. It runs in init containers and wipe Jobs, and imports only the standard library and
+the checksummed file format.
 """
 
 from __future__ import annotations
@@ -14,21 +15,23 @@ from pathlib import Path
 from curve_storage.system import mirrored_file
 
 STORE = "store"
-"""The chunkserver's data directory, beside the marker."""
+"""The chunkserver's data directory, next to the marker file."""
 IDENTITY = "identity"
 LOCK = "lock"
 BEFORE_DATA = frozenset({IDENTITY, IDENTITY + ".copy", LOCK, "pool"})
-"""All that a chunkserver makes before it registers."""
+"""The files that a chunkserver creates before it registers with the MDS."""
 
 
 class InUse(Exception):
-    """A process holds the lock."""
+    """Another process holds the store's lock."""
 
 
 def cluster_of(store: Path) -> str | None:
-    """Id of the cluster that the store is registered with; "": with none yet, or there is no store.
+    """Return the ID of the cluster with which the store is registered.
 
-    None: both identity files are damaged, so nobody can tell. Raises OSError."""
+    Returns:
+        The ID, "" if there is no store or it is not registered yet, or None if the identity files are corrupt.
+    """
     damaged = False
     for path in (store / IDENTITY, mirrored_file.copy_of(store / IDENTITY)):
         try:
@@ -42,7 +45,11 @@ def cluster_of(store: Path) -> str | None:
 
 @contextmanager
 def locked(path: Path) -> Iterator[None]:
-    """Holds the lock that a daemon holds while it runs; without such a file none ever ran. Raises InUse."""
+    """Hold the lock that a running daemon holds. If the lock file does not exist, no daemon ever ran.
+
+    Raises:
+        InUse: A daemon is running.
+    """
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     except FileNotFoundError:

@@ -1,1 +1,14 @@
-"""The members of a cluster's own etcd: what etcd says of them, what is remembered, and what changes next."""
+"""Planning of membership changes for the etcd that the operator runs for a cluster. No module performs I/O.
+
+etcd itself is the authority on who is a member. The operator stores what etcd does not know (the node that holds each
+member's data, and how the member may start) in a ConfigMap.
+
+- `member_list` defines that stored list.
+- `member_sync` updates it from etcd's replies and the state of the pods.
+- `next_change` chooses at most one change for each reconcile.
+- `placement` chooses the nodes of members.
+- `data_adoption` handles a resource that is recreated over existing data.
+
+A member's name is never reused, a new member joins as a learner, and a member that has run never restarts without its
+data.
+"""

@@ -1,6 +1,9 @@
-"""A resource that is made again over the data of an earlier one, whose members of etcd had moved. Pure.
+"""Adopt the etcd data of a deleted cluster when its resource is recreated.
 
-Its first members find no data and found an empty etcd. The MDS takes no disk into that, so nothing is harmed."""
+If the earlier members had been replaced or moved, the initial members of the new resource find no data and bootstrap an
+empty etcd. That does no harm, because the MDS does not register existing disks in an empty etcd. The administrator then
+lists the earlier members in the `etcd-members` annotation.
+"""
 
 from __future__ import annotations
 
@@ -16,33 +19,39 @@ def _has_pool(observed: Observed) -> bool:
 
 
 def plan_make_way(settings: Settings, observed: Observed, plan: Plan) -> bool:
-    """Stops all members when the annotation names others; True until they are gone. Their data stay.
+    """Stop all members if the annotation lists different ones, and return True until they are gone.
 
-    While one of them answers, the roster would follow what it says."""
+    Their data is kept. They must stop first, because the member list follows any member that still responds.
+    """
     roster = rosters.stored(settings, observed)
     if roster is None or _has_pool(observed) or rosters.told(settings) in ("", roster.told):
         return False
     workloads = [item["metadata"]["name"] for item in observed.workloads("etcd")]
     for name in workloads:
-        plan.add(Delete("apps/v1", "StatefulSet", name, f"{names.ANNOTATION_ETCD_MEMBERS} names etcd's members"))
+        plan.add(
+            Delete(
+                "apps/v1", "StatefulSet", name, f"annotation {names.ANNOTATION_ETCD_MEMBERS} lists other etcd members"
+            )
+        )
     return bool(workloads) or any(component_of(pod) == "etcd" for pod in observed.pods)
 
 
 def advice(settings: Settings, observed: Observed, *, majority_lost: bool) -> str:
-    """What is waited for when etcd has not found the data of an earlier resource; else empty."""
+    """Return instructions for the administrator if etcd has not found an earlier resource's data, otherwise ""."""
     if _has_pool(observed) or not (observed.mds.lost or (majority_lost and settings.etcd.earlier)):
         return ""
     if settings.etcd.claim is None:
         members = rosters.directory(settings, settings.etcd_service + "-*")
         find = f"On every node run `TZ=UTC ls -l --full-time {members}/member/member/snap/db`"
-        which = f"written last before {observed.created:%Y-%m-%d %H:%M:%S}"
+        which = f"last written before {observed.created:%Y-%m-%d %H:%M:%S}"
         example = "etcd-a=NODE,etcd-3f09c1=NODE,..."
     else:
-        find = f"Look at the claims {rosters.claim(settings.etcd_service + '-*')}"
-        which, example = f"made last before {observed.created:%Y-%m-%d %H:%M:%S}", "etcd-a,etcd-3f09c1,..."
+        find = f"List the PersistentVolumeClaims {rosters.claim(settings.etcd_service + '-*')}"
+        which, example = f"last created before {observed.created:%Y-%m-%d %H:%M:%S}", "etcd-a,etcd-3f09c1,..."
     return (
-        f"the names of the members that etcd had before this resource was made: it has not found their data. {find}, "
-        f"and name the {settings.etcd.count} that were {which} UTC: `kubectl annotate --overwrite "
-        f"{settings.kind.lower()} {settings.name} -n {settings.namespace} {names.ANNOTATION_ETCD_MEMBERS}={example}`. "
-        "Leave all disks as they are. Restore a backup only if those data are gone"
+        f"the names of the etcd members of the earlier cluster, because etcd has not found their data. {find}, and "
+        f"name the {settings.etcd.count} that were {which} UTC: `kubectl annotate --overwrite "
+        f"{settings.kind.lower()} {settings.name} -n {settings.namespace} "
+        f"{names.ANNOTATION_ETCD_MEMBERS}={example}`. Leave all disks as they are. Restore a backup only if that "
+        "data is gone"
     )

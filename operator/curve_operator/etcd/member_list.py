@@ -1,7 +1,9 @@
-"""What is remembered of etcd's members, in a ConfigMap: where their data are, and how each may start. Pure.
+"""The operator's record of the etcd members, stored as JSON in a ConfigMap.
 
-Who is a member is etcd's to say. No name is given twice, so that a new member never meets the directory, the claim or
-the pod of an earlier one.
+etcd decides who is a member. This list adds where each member's data is and how the member may start. Names are never
+reused, so a new member never finds the directory, PVC or pod of an earlier one.
+
+The field names of the dataclasses are the stored JSON keys and must not change.
 """
 
 from __future__ import annotations
@@ -21,13 +23,19 @@ KEY = "members.json"
 
 @dataclass(frozen=True)
 class Member:
-    """node: that has its directory; "" with claims, or when it is not known.
+    """A current etcd member.
 
-    start: how it may start without data: it founds the cluster ("new"), joins it ("existing"), or not at all: one that
-    has run would come back without what it has promised.
-    voting_since: None for a founder. down_since: since when it is away while a majority lives; counted anew when its
-    node is `cordoned`, or no longer is.
-    seen: etcd has said that it has run. Till then its directory may have the last copy of another etcd's data."""
+    Attributes:
+        node: The node that holds its directory. Empty if it uses a PVC or the node is unknown.
+        start: How it may start without data: "new" bootstraps the cluster and "existing" joins it. Empty forbids it,
+            because a member that has run would return without the votes and entries that it has acknowledged.
+        votes: False for a learner.
+        voting_since: When it was promoted. None for an initial member.
+        down_since: Since when it has been down while etcd had a quorum. Reset whenever `cordoned` changes.
+        cordoned: Whether its node is cordoned while it is down.
+        seen: Whether etcd has reported it as started. Until then its directory may hold the last copy of another etcd's
+            data.
+    """
 
     name: str
     node: str = ""
@@ -41,7 +49,7 @@ class Member:
 
 @dataclass(frozen=True)
 class Former:
-    """No member any more, and its data are still there. kept: they stay until the cluster is wiped."""
+    """A removed member whose data still exists. If `kept` is set, the data stays until the cluster is wiped."""
 
     name: str
     node: str
@@ -51,10 +59,17 @@ class Former:
 
 @dataclass(frozen=True)
 class Roster:
-    """shunned: node → when a new member failed to join there. lost_since: since when there is no majority.
-    origin: the confirmation by which etcd was last started anew. defragmented: when the last member was.
-    inherited: from an operator that knows only the first members, and that may still come back.
-    told: stands for the annotation by which the first members were named."""
+    """The current and former etcd members, and the state of operations that span several reconciles.
+
+    Attributes:
+        shunned: For each node on which a new member failed to join, the time of the failure.
+        lost_since: Since when etcd has had no quorum.
+        origin: The confirmation token with which etcd was last recreated.
+        defragmented: When a member was last defragmented.
+        inherited: Whether the members were created by an older operator that knows only the initial members, and a
+            downgrade to it is still possible.
+        told: The hash of the `etcd-members` annotation from which the initial members were taken.
+    """
 
     members: tuple[Member, ...] = ()
     former: tuple[Former, ...] = ()
@@ -81,7 +96,7 @@ _ROSTER = TypeAdapter(Roster)
 
 
 def stored(settings: Settings, observed: Observed) -> Roster | None:
-    """None: the ConfigMap is gone, or not readable."""
+    """Return the member list in the ConfigMap, or None if it is missing or malformed."""
     text = ((observed.get("ConfigMap", settings.etcd_service) or {}).get("data") or {}).get(KEY, "")
     try:
         return _ROSTER.validate_json(text)
@@ -90,7 +105,10 @@ def stored(settings: Settings, observed: Observed) -> Roster | None:
 
 
 def recalled(settings: Settings, observed: Observed) -> Roster:
-    """As it is stored; else as status and StatefulSets have it, which is all that an older release wrote down."""
+    """Return the stored member list, or rebuild it from the status and the StatefulSets.
+
+    Older releases did not write the ConfigMap.
+    """
     if found := stored(settings, observed):
         return found
     status = observed.status
@@ -116,15 +134,20 @@ def new_name(settings: Settings, seed: str) -> str:
 
 
 def confirmation(settings: Settings, roster: Roster) -> str:
-    """What confirms this one loss of the majority and no later one; "" while there is none."""
+    """Return the token that confirms recreating etcd, or "" if etcd has not lost its quorum.
+
+    The token is specific to this loss of quorum, so a leftover annotation cannot confirm a later one.
+    """
     return names.short_hash(f"{settings.uid}{roster.lost_since.timestamp()}", 8) if roster.lost_since else ""
 
 
 def told(settings: Settings) -> str:
+    """Return the hash of the `etcd-members` annotation, or "" if it is not set."""
     return names.short_hash(str(sorted(settings.etcd.earlier)), 8) if settings.etcd.earlier else ""
 
 
 def directory(settings: Settings, member: str) -> str:
+    """Return the host path of a member's data."""
     return f"{settings.data_dir}/{settings.namespace}-{settings.name}/{member.removeprefix(settings.name + '-')}"
 
 

@@ -1,4 +1,4 @@
-"""The roster as it must be now: from the one that is remembered, from what etcd says and from the pods. Pure."""
+"""Bring the stored list of etcd members up to date with etcd's replies and the state of the pods."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ from curve_operator.model.settings import Settings
 from curve_operator.planning import downgrade_guard
 
 SHUNNED = timedelta(hours=1)
+"""How long a node is avoided after a new member failed to join on it."""
 FORGOTTEN = timedelta(days=30)
-"""A node that Kubernetes has not known for so long does not come back with a former member's directory."""
+"""How long to track a former member's directory on a node that no longer exists in Kubernetes."""
 EMPTIED = "cannot fetch cluster info from peer urls"
-"""The last words of a member that has no data and may not join."""
+"""Part of the termination message of a member that has no data and is not allowed to join."""
 
 
 @dataclass(frozen=True)
 class Scene:
-    """Everything that a decision on etcd's members rests on."""
+    """The inputs of every decision about etcd members."""
 
     settings: Settings
     observed: Observed
@@ -38,7 +39,7 @@ class Scene:
 
     @property
     def pinned(self) -> bool:
-        """Members have directories on nodes, not claims."""
+        """Whether the members store their data in host directories rather than on PVCs."""
         return self.settings.etcd.claim is None
 
     def node_of(self, member: Member) -> Node | None:
@@ -49,12 +50,12 @@ class Scene:
         return ready_replicas(self.observed.get("StatefulSet", member.name)) > 0
 
     def heard(self, member: Member) -> bool:
-        """It runs, on a node that Kubernetes hears of."""
+        """Return whether the member's pod is ready, or the member responds and its node is ready."""
         node = self.node_of(member)
         return self.ready(member) or (member.name in self.observed.etcd.answers and node is not None and node.ready)
 
     def emptied(self, member: Member) -> bool:
-        """It has run, and cannot start again because its data are gone."""
+        """Return whether the member has run before and cannot restart because its data is gone."""
         pods = [] if member.start or member.name in self.observed.etcd.answers else self.observed.pods_of(member.name)
         for container in (one for pod in pods for one in (pod.get("status") or {}).get("containerStatuses") or ()):
             state = container.get("state") or {}
@@ -65,12 +66,15 @@ class Scene:
 
 
 def current(scene: Scene) -> Roster:
-    """Without members while no node can hold the first ones, and with an etcd that is not ours."""
+    """Return the up-to-date member list.
+
+    It has no members if etcd is external, or while no node can hold the initial members.
+    """
     settings, observed = scene.settings, scene.observed
     if settings.etcd.external:
         return Roster()
     roster = rosters.recalled(settings, observed)
-    # a resource that was restored has no status, and may come before its StatefulSets
+    # A resource restored from a backup has no status, and may be created before its StatefulSets.
     has_run = any(each.seen for each in roster.members) and rosters.told(settings) in ("", roster.told)
     if not roster.members or not (observed.status.get("poolCreated") or observed.workloads("etcd") or has_run):
         return _first(scene, roster)
@@ -91,7 +95,11 @@ def current(scene: Scene) -> Roster:
 
 
 def _inherited(scene: Scene, roster: Roster) -> bool:
-    """An older operator's members do not read the roster. Once one has another name, there is nothing left to hold."""
+    """Return whether the members must stay as they are, so that an older operator can take over again.
+
+    Members created by an older operator do not read the member list. Once any member has been replaced, there is
+    nothing left to preserve.
+    """
     settings, observed = scene.settings, scene.observed
     containers = (item["spec"]["template"]["spec"]["containers"][0] for item in observed.workloads("etcd"))
     older = roster.inherited or not all(each.get("env") for each in containers)
@@ -100,7 +108,11 @@ def _inherited(scene: Scene, roster: Roster) -> bool:
 
 
 def _first(scene: Scene, before: Roster) -> Roster:
-    """Those that the resource says have data never found a cluster: on a wrong node they would found an empty one."""
+    """Return the initial members.
+
+    Members listed in the `etcd-members` annotation must not bootstrap a cluster: on the wrong node they would create an
+    empty one.
+    """
     settings = scene.settings
     members = [Member(f"{settings.etcd_service}-{suffix}", node) for suffix, node in settings.etcd.earlier]
     if not members:
@@ -114,12 +126,13 @@ def _first(scene: Scene, before: Roster) -> Roster:
 
 
 def _unfinished(scene: Scene, roster: Roster) -> Roster:
-    """The first members, of which not all may have been made, or have started."""
+    """Return the initial members if the bootstrap was interrupted before all were created or had started."""
     first = _first(scene, roster)
     return first if set(roster.names) <= set(first.names) else roster
 
 
 def _as_listed(scene: Scene, roster: Roster) -> Roster:
+    """Update the member list to match the membership that etcd reports."""
     listed = {each.name: each for each in scene.observed.etcd.members}
     gone = [each for each in roster.members if each.name not in listed]
     members = [each for each in roster.members if each.name in listed]
@@ -142,17 +155,23 @@ def _as_listed(scene: Scene, roster: Roster) -> Roster:
 
 
 def _timed(scene: Scene, roster: Roster, member: Member) -> Member:
-    """The time does not run without a majority: after a loss of power everybody gets all of it to come back."""
+    """Update `down_since` for one member.
+
+    Downtime does not count while etcd has no quorum, so that after a power failure every member gets the full timeout
+    to return.
+    """
     view, node, ready = scene.observed.etcd, scene.node_of(member), scene.ready(member)
     if ready and not view.known:
         member = replace(member, start="")
     others = all(scene.heard(each) for each in roster.members if each is not member)
     needed = not others or len(roster.voters) < scene.settings.etcd.count
-    there = scene.heard(member) or (needed and member.name in view.answers)  # it serves on without its kubelet
+    # A member keeps serving when only its kubelet has failed.
+    there = scene.heard(member) or (needed and member.name in view.answers)
     if (there and member.votes) or not view.known:
         return replace(member, down_since=None, cordoned=False)
     cordoned = node is not None and node.unschedulable
-    if not scene.pinned and node is None:  # its pod waits for the node that has its volume, whichever that is
+    # The pod is pending until the node with its volume is schedulable, and that node is unknown.
+    if not scene.pinned and node is None:
         cordoned = any(each.unschedulable for each in scene.observed.nodes)
     since = member.down_since if cordoned == member.cordoned else None
     since = min(max(since, _majority_since(scene, roster) or since), scene.now) if since else scene.now
@@ -160,7 +179,10 @@ def _timed(scene: Scene, roster: Roster, member: Member) -> Member:
 
 
 def _majority_since(scene: Scene, roster: Roster) -> datetime | None:
-    """By the starts of the containers: the operator may have been without power itself, or paused."""
+    """Return when the current quorum formed, based on the start times of the containers.
+
+    The operator cannot rely on its own observations, because it may have been down or paused too.
+    """
     starts = sorted(
         moment(started)
         for each in roster.voters
@@ -175,7 +197,10 @@ def _majority_since(scene: Scene, roster: Roster) -> datetime | None:
 
 
 def _former(scene: Scene, roster: Roster) -> tuple[Former, ...]:
-    """Those of which something is left. A StatefulSet that nobody knows of is stopped, and its data stay."""
+    """Return the former members that still have data or a StatefulSet.
+
+    An etcd StatefulSet that is not in the member list is added, so that it is stopped and its data is kept.
+    """
     observed, found = scene.observed, []
     for each in roster.former:
         job = (observed.get("Job", rosters.wipe_job(each.name)) or {}).get("status") or {}
@@ -194,6 +219,7 @@ def _former(scene: Scene, roster: Roster) -> tuple[Former, ...]:
 
 
 def _lost(scene: Scene, roster: Roster) -> bool:
+    """Return whether etcd has run before and now has no working quorum."""
     view = scene.observed.etcd
     serves = view.known and all(kind != CORRUPT for _, kind in view.alarms)
     begun = bool(roster.origin) or any(each.start != "new" for each in roster.members)
@@ -201,6 +227,7 @@ def _lost(scene: Scene, roster: Roster) -> bool:
 
 
 def _anew(scene: Scene, roster: Roster) -> Roster:
+    """Replace all members with new, empty ones and keep the old data. Do nothing if no node is usable."""
     settings = scene.settings
     members: list[Member] = []
     for index in range(settings.etcd.count):

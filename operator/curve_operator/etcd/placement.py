@@ -1,4 +1,4 @@
-"""Which node a new member of etcd gets, and which member is the one too many. Pure."""
+"""Choose the node for a new etcd member, and rate placements of members."""
 
 from __future__ import annotations
 
@@ -11,29 +11,39 @@ from curve_operator.model.placement import ZONE_LABEL, Node, tolerated
 from curve_operator.model.settings import EtcdSettings
 
 STEADY = timedelta(minutes=1)
-"""A node must have been ready for so long before a healthy member moves there."""
+"""How long a node must have been ready before a healthy member is moved to it."""
 
 
 @dataclass(frozen=True)
 class Sites:
-    """wanted: the nodes that the resource gives etcd, in its order. usable: those that take a pod now."""
+    """The nodes on which etcd members can be placed.
+
+    Attributes:
+        nodes: All Kubernetes nodes, by name.
+        desired: The nodes that the spec selects for etcd, in order.
+        usable: Those of them that can accept a pod now.
+    """
 
     nodes: Mapping[str, Node]
     wanted: tuple[str, ...]
     usable: tuple[str, ...]
 
     def cost(self, taken: Sequence[str]) -> tuple[int, int, int]:
-        """Of members on these nodes, less is better: outside of the resource, sharing a node, sharing a zone."""
+        """Rate a placement of members on the nodes `taken`. Lower is better.
+
+        The components, in order of importance, count members outside the desired nodes, members that share a node, and
+        members that share a zone.
+        """
         inside = [node for node in taken if node in self.wanted]
         zones = [self.nodes[node].labels.get(ZONE_LABEL) or node for node in inside]
         return len(taken) - len(inside), _crowding(inside), _crowding(zones)
 
     def best(self, taken: Sequence[str], shunned: Container[str] = ()) -> str:
-        """For one more member; "": there is none."""
+        """Return the best node for one more member, or "" if no node is usable."""
         return min(self.usable, key=lambda node: (node in shunned, self.cost([*taken, node])), default="")
 
     def better(self, taken: Sequence[str], shunned: Container[str], now: datetime) -> str:
-        """A node to which it is worth moving one of the members; "": there is none."""
+        """Return a node to which moving one member would improve the placement, or "" if there is none."""
         node = self.best(taken, shunned)
         if not node or node in shunned or now - (self.nodes[node].ready_since or now - STEADY) < STEADY:
             return ""
@@ -51,4 +61,5 @@ def sites(etcd: EtcdSettings, nodes: Sequence[Node], candidates: Sequence[str]) 
 
 
 def _crowding(places: Sequence[str]) -> int:
+    """Return the number of ordered pairs of members that share a node or zone."""
     return sum(count * (count - 1) for count in Counter(places).values())

@@ -1,4 +1,7 @@
-"""Does a live object still say what we want? Only fields we set are compared; the API server adds many more. Pure."""
+"""Detect drift between a desired manifest and the live object.
+
+Only the fields in the manifest are compared, because the API server adds many others.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +9,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 KEYS = ("name", "key", "containerPort", "port", "mountPath", "type", "topologyKey", "uid")
+"""Fields that can identify the items of a list, in order of preference."""
 EMPTY: tuple[Any, ...] = (None, "", [], {}, 0, False)
-"""What the API server leaves out when it stores an object."""
+"""Values that the API server omits when it stores an object."""
 
 
 def first_difference(wanted: Any, live: Any, path: str = "") -> str:
-    """Path of the first field of `wanted` that `live` lacks or holds otherwise; empty when all agree."""
+    """Return the path of the first desired field that is missing or different in `live`, or "" if all match."""
     if isinstance(wanted, Mapping):
         if not isinstance(live, Mapping):
             return "" if not wanted and live in EMPTY else path or "the object"
@@ -37,7 +41,8 @@ def _lists(wanted: Sequence[Any], live: Sequence[Any], path: str) -> str:
             found = first_difference(item, by_key.get(str(item[key])), f"{path}[{item[key]}]")
             if found:
                 return found
-        # a list that someone lengthened (a container, a volume) is drift too, except where others add their own
+        # Extra items, such as an added container or volume, are drift too, except in lists that other controllers
+        # append to.
         return "" if len(live) == len(wanted) or path.endswith(("ownerReferences", "tolerations")) else path
     if len(wanted) != len(live):
         return path
@@ -49,7 +54,7 @@ def _lists(wanted: Sequence[Any], live: Sequence[Any], path: str) -> str:
 
 
 def _identity(items: Sequence[Any]) -> str:
-    """The field that tells the items apart, as Kubernetes' own list-maps have one; empty: order decides."""
+    """Return the field that identifies the items, like a Kubernetes list-map key, or "" to compare by position."""
     for key in KEYS:
         values = [str(item[key]) for item in items if isinstance(item, Mapping) and key in item]
         if items and len(set(values)) == len(items):

@@ -1,7 +1,7 @@
-"""Leadership by a coordination Lease: one operator acts, the others stand by.
+"""Leader election with a Kubernetes Lease: one operator process reconciles while the others stand by.
 
-Two clocks never meet: a candidate measures with its own monotonic clock how long it has seen the same renewal, and
-the holder stops acting before its own lease can have run out anywhere.
+Clocks of different processes are never compared. A candidate measures on its own monotonic clock how long the Lease has
+been unchanged, and the leader stops acting before any candidate can consider the Lease expired.
 """
 
 from __future__ import annotations
@@ -22,14 +22,22 @@ API = "coordination.k8s.io/v1"
 DURATION = 15.0
 RENEW_EVERY = 3.0
 STOP_AFTER = 10.0
-"""Seconds without a successful renewal after which the holder stops; DURATION − STOP_AFTER is the safety margin."""
+"""Seconds without a successful renewal after which the leader stops acting.
+
+The difference from LEASE_DURATION is the safety margin.
+"""
 END_AFTER = STOP_AFTER + RENEW_EVERY
-"""Seconds after which a renewal that hangs is given up, and with it what is still under way; less than DURATION."""
+"""Seconds after the last renewal at which a hanging renewal, and all work in progress, is abandoned.
+
+It must be less than LEASE_DURATION.
+"""
 
 log = logs.get("curve_operator.kube.leader_election")
 
 
 class LeaseApi(Protocol):
+    """The part of the Kubernetes client that leader election uses."""
+
     async def get(self, api: str, kind: str, name: str, namespace: str = "") -> Manifest | None: ...
     async def create(self, manifest: Manifest) -> Manifest: ...
     async def replace(self, manifest: Manifest) -> Manifest: ...
@@ -37,14 +45,17 @@ class LeaseApi(Protocol):
 
 @dataclass
 class Sighting:
-    """The lease as last seen changing: its fingerprint and when, on the candidate's own monotonic clock."""
+    """The last observed change of the Lease: its fingerprint, and the time on this process's monotonic clock."""
 
     fingerprint: tuple[str, str, int] = ("", "", -1)
     at: float = 0.0
 
 
 def decide(lease: Manifest | None, identity: str, seen: Sighting, now: float) -> tuple[str, Sighting]:
-    """One of: create, renew, take, wait. Pure; `now` is monotonic seconds."""
+    """Return the next step ("create", "renew", "take" or "wait") and the updated observation.
+
+    `now` is in seconds on the monotonic clock.
+    """
     if lease is None:
         return "create", seen
     spec = lease.get("spec") or {}
@@ -60,6 +71,8 @@ def decide(lease: Manifest | None, identity: str, seen: Sighting, now: float) ->
 
 
 class Lease:
+    """One process's participation in the leader election."""
+
     def __init__(self, api: LeaseApi, clock: Clock, *, name: str, namespace: str, identity: str) -> None:
         self._api = api
         self._clock = clock
@@ -70,10 +83,11 @@ class Lease:
         self._renewed: float | None = None
 
     def held(self) -> bool:
+        """Return whether this process is the leader and has renewed the Lease recently enough to act."""
         return self._renewed is not None and self._clock.monotonic() - self._renewed < STOP_AFTER
 
     async def attempt(self) -> bool:
-        """Acquire or renew once; False when another holds it or the write lost a race."""
+        """Try once to acquire or renew the Lease. Return False if another process holds it or won the race."""
         sent = self._clock.monotonic()
         lease = await self._api.get(API, "Lease", self._name, self._namespace)
         step, self._seen = decide(lease, self._identity, self._seen, self._clock.monotonic())
@@ -91,7 +105,7 @@ class Lease:
         return True
 
     async def acquire(self) -> None:
-        """Returns when this process is the leader."""
+        """Wait until this process is the leader."""
         told = False
         while True:
             try:
@@ -99,14 +113,17 @@ class Lease:
                     log.info("leader", identity=self._identity)
                     return
                 if not told:
-                    log.info("standing by", holder=self._seen.fingerprint[0])
+                    log.info(
+                        "standing by while another operator replica holds the leader Lease",
+                        holder=self._seen.fingerprint[0],
+                    )
                     told = True
             except CurveError as error:
-                log.warning("lease not readable", error=str(error))
+                log.warning("failed to acquire the leader Lease; retrying", error=str(error))
             await asyncio.sleep(RENEW_EVERY)
 
     async def keep(self, lost: Callable[[], None]) -> None:
-        """Renew until cancelled; calls `lost` once the lease may end elsewhere."""
+        """Renew the Lease until cancelled, and call `lost` as soon as another process may consider it expired."""
         while True:
             await asyncio.sleep(RENEW_EVERY)
             try:
@@ -119,14 +136,14 @@ class Lease:
             except TimeoutError:
                 break
             except CurveError as error:
-                log.warning("lease not renewed", error=str(error))
+                log.warning("failed to renew the leader Lease", error=str(error))
             if not self.held():
                 break
-        log.error("leadership lost", identity=self._identity)
+        log.error("lost the leader Lease; stopping", identity=self._identity)
         lost()
 
     async def release(self) -> None:
-        """Give it up at once, so that a standby need not wait for its end."""
+        """Release the Lease, so that a standby does not have to wait for it to expire."""
         if self._renewed is None:
             return
         self._renewed = None
@@ -136,7 +153,7 @@ class Lease:
                 lease["spec"]["holderIdentity"] = ""
                 await self._api.replace(lease)
         except CurveError as error:
-            log.warning("lease not released", error=str(error))
+            log.warning("failed to release the leader Lease; a standby takes over when it expires", error=str(error))
 
     def _manifest(self, lease: Manifest | None, *, transition: bool = False) -> Manifest:
         now = datetime.fromtimestamp(self._clock.wall(), UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

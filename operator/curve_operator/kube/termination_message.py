@@ -1,4 +1,7 @@
-"""Why a container ended, from its termination message: its own refusal, or the end of its log. Pure."""
+"""Extract the cause of a container's exit from its termination message.
+
+The message is either an error that the program wrote or the tail of its log.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import json
 import re
 
 LONGEST = 1000
-"""Characters; several of these make one condition."""
+"""The maximum length of the result in characters. A condition's message may contain several results."""
 
 _COMPLAINT = re.compile(r"curve-[a-z]+: ")
 _FRAME = re.compile(r'\s+File ".*", line \d+')
@@ -14,10 +17,11 @@ _FATAL = ("error", "critical", "fatal", "panic")
 
 
 def last_words(message: str) -> str:
-    """In one line; empty when the message tells nothing of the end, as ordinary lines of a log do."""
+    """Return the cause as one line, or "" if the message contains only ordinary log lines."""
     lines = [line for line in message.splitlines() if line.strip()]
     complaints = [number for number, line in enumerate(lines) if _COMPLAINT.match(line)]
-    if complaints:  # the log may go on while the daemon stops
+    # The daemon may keep logging after its error message while it shuts down.
+    if complaints:
         said = [line for line in lines[complaints[-1] :] if not _logged(line)]
     elif lines and _logged(lines[-1]):
         said = _fatal(lines[-1])
@@ -29,12 +33,12 @@ def last_words(message: str) -> str:
 
 
 def _logged(line: str) -> bool:
-    """By its end: the kubelet cuts off the beginning."""
+    """Return whether the line is a JSON log record. Only its end is checked, because the kubelet may cut the start."""
     return line.endswith("}") and '":' in line
 
 
 def _fatal(line: str) -> list[str]:
-    """`event` is our word, `msg` that of etcd."""
+    """Return the text of a log record if its level is error or worse. Curve logs it as `event`, and etcd as `msg`."""
     try:
         record = json.loads(line)
     except ValueError:

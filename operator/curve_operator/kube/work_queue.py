@@ -1,4 +1,4 @@
-"""One task per resource of a kind: it runs a round when woken and when its time has come, and never two at once."""
+"""A work queue with one task for each resource, so that reconciles of the same resource never overlap."""
 
 from __future__ import annotations
 
@@ -17,20 +17,28 @@ from curve_storage.telemetry import logs
 log = logs.get("curve_operator.kube.work_queue")
 
 GATHER = 0.2
-"""Seconds to let a burst of events gather into one round."""
+"""Seconds to wait after an event, so that a burst of events causes only one reconcile."""
 MAX_BACKOFF = 60.0
+"""The longest delay after a failed reconcile, in seconds, before jitter."""
 STALE = 300.0
-"""A worker without a finished round for this long makes the operator unhealthy."""
+"""Seconds without a finished reconcile after which a worker makes the operator unhealthy."""
 
 SETTLED = 30.0
+"""Seconds until the next reconcile if there was nothing to do."""
 WAITING = 5.0
+"""Seconds until the next reconcile if the plan is waiting for something or an action failed."""
 ACTED = 0.5
-"""Seconds until the next round, by what the last one found."""
+"""Seconds until the next reconcile if this one changed something."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """again: seconds until the next look; gone: the resource is no more."""
+    """The result of a reconcile.
+
+    Attributes:
+        requeue_after: Seconds until the next reconcile.
+        gone: Whether the resource no longer exists.
+    """
 
     again: float
     gone: bool = False
@@ -40,6 +48,8 @@ Round = Callable[[str, str], Awaitable[Outcome]]
 
 
 class Workers:
+    """The worker tasks for all resources of one kind. Each reconciles when woken or when its requeue time is due."""
+
     def __init__(self, run: Round, clock: Clock, gather: float = GATHER, kind: str = names.KIND) -> None:
         self._kind = kind
         self._counted = FILESYSTEMS if kind == names.FILESYSTEM_KIND else CLUSTERS
@@ -52,6 +62,7 @@ class Workers:
         self._closed = False
 
     def wake(self, namespace: str, name: str) -> None:
+        """Request a reconcile of the resource, starting its worker if necessary."""
         key = (namespace, name)
         if self._closed:
             return
@@ -64,11 +75,11 @@ class Workers:
         event.set()
 
     def stuck(self) -> str | None:
-        """For the health endpoint: the resource whose rounds do not end, if any."""
+        """Return a message for the health endpoint if a resource's reconcile is hanging, otherwise None."""
         now = self._clock.monotonic()
         for (namespace, name), at in self._finished.items():
             if now - at > STALE:
-                return f"no round of {namespace}/{name} has ended for {now - at:.0f} s"
+                return f"no reconcile of {namespace}/{name} has finished for {now - at:.0f} s"
         return None
 
     async def close(self) -> None:
@@ -97,13 +108,15 @@ class Workers:
                 wait = min(MAX_BACKOFF, 2.0 ** min(failures, 6)) * random.uniform(0.8, 1.2)
                 known = isinstance(error, CurveError)
                 log.error(
-                    "round failed",
+                    "reconcile failed; retrying with backoff",
                     kind=self._kind,
                     resource=f"{namespace}/{name}",
                     error=str(error),
                     exc_info=not known,
                 )
-                wake.clear()  # events do not shorten the wait: the API server may be the one in trouble
+                # Discard the events that arrived so far, so that they do not shorten the backoff. The API server may be
+                # overloaded.
+                wake.clear()
                 await asyncio.sleep(min(wait, 1.0))
                 continue
             finally:
@@ -113,7 +126,8 @@ class Workers:
             failures = 0
             if outcome.gone:
                 if wake.is_set():
-                    continue  # made again while we looked
+                    # The resource may have been recreated during the reconcile.
+                    continue
                 self._forget(key)
                 return
             wait = outcome.again

@@ -1,4 +1,7 @@
-"""What a plan may ask for. Each action carries the sentence that explains it."""
+"""The actions that a plan can contain, and the plan itself.
+
+Actions are plain data. Each has a `reason`, which is logged when a controller applies it.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,18 @@ from curve_operator.pki.authority import Authority
 
 @dataclass(frozen=True)
 class Apply:
+    """Create or update a Kubernetes object by server-side apply."""
+
     manifest: Mapping[str, Any]
     reason: str
 
 
 @dataclass(frozen=True)
 class Delete:
-    """version: of the object that is meant; one that has changed since stays."""
+    """Delete a Kubernetes object.
+
+    If `version` is set, the object is deleted only if it still has that resourceVersion.
+    """
 
     api: str
     kind: str
@@ -29,7 +37,7 @@ class Delete:
 
 @dataclass(frozen=True)
 class Disown:
-    """The object stays when the owners with these uids go."""
+    """Remove the owner references with these UIDs, so that the garbage collector does not delete the object."""
 
     api: str
     kind: str
@@ -40,7 +48,7 @@ class Disown:
 
 @dataclass(frozen=True)
 class MarkClaim:
-    """Note on a store's claim which file system it has the data of: its id, or `filesystem.seen.DELETED`."""
+    """Annotate an object store's PVC with the ID of the file system whose data it holds, or with `DELETED`."""
 
     name: str
     filesystem: str
@@ -49,14 +57,17 @@ class MarkClaim:
 
 @dataclass(frozen=True)
 class ConfirmDeletion:
-    """Note on the resource that it may go: from then on the MDS need not be asked, which is the first to end."""
+    """Annotate the cluster resource to record that nothing blocks its deletion.
+
+    Later reconciles rely on the annotation instead of querying the MDS, which stops early in the teardown.
+    """
 
     reason: str
 
 
 @dataclass(frozen=True)
 class Scale:
-    """Replicas of a StatefulSet."""
+    """Set the number of replicas of a StatefulSet."""
 
     name: str
     replicas: int
@@ -65,9 +76,13 @@ class Scale:
 
 @dataclass(frozen=True)
 class StoreAuthority:
-    """Write the CA; `authority` None: make a new one, beside which `retired` (PEM) stay trusted.
+    """Write a certificate authority (CA) to its Secret.
 
-    secret: "" for the cluster's."""
+    Attributes:
+        authority: The CA to write, or None to generate a new one.
+        retired: PEM certificates of earlier CAs that a newly generated CA continues to trust.
+        secret: The name of the Secret. Empty selects the cluster's main CA Secret.
+    """
 
     authority: Authority | None
     reason: str
@@ -77,8 +92,12 @@ class StoreAuthority:
 
 @dataclass(frozen=True)
 class IssueCertificate:
-    """A certificate for `secret`, signed by `authority`. keep: (cert, key) to leave, only the trust bundle is new;
-    both empty: it is all that the Secret holds."""
+    """Write a certificate signed by `authority`, and the trust bundle, to the Secret `secret`.
+
+    Attributes:
+        keep: An existing (certificate, key) to keep, so that only the trust bundle changes. If both are empty, the
+            Secret holds only the bundle.
+    """
 
     authority: Authority
     secret: str
@@ -91,7 +110,11 @@ class IssueCertificate:
 
 @dataclass(frozen=True)
 class StoreKeyring:
-    """document and history as in `keyring`; empty: make the first one."""
+    """Rotate the token keyring and write it to its Secret.
+
+    `document` and `history` are the current values, in the format of `pki.keyring`. If `document` is empty, the first
+    keyring is generated.
+    """
 
     reason: str
     document: bytes = b""
@@ -100,6 +123,8 @@ class StoreKeyring:
 
 @dataclass(frozen=True)
 class CreatePool:
+    """Create a pool in the MDS: for metaservers if `meta` is set, otherwise for chunkservers."""
+
     name: str
     replicas: int
     zones: int
@@ -111,14 +136,20 @@ class CreatePool:
 
 @dataclass(frozen=True)
 class RaiseFeatureLevel:
+    """Raise the cluster's feature level, which rules out a downgrade."""
+
     reason: str
 
 
 @dataclass(frozen=True)
 class SetAdminState:
-    """Of a chunkserver or metaserver in the MDS; state "": it stays.
+    """Set the administrative state of a chunkserver or metaserver in the MDS.
 
-    drained: the ids that StatefulSet `workload` is to name as drained by the operator; None: as it does."""
+    Attributes:
+        state: The new state. Empty leaves it unchanged.
+        drained: The IDs to record on the StatefulSet `workload` as drained by the operator. None leaves the annotation
+            unchanged.
+    """
 
     id: int
     state: Literal["active", "draining", "retired", ""]
@@ -129,7 +160,14 @@ class SetAdminState:
 
 @dataclass(frozen=True)
 class ChangeEtcd:
-    """address: host:port of the member that is asked. member, id: of the one that is meant. alarm: to disarm."""
+    """Perform one membership or maintenance operation on etcd.
+
+    Attributes:
+        address: The host:port of the member that receives the request.
+        member: The name of the member to which the operation applies.
+        id: The etcd ID of that member.
+        alarm: The type of alarm, for the step "disarm".
+    """
 
     step: Literal["add", "promote", "remove", "elect", "defragment", "disarm"]
     address: str
@@ -141,6 +179,8 @@ class ChangeEtcd:
 
 @dataclass(frozen=True)
 class SetFinalizers:
+    """Replace the finalizers of the resource that is being reconciled."""
+
     finalizers: tuple[str, ...]
     reason: str
 
@@ -165,7 +205,7 @@ Action = (
 
 @dataclass(frozen=True)
 class Finding:
-    """One condition of the status: a role's state and what it waits for."""
+    """The new value of one status condition. `ok` maps to the status: True, False, or None for Unknown."""
 
     type: str
     ok: bool | None
@@ -175,26 +215,38 @@ class Finding:
 
 @dataclass
 class Plan:
+    """The result of planning one reconcile: the actions to apply and the conditions to report.
+
+    Attributes:
+        waiting: What the operator is waiting for. Each entry completes the phrase "waiting for ...".
+        updating: Whether a rolling update is in progress.
+    """
+
     actions: list[Action] = field(default_factory=list)
     waiting: list[str] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
     updating: bool = False
     leaving: dict[str, str] = field(default_factory=dict)
-    """Daemon that is no longer in the resource → what becomes of it."""
+    """A status message for each daemon that was removed from the spec, by daemon name."""
     released: set[str] = field(default_factory=set)
-    """Those of them that go in this round."""
+    """The removed daemons whose StatefulSets this reconcile deletes."""
     spread: list[Spread] = field(default_factory=list)
-    """What roles have yet to move to nodes of its own."""
+    """Components whose pods still have to move to separate nodes."""
     held: list[str] = field(default_factory=list)
-    """What is put off for the way back to the release before."""
+    """Changes that are postponed while a downgrade to the previous release is still possible."""
 
     def add(self, action: Action) -> None:
         self.actions.append(action)
 
     def require(self, action: RaiseFeatureLevel) -> None:
-        """In place of the pools of this round: with one the cluster would no longer be new when it has failed."""
+        """Add an action that raises the feature level, and drop the planned pool creations.
+
+        The operator raises the level only on a new cluster. If a pool were created and the raise failed, the cluster
+        would no longer count as new.
+        """
         self.actions = [*(each for each in self.actions if not isinstance(each, CreatePool)), action]
 
     def wait(self, sentence: str) -> None:
+        """Record something that the operator is waiting for, ignoring duplicates."""
         if sentence not in self.waiting:
             self.waiting.append(sentence)

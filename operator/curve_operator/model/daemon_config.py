@@ -1,4 +1,4 @@
-"""What the configuration files of all daemons have in common. Pure."""
+"""Paths and helpers that the configuration files of all daemons share."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from curve_operator.model.settings import Settings
 DATA = "/data"
 _DUMPER: Any = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 MAX_PERCENT = 95
-"""The rest of a disk is for the log and for copysets' state."""
+"""The largest share of a disk used for chunk files. The rest is for the write-ahead log and copyset state."""
 TLS = {"ca": "/etc/curve/tls/ca.crt", "cert": "/etc/curve/tls/tls.crt", "key": "/etc/curve/tls/tls.key"}
 ETCD_TLS = {
     "ca": "/etc/curve-etcd-tls/ca.crt",
@@ -23,14 +23,20 @@ KEYRING = "/etc/curve/keyring/keyring.json"
 
 
 def owner_json(settings: Settings, cluster_id: str, *, served: bool = False) -> str:
-    """Whose the disk is, for `curve-operator disk`. cluster_id: "" until the MDS has answered.
+    """Return the `owner.json` file that tells `curve-operator disk` which cluster a disk belongs to.
 
-    served: a disk of this name has, so that whatever else is found there is not what `wipeDevices` meant."""
+    Args:
+        settings: The cluster's settings.
+        cluster_id: The ID that the MDS reported, or "" if it has not replied yet.
+        served: Whether a disk at this path has already been in service. If so, `wipeDevices` no longer applies: foreign
+            data found there is not the data that the administrator agreed to lose.
+    """
     owner = {"name": f"{settings.namespace}/{settings.name}", "clusterId": cluster_id, "uid": settings.uid}
     return json.dumps({**owner, "served": True} if served else owner)
 
 
 def client_yaml(settings: Settings) -> str:
+    """Return the configuration file with which clients connect to the cluster."""
     config: dict[str, Any] = {"mds": settings.mds_addresses}
     if settings.tls:
         config["tls"] = TLS
@@ -41,7 +47,7 @@ TOKEN = "initial-cluster-token"
 
 
 def merge(base: dict[str, Any], extra: dict[str, Any]) -> dict[str, Any]:
-    """`extra` wins, section by section."""
+    """Merge two configurations recursively. Values in `extra` take precedence."""
     result = dict(base)
     for key, value in extra.items():
         present = result.get(key)

@@ -1,7 +1,8 @@
-"""Which entry of the MDS is which daemon's. Pure.
+"""Match the IDs that the MDS gives chunkservers and metaservers to their StatefulSets.
 
-The MDS knows a chunkserver or metaserver by the number on its disk, Kubernetes by its StatefulSet. Only the address of
-a running pod joins the two, so the status remembers it for the time when the daemon is dead."""
+The MDS identifies a daemon by the ID stored on its disk, and Kubernetes by its StatefulSet. Only the IP address of a
+running pod links the two, so the status records the ID for times when the daemon is down.
+"""
 
 from __future__ import annotations
 
@@ -15,20 +16,25 @@ from curve_operator.model.observed import Observed, is_up
 
 @dataclass(frozen=True)
 class Identity:
-    """id 0: not known. replaces: ids of the disks that were in its place before, until they are retired."""
+    """A daemon's ID in the MDS.
+
+    Attributes:
+        id: The current ID, or 0 if unknown.
+        replaces: The IDs of the disks that this daemon had before, until the MDS retires them.
+    """
 
     id: int = 0
     replaces: tuple[int, ...] = ()
 
 
 def recorded(observed: Observed) -> dict[str, Mapping[str, Any]]:
-    """Daemon → its line in the status."""
+    """Return each daemon's entry in the resource's status, by name."""
     status = observed.status
     return {item["name"]: item for key in ("disks", "metaservers") for item in status.get(key) or ()}
 
 
 def identities(observed: Observed) -> dict[str, Identity]:
-    """Of chunkservers and metaservers, by name. No id is given to two of them."""
+    """Return the IDs of all chunkservers and metaservers, by name. No two daemons get the same ID."""
     before = recorded(observed) if observed.status.get("clusterId") == observed.cluster_id else {}
     running = _running(observed)
     last = {name: int(item.get("id") or 0) for name, item in before.items()}
@@ -36,7 +42,10 @@ def identities(observed: Observed) -> dict[str, Identity]:
     runs = {number: name for name, number in running.items()}
 
     def missing(number: int) -> int:
-        """Where a disk has taken another's name, the one that it has pushed out is missing in its place; 0: none."""
+        """Return the ID of the disk that is missing in place of this one, or 0 if none is.
+
+        If the disk now runs under another daemon's name, the disk that it displaced is the missing one.
+        """
         passed = set()
         while number in runs and number not in passed:
             passed.add(number)
@@ -46,7 +55,7 @@ def identities(observed: Observed) -> dict[str, Identity]:
     found = {}
     for name in {*before, *running}:
         replaces = list(before.get(name, {}).get("replaces") or ())
-        # disks that have only changed their names among each other replace nothing
+        # Disks that have only swapped names among themselves do not replace anything.
         if name in running and running[name] not in earlier:
             replaces.append(last.get(name, 0))
         left = (each for each in map(missing, replaces) if each and each not in observed.mds.retired)
@@ -55,7 +64,10 @@ def identities(observed: Observed) -> dict[str, Identity]:
 
 
 def _running(observed: Observed) -> dict[str, int]:
-    """A pod that is ready has registered, and with that has taken its address from whoever had it before."""
+    """Return the ID of each daemon with a ready pod.
+
+    A ready pod has registered with the MDS, which takes its address away from any previous holder.
+    """
     daemons: dict[int, set[str]] = {}
     for pod in observed.pods:
         name = (pod["metadata"].get("labels") or {}).get(names.LABEL_DAEMON)

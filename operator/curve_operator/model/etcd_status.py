@@ -1,4 +1,4 @@
-"""What etcd says of itself at one moment. Plain data."""
+"""The status that etcd reports about itself at one point in time."""
 
 from __future__ import annotations
 
@@ -6,12 +6,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 NOSPACE, CORRUPT = 1, 2
-"""etcd's alarms."""
+"""The values of etcd's AlarmType enum."""
 
 
 @dataclass(frozen=True)
 class Listed:
-    """name: of its StatefulSet. started: it has run as this member, so that it may have voted."""
+    """A member in etcd's own member list.
+
+    Attributes:
+        name: The name of its StatefulSet.
+        started: Whether it has ever run as this member, and so may have voted.
+    """
 
     id: int
     name: str
@@ -21,7 +26,13 @@ class Listed:
 
 @dataclass(frozen=True)
 class Answer:
-    """Of a member that follows a leader. address: host:port. size: bytes of its database, of which `used` hold data."""
+    """The status of a member that responds and knows a leader.
+
+    Attributes:
+        address: Its host:port.
+        size: The size of its database in bytes.
+        used: The bytes of the database that hold data.
+    """
 
     address: str
     leads: bool = False
@@ -31,7 +42,14 @@ class Answer:
 
 @dataclass(frozen=True)
 class EtcdView:
-    """members: as a majority has confirmed them; `error` says why there are none. alarms: (member's id, kind)."""
+    """The combined status of all etcd members.
+
+    Attributes:
+        error: Why the status is unknown. Empty if it is known.
+        members: The membership, as confirmed by a quorum.
+        statuses: The status of each responding member, by name.
+        alarms: The active alarms, as (member ID, alarm type).
+    """
 
     error: str = ""
     members: tuple[Listed, ...] = ()
@@ -43,4 +61,4 @@ class EtcdView:
         return not self.error
 
 
-NO_ETCD = EtcdView(error="no member runs")
+NO_ETCD = EtcdView(error="no etcd member is running")

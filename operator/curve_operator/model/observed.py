@@ -1,4 +1,7 @@
-"""What is there: the cluster's objects, its nodes, and the MDS's own view. Plain data, so that plans are pure."""
+"""The observed state of a cluster: its Kubernetes objects, the nodes, and what the MDS and etcd report.
+
+This is plain data, so that planning needs no I/O. The module also has helpers that interpret pods and workloads.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,19 @@ from curve_operator.model.placement import Existing, Node
 Manifest = Mapping[str, Any]
 
 RETURN = timedelta(minutes=1)
-"""A node that is back has said by then which pods are ready; some it forgets (kubernetes/kubernetes#120256)."""
+"""The time within which a recovered node reports its pods' readiness.
+
+Some pods stay marked as not ready even after that (kubernetes/kubernetes#120256).
+"""
 
 
 @dataclass(frozen=True)
 class PoolView:
-    """crowded: copysets in fewer zones than it wants; None: an older MDS does not say."""
+    """A pool as reported by the MDS.
+
+    Attributes:
+        crowded: The number of copysets that span fewer zones than required. None if an older MDS does not report it.
+    """
 
     name: str
     replicas: int
@@ -38,7 +48,13 @@ class PoolView:
 
 @dataclass(frozen=True)
 class ChunkserverView:
-    """silent: it has missed beats, though not enough to count as offline. meta: a metaserver. capacity: bytes."""
+    """A chunkserver or metaserver as reported by the MDS.
+
+    Attributes:
+        missed_heartbeats: Whether it has missed heartbeats, even if not yet enough to count as offline.
+        meta: Whether it is a metaserver.
+        capacity: The capacity in bytes.
+    """
 
     id: int
     address: str
@@ -46,7 +62,8 @@ class ChunkserverView:
     zone: str
     physical_pool: str
     online: bool
-    state: str  # normal, error, full, formatting
+    # One of "normal", "error", "full" and "formatting".
+    state: str
     format_percent: int
     disk_path: str
     version: str
@@ -67,8 +84,15 @@ class ChunkserverView:
 
 @dataclass(frozen=True)
 class MdsView:
-    """The MDS's answers of one moment; `error` says why there are none. retired: ids, not in `chunkservers`.
-    lost: its etcd is empty, and disks with data ask for theirs. store_volumes: paths of those of object servers."""
+    """The status that the MDS reports at one point in time.
+
+    Attributes:
+        error: Why the status is unknown. Empty if it is known.
+        level: The cluster's feature level.
+        retired: The IDs of retired daemons, which `chunkservers` omits.
+        lost: Whether etcd is empty although disks with data are trying to register.
+        store_volumes: The paths of the object servers' volumes.
+    """
 
     error: str = ""
     cluster_id: str = ""
@@ -107,7 +131,7 @@ NO_MDS = MdsView(error="no MDS is ready yet")
 
 @dataclass(frozen=True)
 class FilesystemView:
-    """A CurveFilesystem, as its own status has it. in_use: what its deletion would lose."""
+    """A CurveFilesystem according to its own status. `in_use` describes what its deletion would lose."""
 
     name: str
     in_use: str = ""
@@ -116,7 +140,12 @@ class FilesystemView:
 
 @dataclass(frozen=True)
 class StoreView:
-    """The PersistentVolume of an object server. leaving: its claim was deleted; stranded: and its driver is gone."""
+    """The PersistentVolume of an object server.
+
+    Attributes:
+        leaving: Whether its PVC has been deleted.
+        stranded: Whether its CSI driver is gone too, so that nothing will delete the volume.
+    """
 
     volume: str
     leaving: bool = False
@@ -125,7 +154,7 @@ class StoreView:
 
 @dataclass(frozen=True)
 class OfResource:
-    """What a round has seen of its own resource, of whatever kind."""
+    """The resource that is being reconciled, with accessors that apply to every kind."""
 
     resource: Manifest
 
@@ -144,10 +173,17 @@ class OfResource:
 
 @dataclass(frozen=True)
 class Observed(OfResource):
-    """objects: by (kind, name). persistent_volumes: of this cluster, but for `stores` (deletion only).
-    answers: pod → why it is not ready, as it says itself.
-    taken: (node, path) that another CurveCluster has → a sentence on it.
-    claims: PersistentVolumeClaims of etcd's members, present and former. mds_view: of whatever cluster it is."""
+    """Everything that one reconcile observed about a cluster.
+
+    Attributes:
+        objects: The cluster's Kubernetes objects, by (kind, name).
+        mds_view: The MDS's status, even if it serves another cluster. Most callers should use `mds`.
+        persistent_volumes: The PersistentVolumes in this cluster, except `stores`. Read only during a deletion.
+        readiness_errors: The reply of /readyz for each unready MDS pod.
+        path_conflicts: A message for each requested (node, path) that belongs to another cluster.
+        backup_claim_error: Why the backup PVC is unusable, if it is.
+        claims: The PVCs of current and former etcd members.
+    """
 
     objects: Mapping[tuple[str, str], Manifest]
     pods: Sequence[Manifest] = ()
@@ -162,7 +198,7 @@ class Observed(OfResource):
     stores: tuple[StoreView, ...] = ()
     etcd: EtcdView = NO_ETCD
     other_pods: Sequence[Manifest] = ()
-    """All of the namespace, while the shared certificate waits for its end."""
+    """All pods in the namespace. Read only while the legacy shared certificate is waiting to be removed."""
 
     @property
     def created(self) -> datetime:
@@ -179,7 +215,7 @@ class Observed(OfResource):
         ]
 
     def existing(self, role: str) -> list[Existing]:
-        """Chunkservers or metaservers."""
+        """Return the chunkservers or metaservers that have a StatefulSet."""
         found = []
         for item in self.workloads(role):
             annotations = item["metadata"].get("annotations") or {}
@@ -196,7 +232,10 @@ class Observed(OfResource):
         return found
 
     def etcd_token(self) -> str:
-        """`--initial-cluster-token` of the members there are, which may be of an older release; "": there are none."""
+        """Return the `--initial-cluster-token` of the existing members, or "" if there are none.
+
+        The members may have been created by an older release that derived the token differently.
+        """
         for item in self.workloads("etcd"):
             for container in item["spec"]["template"]["spec"]["containers"]:
                 for flag in container.get("command") or ():
@@ -206,11 +245,14 @@ class Observed(OfResource):
 
     @property
     def ever_ran(self) -> bool:
-        """It has daemons, or had them: what it keeps on the nodes must find its way back."""
+        """Whether the cluster has or had daemons, and so may have data on the nodes that it must keep using."""
         return bool(self.cluster_id) or any(kind == "StatefulSet" for kind, _ in self.objects)
 
     def remembered(self, role: str) -> list[Existing]:
-        """As the status has them; none of a cluster that never ran: it only asked for its disks."""
+        """Return the chunkservers or metaservers that the status lists.
+
+        The result is empty for a cluster that never ran, because its status lists only requested disks.
+        """
         if not self.status.get("clusterId"):
             return []
         return [
@@ -219,16 +261,16 @@ class Observed(OfResource):
         ]
 
     def etcd_nodes(self) -> dict[str, str]:
-        """Member → the node that has its data, as its StatefulSet says."""
+        """Return the node that holds each etcd member's data, according to its StatefulSet."""
         notes = {item["metadata"]["name"]: item["metadata"].get("annotations") or {} for item in self.workloads("etcd")}
         return {name: each[names.ANNOTATION_NODE] for name, each in notes.items() if each.get(names.ANNOTATION_NODE)}
 
     def _configured_server(self, chunkserver: str) -> str:
-        """As its configuration has it: older releases wrote no annotation."""
+        """Return the server name in a chunkserver's configuration. Older releases wrote no annotation for it."""
         return str(self.configuration(chunkserver, "chunkserver").get("server") or "")
 
     def configuration(self, daemon: str, role: str) -> dict[str, Any]:
-        """What its ConfigMap has; empty when that is gone or not readable."""
+        """Return the daemon's configuration from its ConfigMap, or an empty dict if it is missing or malformed."""
         text = ((self.get("ConfigMap", daemon) or {}).get("data") or {}).get(f"{role}.yaml", "")
         try:
             config = yaml.load(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
@@ -238,31 +280,33 @@ class Observed(OfResource):
 
     @property
     def cluster_id(self) -> str:
-        """The one whose MDS had the pool, whatever it says now; empty: it never said any.
+        """The cluster's ID, or "" if the MDS has never reported one.
 
-        Until there is a pool its last word counts: etcd may come up empty on wrong nodes, to be led to its data."""
+        Once the pool exists, the ID in the status is final. Until then the latest ID from the MDS wins, because etcd
+        may start empty on the wrong nodes before it is pointed to its data.
+        """
         first, now = str(self.status.get("clusterId") or ""), self.mds_view.cluster_id
         return first or now if self.status.get("poolCreated") else now or first
 
     @property
     def another_cluster(self) -> str:
-        """What is wrong when the MDS serves another cluster than it did; empty: nothing."""
+        """An error message if the MDS reports a different cluster ID than before, otherwise ""."""
         if self.mds_view.cluster_id in ("", self.cluster_id):
             return ""
         return (
-            f"the MDS has metadata of cluster {self.mds_view.cluster_id}, and this is {self.cluster_id}: etcd came up "
-            "without its data. Give its members their directories back, or restore a backup (curve metadata restore), "
-            "and leave the chunkservers' disks as they are"
+            f"the MDS has metadata of cluster {self.mds_view.cluster_id}, but this is cluster {self.cluster_id}: "
+            "etcd started without its data. Give its members their directories back, or restore a backup (curve "
+            "metadata restore), and leave the chunkservers' disks as they are"
         )
 
     @property
     def mds(self) -> MdsView:
-        """What the MDS says of this cluster: nothing while it serves another one."""
+        """The MDS's status, or only an error if the MDS serves another cluster."""
         return MdsView(error=self.another_cluster) if self.another_cluster else self.mds_view
 
     @property
     def store_volumes(self) -> set[str]:
-        """Paths of the volumes that go with their CurveFilesystems, beside `stores`."""
+        """The paths of the object store volumes that are deleted together with their CurveFilesystems."""
         return {names.store_volume(item.name) for item in self.filesystems}.intersection(self.mds.store_volumes)
 
     def pods_of(self, daemon: str) -> list[Manifest]:
@@ -276,15 +320,20 @@ class Observed(OfResource):
         return found
 
     def view_of(self, daemon: str) -> ChunkserverView | None:
-        """The MDS's entry of a chunkserver or metaserver, found by the address of its pod: nothing else joins the two.
+        """Return the MDS's entry for a chunkserver or metaserver, matched by the IP address of its pod.
 
-        A pod that has not registered yet may have the address of a dead daemon: `identities` knows for sure."""
+        A pod that has not registered yet may have the address of a dead daemon. Use `daemon_ids` for a reliable match.
+        """
         hosts = ((pod.get("status") or {}).get("podIP", "") for pod in self.pods_of(daemon))
         return next((self._views_by_host[host] for host in hosts if host in self._views_by_host), None)
 
     @cached_property
     def _views_by_host(self) -> dict[str, ChunkserverView]:
-        """An entry loses its address only to one with the same port: of several, the one that is heard counts."""
+        """The MDS's entries by IP address.
+
+        The MDS reassigns an address only if the port matches too, so entries can share an IP address. The one that
+        sends heartbeats wins.
+        """
         views = sorted((item for item in self.mds.chunkservers if item.address), key=lambda item: not item.silent)
         return {item.address.rsplit(":", 1)[0]: item for item in views}
 
@@ -293,10 +342,11 @@ class Observed(OfResource):
         return {node.name: node for node in self.nodes}
 
     def unseen(self, pods: Sequence[Manifest], now: datetime) -> str:
-        """Why nobody knows whether any of a workload's pods runs; empty: it is known of one at least.
+        """Return why it is unknown whether any of these pods is running, or "" if the state of at least one is known.
 
-        Kubernetes calls every pod of a node that does not answer not ready, until some seconds after its return. The
-        containers keep what the node said last."""
+        Kubernetes marks all pods of an unreachable node as not ready, until some seconds after the node returns. The
+        container statuses keep what the node last reported.
+        """
         why = ""
         for pod in pods:
             name, on = pod["metadata"]["name"], (pod.get("spec") or {}).get("nodeName")
@@ -304,16 +354,16 @@ class Observed(OfResource):
             if not on or ready_since(pod):
                 return ""
             if node is None or not node.ready:
-                why = f"node {on} is not ready, so nobody knows whether {name} runs"
+                why = f"node {on} is not ready, so it is unknown whether {name} is running"
             elif node.ready_since and now - node.ready_since < RETURN and containers_ready(pod):
-                why = f"node {on} has yet to say whether {name} runs"
+                why = f"node {on} has not yet reported whether {name} is running"
             else:
                 return ""
         return why
 
 
 def moment(text: str) -> datetime:
-    """A time as Kubernetes writes it."""
+    """Parse a Kubernetes timestamp."""
     return datetime.fromisoformat(text.replace("Z", "+00:00"))
 
 
@@ -322,22 +372,23 @@ def component_of(item: Manifest) -> str:
 
 
 def host_path(workload: Manifest) -> tuple[str, str] | None:
-    """(node, directory or device) that a daemon keeps its data in; None for one that has none on a node."""
+    """Return the node and the directory or device of a daemon's data, or None if it has no data on a node."""
     annotations = workload["metadata"].get("annotations") or {}
     node, path = annotations.get(names.ANNOTATION_NODE, ""), annotations.get(names.ANNOTATION_PATH, "")
-    if node and not path:  # a member of etcd
+    # etcd members have no path annotation.
+    if node and not path:
         volumes = ((workload["spec"].get("template") or {}).get("spec") or {}).get("volumes") or []
         path = next((item["hostPath"]["path"] for item in volumes if item["name"] == "data" and "hostPath" in item), "")
     return (node, path) if node and path else None
 
 
 def ready_replicas(workload: Manifest | None) -> int:
-    """Ready pods of the present generation; a StatefulSet whose controller has not seen the change counts as it was."""
+    """Return the workload's `readyReplicas`, which does not yet reflect a change that its controller has not seen."""
     return int(((workload or {}).get("status") or {}).get("readyReplicas") or 0)
 
 
 def settled(workload: Manifest) -> bool:
-    """All pods are of the newest template and ready."""
+    """Return whether all pods of the workload are ready and use its latest template."""
     status = workload.get("status") or {}
     wanted = int((workload.get("spec") or {}).get("replicas", 1))
     return (
@@ -349,7 +400,7 @@ def settled(workload: Manifest) -> bool:
 
 
 def restarting(workload: Manifest) -> bool:
-    """Its pods are on their way to a newer template; not merely down."""
+    """Return whether the workload is rolling out a new template, as opposed to merely being down."""
     status = workload.get("status") or {}
     return bool(status.get("currentRevision")) and (
         status.get("currentRevision") != status.get("updateRevision")
@@ -358,7 +409,7 @@ def restarting(workload: Manifest) -> bool:
 
 
 def left_behind(pod: Manifest, workload: Manifest) -> bool:
-    """It is not ready, and not of the workload's newest template."""
+    """Return whether the pod is not ready and does not use the workload's latest template."""
     status, metadata = workload.get("status") or {}, pod["metadata"]
     revision = (metadata.get("labels") or {}).get("controller-revision-hash")
     return (
@@ -371,7 +422,7 @@ def left_behind(pod: Manifest, workload: Manifest) -> bool:
 
 
 def ready_since(item: Manifest) -> datetime | None:
-    """When the pod or node became ready; None while it is not."""
+    """Return when the pod or node became ready, or None if it is not ready."""
     for condition in (item.get("status") or {}).get("conditions") or []:
         if (
             condition.get("type") == "Ready"
@@ -383,29 +434,30 @@ def ready_since(item: Manifest) -> datetime | None:
 
 
 def is_up(pod: Manifest) -> bool:
-    """Ready, and not on its way out."""
+    """Return whether the pod is ready and not terminating."""
     return ready_since(pod) is not None and not pod["metadata"].get("deletionTimestamp")
 
 
 def containers_ready(pod: Manifest) -> bool:
-    """As its node has said last."""
+    """Return whether the pod's containers were ready when its node last reported."""
     conditions = (pod.get("status") or {}).get("conditions") or []
     return any(item.get("type") == "ContainersReady" and item.get("status") == "True" for item in conditions)
 
 
 def trouble(pod: Manifest) -> str:
-    """Why a pod is not ready, in the words of whoever refused: daemon, scheduler or kubelet."""
+    """Return why a pod is failing, as reported by the daemon, the kubelet or the scheduler, or "" if unknown."""
     status = pod.get("status") or {}
     for container in [*(status.get("initContainerStatuses") or []), *(status.get("containerStatuses") or [])]:
         state = container.get("state") or {}
         ended = state.get("terminated") or (container.get("lastState") or {}).get("terminated") or {}
         waiting = state.get("waiting") or {}
-        killed = int(ended.get("exitCode") or 0) > 128  # by a signal: its log does not say why
+        # The log of a container that a signal killed does not show the cause.
+        killed = int(ended.get("exitCode") or 0) > 128
         message = "" if killed else last_words(str(ended.get("message") or ""))
         if message and not container.get("ready"):
             return message
         if ended and ended.get("exitCode") and not container.get("ready"):
-            return f"container {container['name']} ended with {ended.get('reason', 'Error')} {ended['exitCode']}"
+            return f"container {container['name']} exited with {ended.get('reason', 'Error')} {ended['exitCode']}"
         if waiting.get("reason") not in (None, "ContainerCreating", "PodInitializing"):
             text = str(waiting.get("message") or "")
             return f"container {container['name']}: {waiting['reason']}{': ' + text if text else ''}"

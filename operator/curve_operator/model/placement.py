@@ -1,4 +1,4 @@
-"""Which disk of which node gets which chunkserver, in which zone; and where etcd's members stand. Pure."""
+"""Assign chunkservers to disks and zones, and the initial etcd members to nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ZONE_LABEL = "topology.kubernetes.io/zone"
 
 @dataclass(frozen=True)
 class Node:
-    """ready_since: None when nobody said."""
+    """The properties of a Kubernetes node that placement needs. `ready_since` is None if unknown or not ready."""
 
     name: str
     labels: Mapping[str, str]
@@ -28,7 +28,13 @@ class Node:
 
 @dataclass(frozen=True)
 class Slot:
-    """One disk and its chunkserver or metaserver. zone, server: its failure domain. joins: see `growth`."""
+    """One disk and the chunkserver or metaserver that should run on it.
+
+    Attributes:
+        zone: The zone of its failure domain.
+        server: The server name of its failure domain. It differs from `node` if the zone is simulated.
+        target_zone: The real zone to which it is moving, if any; see `planning.zone_spread`.
+    """
 
     name: str
     node: str
@@ -39,20 +45,21 @@ class Slot:
 
     @property
     def pretended(self) -> bool:
-        """Its node stands in for several zones."""
+        """Whether the zone is simulated, because the node has to provide several zones."""
         return self.server != self.node
 
     @property
     def told(self) -> Place:
-        """What its daemon tells the MDS."""
+        """The zone and server that the daemon reports to the MDS."""
         return (self.joins, self.node) if self.joins else (self.zone, self.server)
 
 
 @dataclass(frozen=True)
 class Existing:
-    """A daemon that runs already, as its StatefulSet says: its zone and server change only by `growth`.
+    """A chunkserver or metaserver that already exists.
 
-    server: "" when an older release did not write it down."""
+    Only `planning.zone_spread` changes its zone and server. `server` is "" if an older release did not record it.
+    """
 
     name: str
     node: str
@@ -63,7 +70,7 @@ class Existing:
 
 
 class Spread(NamedTuple):
-    """Something that is not yet on nodes of its own."""
+    """Work that remains until replicas are on separate nodes, as the reason and message of a condition."""
 
     reason: str
     text: str
@@ -71,9 +78,18 @@ class Spread(NamedTuple):
 
 @dataclass(frozen=True)
 class Layout:
-    """own_zones, meta_zones: node → the zone that is or will be its own, when nodes are enough.
-    crowding: metaservers that are removed because their node has another one.
-    etcd_nodes: of the members that a cluster is made with. etcd_candidates: where members belong."""
+    """The desired placement of a cluster's daemons.
+
+    Attributes:
+        slots: The desired chunkservers.
+        removed: Existing chunkservers that are no longer in the spec.
+        etcd_nodes: The nodes of the initial etcd members.
+        missing_nodes: Nodes that the spec lists but that do not exist.
+        own_zones: The real zone of each chunkserver node, if there are enough nodes.
+        meta_zones: The same for metaserver nodes.
+        crowding: Metaservers that are being removed because their node has another one.
+        etcd_candidates: The nodes on which etcd members should run.
+    """
 
     slots: tuple[Slot, ...]
     removed: tuple[Existing, ...]
@@ -97,10 +113,14 @@ def layout(
     remembered: Sequence[Existing] = (),
     taken: Container[tuple[str, str]] = (),
 ) -> Layout:
-    """etcd_now: member index → the node that holds its directory. Both it and `existing` are kept as they are.
+    """Place the chunkservers and the initial etcd members. Existing daemons keep their node and zone.
 
-    remembered: chunkservers there were, for the case that somebody deleted their StatefulSets.
-    taken: (node, path) that get no chunkserver of this cluster."""
+    Args:
+        existing: The chunkservers that have a StatefulSet.
+        etcd_now: The node that holds each initial member's directory, by member index.
+        remembered: The chunkservers in the status, in case their StatefulSets were deleted.
+        taken: The (node, path) pairs that belong to another cluster and get no chunkserver.
+    """
     known = {node.name: node for node in nodes}
     requests = _requests(settings, nodes, {item.node for item in existing})
     wanted = [(request, disk) for request in requests for disk in request.disks]
@@ -116,7 +136,7 @@ def layout(
     slots: list[Slot] = []
     position = 0
     for request, wish in wanted:
-        # a directory that the resource does not name stays where an earlier default has put it
+        # A directory without an explicit path stays where the default of an earlier release put it.
         disk = replace(wish, path=wish.earlier) if (request.node, wish.earlier) in held else wish
         name = names.chunkserver_name(settings.name, request.node, disk.path)
         if (request.node not in known and name not in before) or (request.node, disk.path) in taken:
@@ -144,18 +164,18 @@ def layout(
 
 
 Place = tuple[str, str]
-"""Zone and server. The MDS takes a server in one zone only, and puts the copies of a chunk into different zones."""
+"""A zone and a server name. The MDS allows a server in one zone only, and puts replicas in different zones."""
 
 
 def _places(existing: Sequence[Existing]) -> dict[str, dict[str, Place]]:
-    """node → chunkserver → its place, as it was first."""
+    """Return the original zone and server of each chunkserver, by node and name."""
     zones: dict[str, set[str]] = {}
     for item in existing:
         zones.setdefault(item.server or item.node, set()).add(item.zone)
     found: dict[str, dict[str, Place]] = {}
     for item in existing:
         server = item.server or item.node
-        # one server in several zones: an older release renamed it when nodes came or went
+        # One server appears in several zones if an older release renamed it when nodes were added or removed.
         if len(zones[server]) > 1:
             server = f"{item.node}-{item.zone}"
         found.setdefault(item.node, {})[item.name] = (item.zone, server)
@@ -163,12 +183,18 @@ def _places(existing: Sequence[Existing]) -> dict[str, dict[str, Place]]:
 
 
 def _new_place(node: str, zone: str, position: int, present: Mapping[str, Place]) -> Place:
-    """Of a new disk. zone: the node's own, "" when there are too few nodes. present: the node's other chunkservers."""
+    """Return the zone and server for a new disk.
+
+    Args:
+        zone: The node's real zone, or "" if there are too few nodes.
+        position: The index of the simulated zone to use if there is no real one.
+        present: The zones and servers of the node's other chunkservers.
+    """
     whole = next((place for place in present.values() if place[1] == node), None)
     if whole is not None:
         return whole
     if zone and present:
-        # its disks were given several zones when there were fewer nodes: not one more
+        # The node's disks got simulated zones when there were fewer nodes. Reuse the most common one.
         return min(Counter(present.values()).items(), key=lambda item: (-item[1], item[0]))[0]
     if zone:
         return zone, node
@@ -184,13 +210,14 @@ def _requests(settings: Settings, nodes: Sequence[Node], in_use: set[str]) -> li
         for node in sorted(nodes, key=lambda item: item.name):
             if node.name in named or any(node.labels.get(key) != text for key, text in storage.node_selector.items()):
                 continue
-            # a node in use keeps its place while it is cordoned or unreachable
+            # A node that is already in use stays selected while it is cordoned or unreachable.
             if node.name in in_use or (not node.unschedulable and tolerated(node, storage.pods.tolerations)):
                 requests.append(NodeRequest(node.name, "", storage.disks))
     return requests
 
 
 def tolerated(node: Node, tolerations: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether the tolerations allow a pod to be scheduled despite the node's taints."""
     return all(
         taint.get("effect") == "PreferNoSchedule" or any(_matches(taint, toleration) for toleration in tolerations)
         for taint in node.taints
@@ -210,7 +237,11 @@ def _matches(taint: Mapping[str, Any], toleration: Mapping[str, Any]) -> bool:
 def zones_of(
     requests: Sequence[NodeRequest], known: Mapping[str, Node], needed: int
 ) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Zone of each node; a node without one spreads its disks over zone1 … zoneN (tests, small installations)."""
+    """Return the zone of each node, and notes for the status.
+
+    With fewer nodes than `needed`, no node gets a zone, and the disks are spread over the simulated zones zone1 to
+    zoneN.
+    """
     present = [request for request in requests if request.node in known]
     explicit = {request.node: request.zone for request in present if request.zone}
     labelled = {request.node: known[request.node].labels.get(ZONE_LABEL, "") for request in present}
@@ -221,14 +252,15 @@ def zones_of(
         notes: tuple[str, ...] = ()
         if by_label and not explicit:
             notes = (
-                f"node labels {ZONE_LABEL} name {len(set(by_label.values()))} zones where {needed} are needed: "
-                "each node is a zone of its own",
+                f"the node label {ZONE_LABEL} defines {len(set(by_label.values()))} zones but {needed} are needed, "
+                "so each node is treated as its own zone",
             )
         return {request.node: explicit.get(request.node, request.node) for request in present}, notes
     if not present:
         return {}, ()
     return {}, (
-        f"{len(present)} storage node(s) for {needed} replicas: copies of one chunk share a node and are lost with it",
+        f"{len(present)} storage node(s) for {needed} replicas: replicas of a chunk share a node and would be lost "
+        "with it",
     )
 
 

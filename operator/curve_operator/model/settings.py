@@ -1,4 +1,4 @@
-"""What a cluster's resource means once every spelling is resolved: the only form the rest of the operator reads."""
+"""A cluster's desired state with all aliases and defaults resolved. Planning reads this instead of the spec."""
 
 from __future__ import annotations
 
@@ -13,9 +13,12 @@ from curve_operator.api.cluster_spec import Daemon, Pool
 
 @dataclass(frozen=True)
 class DiskRequest:
-    """One disk asked for on a node: a block device or a directory. size "" with percent 0: the daemon chooses.
+    """A block device or directory that the spec requests on a node.
 
-    earlier: where an older release put a directory that the resource does not name."""
+    Attributes:
+        size: The space to preallocate. If it is empty and `percent` is 0, the daemon chooses.
+        legacy_path: Where an older release put this directory, if the spec gives no path.
+    """
 
     path: str
     device: bool
@@ -26,6 +29,8 @@ class DiskRequest:
 
 @dataclass(frozen=True)
 class NodeRequest:
+    """The disks that the spec requests on one node. `zone` is empty unless the spec sets it."""
+
     node: str
     zone: str
     disks: tuple[DiskRequest, ...]
@@ -33,7 +38,7 @@ class NodeRequest:
 
 @dataclass(frozen=True)
 class PodOptions:
-    """Of one role: scheduling, resources, extra keys of its configuration file."""
+    """A component's scheduling constraints, resources and configuration overrides. Templates read these fields."""
 
     resources: dict[str, Any]
     node_selector: dict[str, str]
@@ -45,8 +50,16 @@ class PodOptions:
 
 @dataclass(frozen=True)
 class EtcdSettings:
-    """replace_after: seconds. quota: bytes of a member's database. anew: the confirmation that it may start empty.
-    earlier: (end of the name, node) of the members of a deleted cluster whose data are to be taken up."""
+    """The resolved settings of etcd.
+
+    Attributes:
+        external: The endpoints of an external etcd. Empty if the operator runs etcd.
+        claim: The PVC template, or None if the members use host directories.
+        replace_after: Seconds that a member may be down before it is replaced.
+        quota: The size limit of a member's database in bytes.
+        recreate_token: The value of the `recreate-etcd` annotation, which confirms that etcd may start empty.
+        adopted_members: The (name suffix, node) of each member of a deleted cluster whose data is to be adopted.
+    """
 
     external: tuple[str, ...]
     external_secret: str
@@ -64,6 +77,8 @@ class EtcdSettings:
 
 @dataclass(frozen=True)
 class MdsSettings:
+    """The resolved settings of the MDS."""
+
     count: int
     port: int
     http_port: int
@@ -72,7 +87,7 @@ class MdsSettings:
 
 @dataclass(frozen=True)
 class StorageSettings:
-    """wanted False: a cluster without volumes."""
+    """The resolved settings of the chunkservers. `enabled` is False for a cluster without block storage."""
 
     all_nodes: bool
     node_selector: dict[str, str]
@@ -89,7 +104,12 @@ class StorageSettings:
 
 @dataclass(frozen=True)
 class MetaserverSettings:
-    """count: at least so many; nodes: none for beside chunkservers; copysets 0: the MDS chooses."""
+    """The resolved settings of the metaservers.
+
+    Attributes:
+        nodes: Their nodes. If empty, they run on the storage nodes.
+        copysets: The total number of copysets, or 0 to let the MDS choose.
+    """
 
     count: int
     nodes: tuple[str, ...]
@@ -104,6 +124,15 @@ class MetaserverSettings:
 
 @dataclass(frozen=True)
 class Settings:
+    """The resolved settings of a cluster, and the names derived from them.
+
+    Attributes:
+        confirm_deletion: Whether a deletion may proceed although volumes exist.
+        wipe_data: Whether a deletion also erases the data on the nodes.
+        notes: Informational messages about the spec.
+        problems: Errors in the spec. While there are any, the operator only renews certificates.
+    """
+
     name: str
     namespace: str
     uid: str
@@ -151,12 +180,12 @@ class Settings:
 
     @property
     def client_secret(self) -> str:
-        """An administrator's certificate."""
+        """The name of the Secret with the administrator's client certificate."""
         return f"{self.name}-admin-tls"
 
     @property
     def shared_secret(self) -> str:
-        """What nodes mount: the authority, and `shared_certificate` while there is one."""
+        """The name of the Secret that nodes mount: the trust bundle, and the legacy shared certificate if any."""
         return f"{self.name}-client-tls"
 
     @property
@@ -167,7 +196,7 @@ class Settings:
         return f"{self.name}-{role}-tls"
 
     def etcd_member(self, index: int) -> str:
-        """Of one that the cluster is made with."""
+        """Return the name of one of the initial etcd members."""
         return f"{self.name}-etcd-{names.member_suffix(index)}"
 
     def etcd_host(self, member: str) -> str:
@@ -188,7 +217,7 @@ class Settings:
 
 
 def options_of(daemon: Daemon, fallback: Daemon, config: dict[str, Any]) -> PodOptions:
-    """fallback: the cluster-wide placement, used whole where the role gives none."""
+    """Return a component's pod options. The `fallback` placement applies as a whole if it sets none."""
     placement = daemon.placement or fallback.placement
     return PodOptions(
         resources=daemon.resources or {},

@@ -1,4 +1,4 @@
-"""What the roles share when they read their part of a resource: spellings, `config`, notes and problems. Pure."""
+"""Shared support for parsing the sections of a spec: deprecated aliases, `config` maps, notes and errors."""
 
 from __future__ import annotations
 
@@ -19,8 +19,20 @@ T = TypeVar("T")
 
 
 class Reader:
+    """The state of parsing one spec, which each component's `parse_spec` function adds to.
+
+    Attributes:
+        notes: Informational messages for `status.notes`.
+        problems: Errors that make the spec invalid.
+        common: The cluster-wide default placement.
+    """
+
     def __init__(self, spec: ClusterSpec, folder: str) -> None:
-        """folder: below dataDir, for what the resource gives no directory. No name has a `_`: it is one cluster's."""
+        """Start parsing a spec.
+
+        `subdirectory` is the cluster's default directory below dataDir. It joins the namespace and name with `_`, which
+        neither can contain, so it is unique.
+        """
         self.spec = spec
         self.folder = folder
         self.notes: list[str] = []
@@ -29,45 +41,50 @@ class Reader:
 
     @property
     def own_directory(self) -> str:
-        """On the nodes, of this cluster alone."""
+        """The host directory that only this cluster uses."""
         return f"{self.given_data_dir() or DEFAULT_DATA_DIR}/{self.folder}"
 
     def given_data_dir(self) -> str | None:
-        """None: the resource names none."""
+        """Return the dataDir under any of its names, or None if the spec does not set it."""
         spec = self.spec
         given = spec.data_dir or spec.host_data_dir or spec.data_dir_host_path
         return given.rstrip("/") if given else None
 
     def one_of(self, name: str, value: T | None, *others: tuple[str, T | None]) -> T | None:
-        """The present spelling, or an older one with a note; both with different values is a problem."""
+        """Return the value of a field or of one of its deprecated aliases.
+
+        Using an alias adds a note, and conflicting values add an error.
+        """
         chosen = value
         for other, older in others:
             if older is None:
                 continue
             if chosen is None:
                 chosen = older
-                self.notes.append(f"{other} is an older spelling of {name}")
+                self.notes.append(f"{other} is a deprecated alias of {name}")
             elif chosen != older:
                 self.problems.append(f"{name} is {chosen} and {other} is {older}: give one of them")
         return chosen
 
     def config(self, where: str, *maps: Mapping[str, str] | None) -> dict[str, Any]:
+        """Convert `config` maps with dotted keys and YAML values to one nested dict. `where` names the section."""
         result: dict[str, Any] = {}
         for entries in maps:
             for key, text in (entries or {}).items():
                 if not _SECTION.match(key):
-                    self.problems.append(f"{where}.config: {key!r} is not a key: write words joined by dots")
+                    self.problems.append(f"{where}.config: {key!r} is not a valid key: use words joined by dots")
                     continue
                 try:
                     value = yaml.safe_load(text)
-                except (yaml.YAMLError, ValueError):  # ValueError: the 30th of February
+                # PyYAML raises ValueError for an impossible date, such as February 30.
+                except (yaml.YAMLError, ValueError):
                     self.problems.append(f"{where}.config.{key}: {text!r} is not valid YAML")
                     continue
                 result = self._put(result, key.split("."), value, f"{where}.config.{key}")
         return result
 
     def _put(self, into: dict[str, Any], keys: list[str], value: Any, where: str) -> dict[str, Any]:
-        """`into` with the value at `keys`; a value and a section of one name cannot both be."""
+        """Return `into` with the value set at the path `keys`. A name cannot be both a value and a section."""
         key, *rest = keys
         present = into.get(key)
         if key in into and isinstance(present, dict) != (bool(rest) or isinstance(value, dict)):

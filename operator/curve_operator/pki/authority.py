@@ -1,6 +1,6 @@
-"""The cluster's own certificate authority: certificates of daemons and clients, their renewal, and the CA's succession.
+"""A cluster's certificate authority (CA): issuing and renewing certificates, and rotating the CA itself.
 
-Times are aware datetimes passed in.
+The current time is always passed in as a timezone-aware datetime.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from curve_storage.rpc.caller_identity import SCHEME
 CA_LIFETIME = timedelta(days=3650)
 CA_RENEW_BEFORE = timedelta(days=730)
 CA_OVERLAP = timedelta(days=1)
-"""How long every daemon gets to read the new CA before certificates are signed by it."""
+"""The time that daemons get to load a new CA before it starts to sign certificates."""
 LEAF_LIFETIME = timedelta(days=365)
 LEAF_RENEW_BEFORE = timedelta(days=120)
 SKEW = timedelta(days=1)
-"""Certificates count from so long before they are made: machines whose clock is behind must know them, too."""
+"""How far certificates are backdated, so that machines with a slow clock accept them."""
 
 
 @dataclass(frozen=True)
 class KeyPair:
-    """PEM."""
+    """A certificate and its private key, both in PEM format."""
 
     cert: bytes
     key: bytes
@@ -40,19 +40,26 @@ class KeyPair:
 
 @dataclass(frozen=True)
 class Authority:
-    """current signs; upcoming is already trusted and takes over after CA_OVERLAP; retired are still trusted."""
+    """A CA and the state of its rotation.
+
+    Attributes:
+        current: The key pair that signs.
+        upcoming: The next key pair. It is already trusted, and signs after CA_OVERLAP.
+        retired: Certificates of earlier CAs that are still trusted.
+    """
 
     current: KeyPair
     upcoming: KeyPair | None = None
     retired: tuple[bytes, ...] = ()
 
     def bundle(self) -> bytes:
+        """Return the trust bundle: all trusted CA certificates in PEM format."""
         parts = [self.current.cert, *([self.upcoming.cert] if self.upcoming else []), *self.retired]
         return b"".join(part if part.endswith(b"\n") else part + b"\n" for part in parts)
 
 
 def new_authority(cluster: str, now: datetime, retired: tuple[bytes, ...] = ()) -> Authority:
-    """retired: certificates of CAs whose keys are lost, and which the daemons still trust."""
+    """Generate a CA. `retired` are certificates of CAs whose keys are lost but which the daemons still trust."""
     return Authority(_self_signed(cluster, now), None, retired)
 
 
@@ -65,24 +72,24 @@ def readable(cert: bytes) -> bool:
 
 
 def advance(authority: Authority, cluster: str, now: datetime) -> tuple[Authority, str]:
-    """The next step of the CA's succession and its reason; an empty reason: nothing to do yet."""
+    """Return the CA after the next rotation step, and the reason for the step, which is "" if none is due."""
     retired = tuple(pem for pem in authority.retired if x509.load_pem_x509_certificate(pem).not_valid_after_utc > now)
     current = authority.current.certificate
     if authority.upcoming is not None:
         made = authority.upcoming.certificate.not_valid_before_utc + SKEW
         if now - made >= CA_OVERLAP:
             step = Authority(authority.upcoming, None, (authority.current.cert, *retired))
-            return step, "the new CA is known everywhere: it signs from now on"
+            return step, "activating the new CA: it has been distributed to all daemons"
     elif current.not_valid_after_utc - now < CA_RENEW_BEFORE:
         step = Authority(authority.current, _self_signed(cluster, now), retired)
-        return step, f"the CA ends at {current.not_valid_after_utc:%Y-%m-%d}: its successor is made known"
+        return step, f"distributing a new CA: the current one expires on {current.not_valid_after_utc:%Y-%m-%d}"
     if retired != authority.retired:
-        return Authority(authority.current, authority.upcoming, retired), "an old CA has ended"
+        return Authority(authority.current, authority.upcoming, retired), "removing an expired CA from the trust bundle"
     return authority, ""
 
 
 def ends_soon(cert: bytes, now: datetime) -> bool:
-    """False for one that cannot be read."""
+    """Return whether the certificate expires within LEAF_RENEW_BEFORE. A malformed one yields False."""
     try:
         return x509.load_pem_x509_certificate(cert).not_valid_after_utc - now < LEAF_RENEW_BEFORE
     except ValueError:
@@ -90,17 +97,21 @@ def ends_soon(cert: bytes, now: datetime) -> bool:
 
 
 def signed_by(cert: bytes, authority: Authority) -> bool:
-    """By the CA that signs now; False for one that cannot be read."""
+    """Return whether the CA's current key signed the certificate. A malformed one yields False."""
     return readable(cert) and _signed(x509.load_pem_x509_certificate(cert), authority.current.certificate)
 
 
 def made(cert: bytes) -> datetime:
+    """Return when the certificate was issued, correcting for the backdating."""
     return x509.load_pem_x509_certificate(cert).not_valid_before_utc + SKEW
 
 
 def issue(authority: Authority, name: str, sans: list[str], now: datetime) -> KeyPair:
-    """sans: DNS names and IP addresses of a server, which is a client of others too; none: a client only. Beside
-    them the URI of a role: see `rpc.callers`."""
+    """Generate a key and issue a certificate for it.
+
+    `sans` are the DNS names and IP addresses of a server, and optionally the URI of a role (see `rpc.caller_identity`).
+    Every certificate is valid for client authentication. It is also valid for a server if it has a name or address.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     return _pair(x509.load_pem_x509_certificate(certify(authority, name, sans, key.public_key(), now)), key)
 
@@ -113,7 +124,7 @@ def certify(
     now: datetime,
     lifetime: timedelta = LEAF_LIFETIME,
 ) -> bytes:
-    """As `issue`, for a key that somebody else has. PEM."""
+    """Return a PEM certificate for an existing public key. See `issue` for `sans`."""
     signer = serialization.load_pem_private_key(authority.current.key, password=None)
     assert isinstance(signer, ec.EllipticCurvePrivateKey)
     ca = authority.current.certificate
@@ -145,22 +156,27 @@ def certify(
 
 
 def renewal_reason(cert: bytes, authority: Authority, sans: list[str], now: datetime, *, known: bool = True) -> str:
-    """Why a certificate must be made anew; empty when it is good. known False: some have not read the present CA."""
+    """Return why the certificate must be reissued, or "" if it is still good.
+
+    `known` is False while some daemons have not loaded the current CA.
+    """
     try:
         certificate = x509.load_pem_x509_certificate(cert)
     except ValueError:
-        return "it cannot be read"
+        return "the certificate cannot be parsed"
     signers = [authority.current.certificate]
-    if not known or now - made(authority.current.cert) < CA_OVERLAP:  # it replaces a lost one, and is not known yet
+    # The current CA may have replaced a lost one and not be trusted everywhere yet, so keep certificates of the earlier
+    # CAs.
+    if not known or now - made(authority.current.cert) < CA_OVERLAP:
         signers += map(x509.load_pem_x509_certificate, authority.retired)
     if not any(_signed(certificate, signer) for signer in signers):
-        return "it was not signed by the present CA"
+        return "the certificate was not signed by the current CA"
     if certificate.not_valid_after_utc - now < LEAF_RENEW_BEFORE:
-        return f"it ends at {certificate.not_valid_after_utc:%Y-%m-%d}"
+        return f"the certificate expires on {certificate.not_valid_after_utc:%Y-%m-%d}"
     extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     present = {str(name.value) for name in extension}
     lacking = [san for san in sans if san not in present]
-    return f"it lacks the name {lacking[0]}" if lacking else ""
+    return f"the certificate lacks the name {lacking[0]}" if lacking else ""
 
 
 def _signed(certificate: x509.Certificate, signer: x509.Certificate) -> bool:

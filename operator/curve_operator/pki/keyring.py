@@ -1,6 +1,7 @@
-"""The token keyring of a cluster and its rotation: made known first, active later, forgotten last. Pure.
+"""Generate and rotate the keyring with which a cluster signs access tokens.
 
-The file is the one `wire.token` reads: {"active": kid, "keys": {kid: base64 of 32 bytes}}.
+A new key is first distributed, later activated, and removed some time after it has been replaced. The file has the
+format that `wire.token` reads: {"active": key ID, "keys": {key ID: base64 of 32 bytes}}.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from typing import TypeVar
 
 ROTATE_AFTER = timedelta(days=30)
 SPREAD = timedelta(hours=1)
-"""From a key's making until it signs: every daemon has re-read its file by then."""
+"""The time from creating a key until it signs. Every daemon has reloaded the keyring by then."""
 FORGET_AFTER = timedelta(days=2)
-"""From a key's replacement until its tokens are refused; far above the lifetime of a token."""
+"""The time from replacing a key until its tokens are rejected. It far exceeds the lifetime of a token."""
 KEY_BYTES = 32
 
 V = TypeVar("V")
@@ -24,7 +25,12 @@ V = TypeVar("V")
 
 @dataclass(frozen=True)
 class Keyring:
-    """made: when each key was made; replaced: when it stopped signing."""
+    """The signing keys and their history.
+
+    Attributes:
+        created: When each key was created.
+        replaced: When each replaced key stopped signing.
+    """
 
     active: str
     keys: dict[str, str]
@@ -32,9 +38,11 @@ class Keyring:
     replaced: dict[str, datetime]
 
     def document(self) -> bytes:
+        """Return the keyring file that the daemons read."""
         return json.dumps({"active": self.active, "keys": self.keys}, sort_keys=True).encode()
 
     def history(self) -> str:
+        """Return the keys' timestamps as JSON, which is stored in an annotation of the Secret."""
         return json.dumps(
             {
                 "made": {kid: when.isoformat() for kid, when in self.made.items()},
@@ -45,7 +53,11 @@ class Keyring:
 
 
 def parse(document: bytes, history: str, now: datetime) -> Keyring:
-    """Keys of unknown age count as made now. Raises ValueError when the document is not a keyring."""
+    """Parse a keyring file and its history. Keys of unknown age count as created now.
+
+    Raises:
+        ValueError: The document is not a keyring.
+    """
     data = json.loads(document)
     keys = dict(data["keys"])
     if data["active"] not in keys:
@@ -61,13 +73,13 @@ def generate(now: datetime, random: Callable[[int], bytes]) -> Keyring:
 
 
 def rotate(ring: Keyring, now: datetime, random: Callable[[int], bytes]) -> tuple[Keyring, str]:
-    """The next step and its reason; an empty reason: nothing to do yet."""
+    """Return the keyring after the next rotation step, and the reason for the step, which is "" if none is due."""
     forgotten = [kid for kid, when in ring.replaced.items() if kid != ring.active and now - when >= FORGET_AFTER]
     if forgotten:
         drop = set(forgotten)
         return (
             Keyring(ring.active, _without(ring.keys, drop), _without(ring.made, drop), _without(ring.replaced, drop)),
-            f"key {forgotten[0]} was replaced {FORGET_AFTER.days} days ago: no token of it lives",
+            f"removing key {forgotten[0]}: it was replaced {FORGET_AFTER.days} days ago, so its tokens have expired",
         )
     waiting = [kid for kid in ring.keys if kid != ring.active and kid not in ring.replaced]
     if waiting:
@@ -77,12 +89,12 @@ def rotate(ring: Keyring, now: datetime, random: Callable[[int], bytes]) -> tupl
         replaced = {**ring.replaced, ring.active: now}
         return Keyring(
             newest, ring.keys, ring.made, replaced
-        ), f"key {newest} is known everywhere: it signs from now on"
+        ), f"activating key {newest}: it has been distributed to all daemons"
     if now - ring.made[ring.active] >= ROTATE_AFTER:
         kid = f"k{max(_number(name) for name in ring.keys) + 1}"
         return (
             Keyring(ring.active, {**ring.keys, kid: _key(random)}, {**ring.made, kid: now}, ring.replaced),
-            f"key {ring.active} is {ROTATE_AFTER.days} days old: its successor is made known",
+            f"distributing a new key: key {ring.active} is {ROTATE_AFTER.days} days old",
         )
     return ring, ""
 

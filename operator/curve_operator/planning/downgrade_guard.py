@@ -1,4 +1,4 @@
-"""What the operator of release 0.1.0 could not take over waits until the feature level has risen. Pure."""
+"""Postpone changes that the 0.1.0 operator could not handle until a raised feature level rules out a downgrade."""
 
 from __future__ import annotations
 
@@ -7,14 +7,18 @@ from collections.abc import Sequence
 from curve_operator.model.observed import Observed
 
 LEVEL = 2
-"""The first that release 0.1.0 does not know."""
+"""The first feature level that release 0.1.0 does not support."""
 
 
 def may_be_open(observed: Observed) -> bool:
-    """Also while the MDS does not say. A new cluster begins at the oldest level too: ask only for one that is older."""
+    """Return whether a downgrade is still possible, which is assumed while the MDS is unreachable.
+
+    A new cluster also starts at the lowest level, so call this only for a cluster that an older release created.
+    """
     return observed.mds.level < LEVEL
 
 
 def notes(held: Sequence[str]) -> list[str]:
-    until = "when the feature level has risen: till then the way back to release 0.1.0 stays open"
-    return [f"{each} {until}. At once: curve feature-level raise" for each in held]
+    """Return a status note for each postponed change."""
+    until = "when the feature level is raised; until then a rollback to release 0.1.0 remains possible"
+    return [f"{each} {until}. To proceed now: curve feature-level raise" for each in held]

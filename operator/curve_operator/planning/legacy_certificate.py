@@ -1,8 +1,10 @@
-"""The one certificate that all clients had before nodes had their own, and which may do everything. Pure.
+"""Phase out the legacy certificate with full access that all clients shared in release 0.1.0.
 
-It lies in the Secret that nodes mount. A cluster that has it keeps it until the driver has been upgraded everywhere
-and the feature level has risen; then that Secret holds the authority alone, and the MDS refuses certificates without a
-role. Only `spec` brings it back: what pods say, root on a node can say.
+It is stored in the Secret that nodes mount. An upgraded cluster keeps it until the CSI driver is upgraded on every node
+and the feature level has been raised. From then on that Secret holds only the trust bundle, and the MDS rejects
+certificates without a role.
+
+Only the spec can bring the certificate back. The state of pods cannot, because root on a node could forge it.
 """
 
 from __future__ import annotations
@@ -16,24 +18,26 @@ from curve_operator.model.settings import Settings
 from curve_operator.planning import downgrade_guard
 
 REQUIRE_ROLE = "CURVE_REQUIRE_ROLE"
-"""No key of the MDS's file: an older one would refuse that."""
+"""The environment variable that makes the MDS require roles. An older MDS would reject a new configuration key."""
 ANNOTATION_BY_ROLE = f"{names.GROUP}/certificates-by-role"
-"""On those pods of the driver that do without it."""
+"""The annotation on CSI driver pods that do not need the shared certificate."""
 
 Pod = Mapping[str, Any]
 
 
 def in_force(settings: Settings, observed: Observed) -> bool:
-    """Whether the cluster has it now."""
+    """Return whether the cluster currently has the shared certificate."""
     secret = observed.get("Secret", settings.shared_secret)
     if secret is not None:
         return bool((secret.get("data") or {}).get("tls.key"))
-    mds = observed.get("StatefulSet", settings.mds_service)  # the Secret may have been deleted, to be made anew
+    # The Secret may have been deleted to force its recreation, so check how the MDS is configured.
+    mds = observed.get("StatefulSet", settings.mds_service)
     containers = mds["spec"]["template"]["spec"]["containers"] if mds else ()
     return bool(mds) and not any(each["name"] == REQUIRE_ROLE for one in containers for each in one.get("env") or ())
 
 
 def wanted(settings: Settings, observed: Observed) -> bool:
+    """Return whether the cluster should have the shared certificate."""
     if settings.shared_certificate is not None:
         return settings.shared_certificate
     if not in_force(settings, observed):
@@ -42,27 +46,32 @@ def wanted(settings: Settings, observed: Observed) -> bool:
 
 
 def notes(settings: Settings, observed: Observed) -> list[str]:
+    """Return a status note that explains why the shared certificate still exists, if it does."""
     if not settings.tls or not wanted(settings, observed):
         return []
     if settings.shared_certificate:
-        why = "tls.sharedCertificate says so"
+        why = "tls.sharedCertificate is true"
     elif users := needed_by(settings, observed.other_pods):
         why = f"it is kept for {users}. Upgrade the driver, or set tls.sharedCertificate to false"
     else:
-        (why,) = downgrade_guard.notes(["it ends"])
-    return [f"the certificate in Secret {settings.shared_secret} may do everything: {why}"]
+        (why,) = downgrade_guard.notes(["it will be removed"])
+    return [f"the certificate in Secret {settings.shared_secret} grants full access: {why}"]
 
 
 def needed_by(settings: Settings, pods: Sequence[Pod]) -> str:
-    """Who may still use it; empty: nobody. pods: all of the namespace."""
+    """Describe the clients that may still use the certificate, or return "" if there are none.
+
+    `pods` are all pods in the namespace.
+    """
     live = [pod for pod in pods if (pod.get("status") or {}).get("phase") not in ("Succeeded", "Failed")]
     users = [pod for pod in live if _mounts(pod, settings.shared_secret)]
     if not users:
-        return "clients that the operator does not see"
+        return "clients that the operator cannot see"
     plugins = [pod for pod in users if component_of(pod) == "node" and _by_role(pod)]
     certified = {pod["spec"].get("nodeName") for pod in plugins if ready_since(pod) is not None}
     waiting = [pod for pod in users if not _by_role(pod) or pod["spec"].get("nodeName") not in certified]
-    waiting += [pod for pod in live if _is_plugin(pod) and not _by_role(pod)]  # its volume host may be between pods
+    # The volume host on an old plugin's node may be restarting, and so have no pod at the moment.
+    waiting += [pod for pod in live if _is_plugin(pod) and not _by_role(pod)]
     return f"pod {names.some(sorted({pod['metadata']['name'] for pod in waiting}))}" if waiting else ""
 
 

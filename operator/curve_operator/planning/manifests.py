@@ -1,4 +1,4 @@
-"""Desired Kubernetes objects from settings and layout, through the YAML templates. Pure: no clock, no cluster."""
+"""Build Kubernetes manifests from a cluster's settings and the YAML templates."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from curve_operator.model.settings import PodOptions, Settings
 
 Manifest = dict[str, Any]
 
-# the C parser where it was built: ten times faster, which counts with hundreds of disks
+# Use the C parser if available. It is ten times faster, which matters with hundreds of disks.
 _LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 OWNER = "owner.json"
@@ -28,10 +28,13 @@ OWNER_OF_FILES: Manifest = {
     "capabilities": {"drop": ["ALL"], "add": ["DAC_OVERRIDE", "FOWNER"]},
     "seccompProfile": {"type": "RuntimeDefault"},
 }
-"""securityContext of a container that works in a directory of its node, whoever has made that."""
+"""The securityContext of a container that must access a host directory regardless of who owns it."""
 REMEMBERED = 10_000
 _rendered: OrderedDict[bytes, str] = OrderedDict()
-"""As JSON, the least recently used first: every round wants the same again, and YAML would be most of its time."""
+"""An LRU cache of rendered templates as JSON.
+
+Every reconcile renders the same manifests, and parsing YAML would take most of its time.
+"""
 
 
 @cache
@@ -39,13 +42,14 @@ def _environment() -> jinja2.Environment:
     return jinja2.Environment(
         loader=jinja2.PackageLoader("curve_operator", "templates"),
         undefined=jinja2.StrictUndefined,
-        autoescape=False,  # values pass through tojson; this is YAML
+        # The output is YAML, not HTML. The templates escape values with `tojson`.
+        autoescape=False,
         trim_blocks=False,
     )
 
 
 def render(settings: Settings, template: str, **values: Any) -> Manifest:
-    """values: plain data, told apart by their repr."""
+    """Render a template to a finished manifest. `values` must be plain data, because their repr is the cache key."""
     values |= {"pull_policy": settings.pull_policy, "pull_secrets": [{"name": name} for name in settings.pull_secrets]}
     key = hashlib.sha256(repr((template, values)).encode()).digest()
     text = _rendered.pop(key, None)
@@ -58,10 +62,10 @@ def render(settings: Settings, template: str, **values: Any) -> Manifest:
 
 
 def complete(settings: Settings, manifest: Manifest) -> Manifest:
-    """Namespace, and what keeps others from deleting it.
+    """Add the namespace, the ownership metadata and the pod template's hash to a manifest.
 
-    Daemons and Secrets have no owner: the garbage collector would take them as soon as somebody deletes the cluster in
-    the foreground, whatever the finalizer says. `deletion` removes them. Its Jobs are what remains for the collector.
+    Only Jobs get an owner reference. For daemons and Secrets, a foreground deletion of the cluster would let the
+    garbage collector delete them despite the finalizer. The controllers' `deletion` modules remove them instead.
     """
     metadata = manifest["metadata"]
     metadata["namespace"] = settings.namespace
@@ -92,7 +96,12 @@ def service(settings: Settings, component: str, ports: dict[str, int]) -> Manife
 def disruption_budget(
     settings: Settings, component: str, away: int = 1, free: Sequence[str] = (), roles: Sequence[str] = ()
 ) -> Manifest:
-    """roles: whose pods it is for, unless those of `component`. free: daemons of them that it leaves out."""
+    """Return a PodDisruptionBudget.
+
+    Args:
+        covered: The components whose pods it selects. By default it selects those of `component`.
+        exempt: The names of daemons of those components that it excludes.
+    """
     labels = names.labels(settings.name, component)
     selector: dict[str, Any] = {"matchLabels": names.labels(settings.name) if roles else labels}
     if roles:
@@ -118,12 +127,15 @@ def config_map(settings: Settings, name: str, component: str, files: dict[str, s
 
 
 def access(settings: Settings) -> Manifest:
-    """What CSI and volume host mount to find the cluster."""
+    """Return the ConfigMap that the CSI driver and the volume host mount to find the cluster."""
     return config_map(settings, settings.client_config, "client", {"client.yaml": daemon_config.client_yaml(settings)})
 
 
 def sources(settings: Settings, config: str, file: str, role: str) -> list[dict[str, Any]]:
-    """One volume at /etc/curve: configuration, keyring and certificates, renewed in place by the kubelet."""
+    """Return the sources of the projected volume at /etc/curve: configuration, keyring and certificates.
+
+    The kubelet updates the files in place when they change.
+    """
     found: list[dict[str, Any]] = [
         {"configMap": {"name": config, "items": [{"key": file, "path": file}]}},
         {
@@ -146,7 +158,7 @@ def sources(settings: Settings, config: str, file: str, role: str) -> list[dict[
 
 
 def affinity(settings: Settings, component: str, options: PodOptions, *nodes: str) -> dict[str, Any]:
-    """Pinned to `nodes` when given; members of a role prefer separate nodes, and never require them."""
+    """Return a pod's affinity: pinned to `nodes` if given, and preferring nodes without a pod of the same component."""
     found: dict[str, Any] = {
         "podAntiAffinity": {
             "preferredDuringSchedulingIgnoredDuringExecution": [
@@ -170,7 +182,7 @@ def affinity(settings: Settings, component: str, options: PodOptions, *nodes: st
             for term in terms:
                 term.setdefault("matchFields", []).append(field)
         else:
-            # matchFields takes a single value: one term per node
+            # `matchFields` accepts only a single value, so each node needs its own term.
             required["nodeSelectorTerms"] = [
                 {**term, "matchFields": [*term.get("matchFields", []), {**field, "values": [node]}]}
                 for term in terms

@@ -1,4 +1,7 @@
-"""MDS pods that share a node while another has none: Kubernetes prefers separate nodes, but never moves a pod. Pure."""
+"""Move MDS pods apart when they share a node while another node has none.
+
+The scheduler prefers separate nodes for them, but never moves a running pod.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,19 @@ from curve_operator.model.placement import Node, tolerated
 from curve_operator.model.settings import PodOptions, Settings
 
 PACE = timedelta(seconds=15)
-"""From the readiness of one to the next one's deletion."""
+"""How long all pods must have been ready before the next one is deleted."""
 AGAIN = timedelta(hours=1)
-"""A pod that was placed although the free node was there is tried again so seldom: the scheduler may have reasons."""
+"""The interval for retrying a pod that was scheduled while the free node already existed.
+
+The scheduler may have had a reason to avoid that node.
+"""
 
 
 def plan_mds_spread(settings: Settings, observed: Observed, now: datetime, plan: Plan, *, may_act: bool) -> bool:
-    """Deletes at most one, never the leader, and only while all are ready. True: some are still to move."""
+    """Plan the deletion of one pod that shares a node, and return whether any pod still has to move.
+
+    The leader is never deleted, and nothing is deleted unless all pods are ready.
+    """
     pods = [pod for pod in observed.pods if component_of(pod) == "mds"]
     on = Counter((pod.get("spec") or {}).get("nodeName") for pod in pods)
     allowed = (node for node in observed.nodes if not settings.nodes or node.name in settings.nodes)
@@ -37,20 +46,26 @@ def plan_mds_spread(settings: Settings, observed: Observed, now: datetime, plan:
     steady = sum(is_up(pod) and now - (ready_since(pod) or now) >= PACE for pod in pods) == settings.mds.count
     if movable and may_act and steady and observed.mds.leader:
         name = movable[0]["name"]
-        why = f"{name} shares its node with another MDS, and {free[0].name} has none"
+        why = f"{name} shares its node with another MDS, and {free[0].name} is free"
         plan.add(Delete("v1", "Pod", name, why, movable[0].get("resourceVersion", "")))
     return bool(movable)
 
 
 def may_move(metadata: Mapping[str, Any], pods: PodOptions, came: datetime | None, now: datetime) -> bool:
-    """Would the successor of this pod be placed otherwise? came: `latest_arrival` of the free nodes."""
+    """Return whether this pod's replacement is likely to be scheduled on another node.
+
+    `available_since` is the `latest_arrival` of the free nodes.
+    """
     made = moment(metadata["creationTimestamp"]) if metadata.get("creationTimestamp") else now
-    # only the scheduler knows what a node affinity admits
+    # With a node affinity, only the scheduler knows whether the free node qualifies, so do not retry.
     return bool(came and made < came) or (now - made > AGAIN and not pods.node_affinity)
 
 
 def latest_arrival(nodes: Sequence[Node], daemons: Iterable[Manifest], now: datetime) -> datetime | None:
-    """When the last became ready, or got a daemon: Kubernetes does not say when a cordon or a taint went."""
+    """Return the latest time at which one of the nodes became ready or received a daemon.
+
+    Kubernetes does not record when a cordon or taint was removed, so a new daemon serves as evidence of that.
+    """
     times, wanted = [node.ready_since for node in nodes], {node.name for node in nodes}
     for item in daemons:
         metadata = item["metadata"]
@@ -62,6 +77,7 @@ def latest_arrival(nodes: Sequence[Node], daemons: Iterable[Manifest], now: date
 
 
 def admits(node: Node, pods: PodOptions) -> bool:
+    """Return whether the node can accept a pod with these options now, ignoring node affinity."""
     return (
         node.ready
         and not node.unschedulable

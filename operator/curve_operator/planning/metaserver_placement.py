@@ -1,6 +1,8 @@
-"""Where the metaservers stand: beside chunkservers, or on the nodes that are named. Pure.
+"""Place metaservers on the chunkservers' nodes, or on the nodes that the spec lists.
 
-One that is there stays, unless they are too many, or it shares its node while there are enough nodes."""
+An existing metaserver stays where it is, unless there are too many, or it shares a node although there are enough
+nodes.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +20,15 @@ from curve_operator.model.settings import DiskRequest, MetaserverSettings, NodeR
 
 
 class _Place(NamedTuple):
+    """A node on which a metaserver can run, with the zone and server that it would report to the MDS."""
+
     node: str
     zone: str
     server: str
 
 
 def with_metaservers(where: Layout, settings: Settings, observed: Observed) -> Layout:
-    """`where` completed."""
+    """Return the layout with the metaservers added."""
     wanted, existing, known = settings.metaserver, observed.existing("metaserver"), observed.nodes_by_name
     if wanted is None:
         return replace(where, metaservers_removed=tuple(existing))
@@ -73,7 +77,7 @@ def _beside(where: Layout) -> list[_Place]:
 
 
 def _held(observed: Observed) -> list[Slot]:
-    """Those there are, or were until somebody deleted their StatefulSet; first those that should rather stay."""
+    """Return the existing metaservers, including those whose StatefulSet was deleted, best ones to keep first."""
     known, before = observed.nodes_by_name, recorded(observed)
     remembered = [item for item in observed.remembered("metaserver") if item.node in known]
     joins = {item.name: item.joins for item in remembered}
@@ -93,12 +97,12 @@ def _held(observed: Observed) -> list[Slot]:
 
 
 def _zone(slot: Slot, own: Mapping[str, str]) -> str:
-    """That it will have."""
+    """Return the zone that the slot will have once replicas are spread over real zones."""
     return (slot.joins or own.get(slot.node, slot.zone)) if slot.pretended else slot.zone
 
 
 def _at_most(count: int, slots: Sequence[Slot], own: Mapping[str, str]) -> list[Slot]:
-    """The first ones, but in as many zones as can be."""
+    """Return up to `count` slots, preferring earlier ones but covering as many zones as possible."""
     seen: Counter[str] = Counter()
     turns = {}
     for slot in slots:
@@ -108,7 +112,11 @@ def _at_most(count: int, slots: Sequence[Slot], own: Mapping[str, str]) -> list[
 
 
 def _named(wanted: MetaserverSettings, known: Mapping[str, Node]) -> list[_Place]:
-    """Too few nodes share the zones. One that is named and missing is waited for: it is not one too few."""
+    """Return the locations on the nodes that the spec lists.
+
+    If there are fewer nodes than zones, the zones are simulated. A listed node that does not exist still counts, and
+    the operator waits for it.
+    """
     if len(wanted.nodes) < wanted.zones:
         spread = zip(itertools.cycle(wanted.nodes), (f"zone{number + 1}" for number in range(wanted.zones)))
         return [_Place(node, zone, f"{node}-{zone}") for node, zone in spread]
@@ -123,7 +131,10 @@ def _next(
     known: Mapping[str, Node],
     own: Mapping[str, str],
 ) -> _Place | None:
-    """In the zone and on the node that have the fewest. A server gets a second one only for a pool that allows it."""
+    """Return the location for one more metaserver, in the zone and on the node that have the fewest.
+
+    A server gets a second metaserver only if the pool has more replicas than zones.
+    """
     zones, nodes = Counter(_zone(slot, own) for slot in slots), Counter(slot.node for slot in slots)
     servers = {slot.server for slot in slots}
     free = [place for place in places if place.server not in servers and not nodes[place.server]]

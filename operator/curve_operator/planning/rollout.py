@@ -1,4 +1,4 @@
-"""Changing running daemons without losing availability: one failure domain at a time, while all is well. Pure."""
+"""Plan updates that keep the cluster available: one failure domain at a time, and only while it is healthy."""
 
 from __future__ import annotations
 
@@ -14,14 +14,17 @@ Manifest = Mapping[str, Any]
 
 
 def keep(plan: Plan, wanted: Sequence[dict[str, Any]], live: Callable[[str, str], Manifest | None]) -> None:
-    """Plan creation and repair of objects that may change at any time. live: by kind and name."""
+    """Plan the creation or repair of objects that can be updated at any time.
+
+    `live` returns the live object for a kind and name.
+    """
     for manifest in wanted:
         kind, name = manifest["kind"], manifest["metadata"]["name"]
         present = live(kind, name)
         if present is None:
             plan.add(Apply(manifest, f"{kind} {name} does not exist yet"))
         elif field := first_difference(manifest, present):
-            plan.add(Apply(manifest, f"{kind} {name}: {field} is not as wanted"))
+            plan.add(Apply(manifest, f"{kind} {name}: {field} differs from the desired state"))
 
 
 def roll(
@@ -36,13 +39,23 @@ def roll(
     unseen: Callable[[str], str] = lambda name: "",
     serving: Container[str] = (),
 ) -> bool:
-    """Plan creation, repair and change of a role's workloads; True when every one is as wanted and settled.
+    """Plan the creation, repair and rolling update of a component's workloads.
 
-    gate: why no healthy daemon may be restarted now (empty: one domain may). may_create: why new ones must wait.
-    pods: of a workload that starts them in order. Kubernetes replaces only a pod that is ready, which one with a wrong
-    setting never is (kubernetes/kubernetes#67250), so that it is deleted here.
-    unseen: why nobody knows whether a workload runs that Kubernetes calls not ready (empty: it is known).
-    serving: workloads that somebody else sees at work. Neither is changed out of turn.
+    Args:
+        plan: The plan to add to.
+        component: The noun for the daemons in messages.
+        desired: The desired workloads.
+        live: Returns the live workload with a name.
+        gate: Why no healthy daemon may be restarted now. If empty, one failure domain may be.
+        creation_blocker: Why new workloads must not be created yet, or "".
+        pods: Returns the pods of a StatefulSet with ordered pod management. Kubernetes replaces such a pod only when it
+            is ready, which a misconfigured pod never is (kubernetes/kubernetes#67250), so this function deletes it.
+        unknown_state: Returns why it is unknown whether an unready workload is running, or "" if it is known.
+        serving: Workloads that the MDS or etcd reports as working. Like those in an unknown state, they wait for their
+            turn even if Kubernetes reports them as not ready.
+
+    Returns:
+        True if every workload is up to date and ready.
     """
     changed: list[tuple[dict[str, Any], Manifest]] = []
     busy: list[str] = []
@@ -63,7 +76,7 @@ def roll(
             continue
         field = first_difference(manifest, present)
         if field:
-            plan.add(Apply(manifest, f"{name}: {field} is not as wanted"))
+            plan.add(Apply(manifest, f"{name}: {field} differs from the desired state"))
         if not settled(present):
             plan.updating |= restarting(present)
             done = False
@@ -71,7 +84,7 @@ def roll(
             for pod in pods(name):
                 if left_behind(pod, present) and not unseen(name):
                     metadata = pod["metadata"]
-                    why = f"{metadata['name']} does not run, and has settings that are no longer wanted"
+                    why = f"{metadata['name']} is not ready and has an outdated pod template"
                     plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", "")))
     if not changed:
         return done
@@ -80,10 +93,11 @@ def roll(
         name = manifest["metadata"]["name"]
         why = unseen(name)
         gate = why or gate
-        # Kubernetes forgets of some pods that they are ready: those that may run take turns.
+        # Kubernetes can leave a running pod unready after its node recovers, so pods that may be running wait for their
+        # turn.
         runs = any(map(containers_ready, pods(name)))
         if not why and name not in serving and not (runs and busy):
-            plan.add(Apply(manifest, f"{name} does not run: it takes the new settings at once"))
+            plan.add(Apply(manifest, f"{name} is not running, so it is updated immediately"))
             changed.remove((manifest, present))
             busy.append(name)
     if not changed:
@@ -97,7 +111,7 @@ def roll(
         domain = _domain(changed[0][0])
         for manifest, _ in changed:
             if _domain(manifest) == domain:
-                plan.add(Apply(manifest, f"{manifest['metadata']['name']} is restarted with new settings"))
+                plan.add(Apply(manifest, f"restarting {manifest['metadata']['name']} with new settings"))
     return False
 
 
@@ -106,7 +120,11 @@ def template_of(manifest: Manifest) -> str:
 
 
 def _domain(manifest: Manifest) -> str:
-    """Chunkservers of one node may restart together: no chunk has two copies there unless nodes are too few."""
+    """Return the workload's failure domain, whose members may restart together.
+
+    A domain is a node and zone. A node holds two replicas of a chunk only if its disks are in different simulated
+    zones.
+    """
     annotations = manifest["metadata"].get("annotations") or {}
     zone = annotations.get(names.ANNOTATION_ZONE, "")
     node = annotations.get(names.ANNOTATION_NODE, "")

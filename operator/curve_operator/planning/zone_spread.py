@@ -1,9 +1,12 @@
-"""From fewer nodes than zones to enough of them: the disks of a node come together in the node's own zone. Pure.
+"""Spread replicas over real zones when a cluster grows from fewer nodes than zones to enough nodes.
 
-Disks of a node that was alone stand in zones that are only pretended. Each is restarted with the node's zone, and the
-MDS then moves copies out of the zone that has several, adding one before it drops one. Until none is left to move, the
-disks stay failure domains of their own for restarts and drains: `Slot.joins` is what the MDS is told, `Slot.zone`
-follows at the end."""
+With too few nodes, the disks of one node are assigned to several simulated zones. Once there are enough nodes, each
+such daemon is restarted with its node's real zone. The MDS then moves replicas out of zones that have several, adding
+each new replica before it drops the old one.
+
+Until all replicas have moved, the disks remain separate failure domains for restarts and drains. `Slot.target_zone` is
+the zone reported to the MDS, and `Slot.zone` changes only at the end.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +22,18 @@ from curve_operator.planning.scale_in import doubt_of, no_room
 
 CONDITION = "Spread"
 MOVING, WAITING, NO_ROOM, TOO_FEW = "Moving", "Waiting", "NoRoom", "TooFewNodes"
-_FROZEN = "the operator changes nothing at present"
+_FROZEN = "the cluster is paused or its spec is invalid"
 
 
 def grow(
     observed: Observed, slots: Sequence[Slot], own_zones: Mapping[str, str], wanted: CreatePool, *, frozen: bool
 ) -> tuple[tuple[Slot, ...], Spread | None]:
-    """The slots of one pool, a step further, and what is left to do. own_zones: by node. frozen: nothing may change."""
+    """Advance the slots of one pool by one step, and return them with the remaining work, if any.
+
+    Args:
+        own_zones: The real zone of each node.
+        frozen: Whether the operator must not change anything.
+    """
     pretended = [slot for slot in slots if slot.pretended]
     if not pretended:
         return tuple(slots), None
@@ -40,18 +48,25 @@ def grow(
         return tuple(slots), Spread(TOO_FEW, f"pool {wanted.name} has {nodes} node(s) for {wanted.zones} zones")
     if hold := Spread(WAITING, _FROZEN) if frozen else _hold(observed, after, wanted):
         shared = names.some(sorted({slot.node for slot in staying}))
-        return tuple(slots), Spread(hold.reason, f"pool {wanted.name} may have several copies on {shared}: {hold.text}")
-    return tuple(after), Spread(MOVING, f"pool {wanted.name}: {len(pretended)} disk(s) restart in their node's zone")
+        return tuple(slots), Spread(
+            hold.reason, f"pool {wanted.name} may have several replicas on {shared}: {hold.text}"
+        )
+    return tuple(after), Spread(
+        MOVING, f"pool {wanted.name}: {len(pretended)} disk(s) are restarting in their node's zone"
+    )
 
 
 def _hold(observed: Observed, after: Sequence[Slot], wanted: CreatePool) -> Spread | None:
-    """Why it must not begin: a copyset with too few zones and nowhere to go would stay degraded."""
+    """Return why the move must not start, or None if it may.
+
+    A copyset with too few zones and no disk to move to would stay degraded.
+    """
     mds = observed.mds
     pool = mds.pool(wanted.name)
     if mds.known and pool is None and not observed.status.get("metaPoolCreated" if wanted.meta else "poolCreated"):
         return None
     if (doubt := doubt_of(observed)) or pool is None:
-        return Spread(WAITING, doubt or "the MDS must have the pool first")
+        return Spread(WAITING, doubt or "the pool must be created first")
     if pool.crowded is None:
         return Spread(WAITING, "the MDS must be upgraded first")
     room: Counter[str] = Counter()
@@ -59,7 +74,7 @@ def _hold(observed: Observed, after: Sequence[Slot], wanted: CreatePool) -> Spre
         if (view := observed.view_of(slot.name)) and view.takes_copies:
             room[slot.told[0]] += view.capacity
     if len(room) < wanted.zones:
-        return Spread(WAITING, f"disks must serve in {wanted.zones} zones first, and do in {len(room)}")
+        return Spread(WAITING, f"disks must be in service in {wanted.zones} zones first, but are in {len(room)}")
     if lack := no_room(room, pool, wanted.zones):
         return Spread(NO_ROOM, f"the nodes have {lack}: add disks or nodes, or delete data")
     if pool.copysets_healthy < pool.copysets:
@@ -68,21 +83,21 @@ def _hold(observed: Observed, after: Sequence[Slot], wanted: CreatePool) -> Spre
 
 
 def _left(observed: Observed, joining: Sequence[Slot], wanted: CreatePool) -> str:
-    """What must happen before the disks of a node may be away together; empty: nothing."""
+    """Return what must happen before a node's disks may be restarted together, or "" if the move is complete."""
     mds = observed.mds
     if not mds.known:
-        return f"the MDS must answer ({mds.error})"
+        return f"the MDS is unreachable ({mds.error})"
     if behind := [slot for slot in joining if not _has_joined(slot, observed.view_of(slot.name))]:
         return f"{len(behind)} disk(s) have yet to restart in their node's zone, one at a time"
     pool = mds.pool(wanted.name)
     if pool is None:
         return ""
     if pool.crowded is None:
-        return "the MDS must be upgraded to tell how far it is"
+        return "the MDS must be upgraded before it can report the progress"
     if pool.crowded:
         return (
-            f"{pool.crowded} of {pool.copysets} copysets still have two copies in one zone, and are being moved. If "
-            "their number does not fall, the other nodes lack the room: add disks or nodes"
+            f"{pool.crowded} of {pool.copysets} copysets still have two replicas in one zone and are being moved. If "
+            "this number does not fall, the other nodes lack free space: add disks or nodes"
         )
     return "" if pool.copysets_healthy == pool.copysets else "every copyset must be healthy"
 
@@ -92,10 +107,13 @@ def _has_joined(slot: Slot, view: ChunkserverView | None) -> bool:
 
 
 def tell(where: Layout, plan: Plan) -> None:
-    """The condition. False is no trouble: a cluster on one node is as healthy as it can be."""
+    """Set the ZonesSpread condition.
+
+    False does not degrade the cluster's health, because a single-node cluster cannot do better.
+    """
     found = [*where.spread, *plan.spread]
     if where.crowding:
-        found.append(Spread(MOVING, f"{len(where.crowding)} metaserver(s) that share a node give way to new ones"))
+        found.append(Spread(MOVING, f"{len(where.crowding)} metaserver(s) that share a node are being replaced"))
     under_way = [each for each in found if each.reason != TOO_FEW]
     for each in under_way:
         plan.wait(each.text)

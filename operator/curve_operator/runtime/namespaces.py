@@ -1,4 +1,4 @@
-"""The namespaces that an operator serves: which of them it can reach, and whom it has left behind in others."""
+"""Track which of the configured namespaces are accessible, and warn about clusters in unwatched namespaces."""
 
 from __future__ import annotations
 
@@ -18,13 +18,17 @@ from curve_storage.telemetry import logs
 log = logs.get("curve_operator.runtime.namespaces")
 
 LOOK_EVERY = 30.0
-"""Seconds; less than kopf goes on trying a watch that is refused."""
+"""Seconds between checks. It must be shorter than the time for which kopf retries a forbidden watch."""
 
 
 async def reachable(kube: Kube, namespaces: Sequence[str]) -> tuple[str, ...]:
-    """Rights go with a namespace that is deleted, and one watch that is refused would end all others.
+    """Return the namespaces in which the operator may list clusters.
 
-    Raises PermissionDenied when none is left: no namespace means all of them."""
+    Deleting a namespace deletes its RoleBinding, and one forbidden watch would stop all the others.
+
+    Raises:
+        PermissionDenied: None is accessible. An empty result would mean all namespaces.
+    """
     found, refusal = [], None
     for namespace in namespaces:
         try:
@@ -38,7 +42,7 @@ async def reachable(kube: Kube, namespaces: Sequence[str]) -> tuple[str, ...]:
 
 
 def left_behind(clusters: Sequence[Mapping[str, Any]], me: str, served: Sequence[str]) -> list[str]:
-    """NAMESPACE/NAME of clusters outside `served` that were this operator's, or of one that left no name. Pure."""
+    """Return the namespace/name of each cluster outside `watched` that this operator, or an unnamed one, managed."""
     return [
         f"{metadata['namespace']}/{metadata['name']}"
         for item in clusters
@@ -49,30 +53,39 @@ def left_behind(clusters: Sequence[Mapping[str, Any]], me: str, served: Sequence
 
 
 async def follow(teller: Teller, me: str, namespaces: Sequence[str], served: Sequence[str]) -> None:
-    """Warns of clusters that nobody looks after; returns when other ones of `namespaces` than `served` can be reached.
+    """Warn periodically about unmanaged clusters, and return when the set of accessible namespaces changes.
 
-    teller: of Leases; me: NAMESPACE/NAME of this operator's."""
+    Args:
+        publisher: Writes events on Leases.
+        operator_id: The namespace/name of this operator's Lease.
+        namespaces: The configured namespaces.
+        watched: Those that were accessible at startup.
+    """
     kube, (namespace, _, name) = teller.kube, me.partition("/")
     for each in sorted(set(namespaces) - set(served)):
-        log.warning("namespace is not served: it is gone, or the operator has no rights there", namespace=each)
+        log.warning(
+            "not watching a namespace because it does not exist or the operator has no permissions in it",
+            namespace=each,
+        )
     told: tuple[list[str], float] = ([], 0.0)
     while True:
         try:
             if await reachable(kube, namespaces) != tuple(served):
-                log.info("the namespaces that can be reached have changed: starting anew")
+                log.info("the set of accessible namespaces has changed; restarting")
                 return
             clusters = [item for each in kinds.CLUSTERS for item in await kube.list_known(each.kind)]
             left = left_behind(clusters, me, served)
             UNSERVED.set(len(left))
             if left and (left != told[0] or abs(teller.wall() - told[1]) > REMIND):
                 text = (
-                    f"no operator looks after cluster(s) {names.some(left)}: their daemons run on, but certificates "
-                    "are not renewed. Add their namespaces to value watchNamespaces of the chart curve-operator"
+                    f"no operator manages cluster(s) {names.some(left)}: their daemons keep running, but "
+                    "certificates are not renewed. Add their namespaces to value watchNamespaces of the chart "
+                    "curve-operator"
                 )
                 log.warning(text)
                 if lease := await kube.get("coordination.k8s.io/v1", "Lease", name, namespace):
                     await teller.event(lease, EventText("Warning", "ClustersLeftBehind", text))
                 told = (left, teller.wall())
         except CurveError as error:
-            log.warning("clusters of other namespaces are not known", error=str(error))
+            log.warning("failed to check for clusters in unwatched namespaces", error=str(error))
         await asyncio.sleep(LOOK_EVERY)

@@ -1,7 +1,8 @@
-"""Which of several operators looks after a resource: the first that has written its name on it.
+"""Decide which of several operator installations manages a resource: the first to annotate it with its name.
 
-A Lease decides only among the replicas of one release. The name stays when its operator is away: another one would
-restart every daemon with its own image, and the first would do so again on its return.
+A Lease elects a leader only among the replicas of one installation. The annotation remains while that operator is down.
+Otherwise another operator would restart every daemon with its own image, and the first would do so again when it
+returned.
 """
 
 from __future__ import annotations
@@ -17,17 +18,21 @@ from curve_operator.status.publisher import EventText, Teller
 from curve_storage.errors import Aborted, NotFound
 
 REMIND = 1800.0
-"""Seconds between two events on the same matter; Kubernetes keeps one for an hour."""
+"""Seconds between repetitions of the same warning event. Kubernetes keeps an event for one hour."""
 
 
 def operator_of(resource: Mapping[str, Any]) -> str:
-    """NAMESPACE/NAME of its operator's Lease; empty: nobody has taken it, or one of 0.1.0."""
+    """Return the namespace/name of the managing operator's Lease, or "" if there is none or it is release 0.1.0."""
     return str((resource["metadata"].get("annotations") or {}).get(names.ANNOTATION_OPERATOR, ""))
 
 
 @dataclass
 class Ownership:
-    """Runs rounds of one kind for the resources that are this operator's. me: NAMESPACE/NAME of its Lease."""
+    """A wrapper around a reconciler that skips the resources that another operator manages.
+
+    Attributes:
+        operator_id: The namespace/name of this operator's Lease.
+    """
 
     teller: Teller
     me: str
@@ -35,13 +40,15 @@ class Ownership:
     _told: dict[tuple[str, str], float] = field(default_factory=dict)
 
     async def round(self, namespace: str, name: str) -> Outcome:
+        """Claim the resource if no operator has, and reconcile it if it is this operator's."""
         kube = self.teller.kube
         resource = await kube.get(names.API, self.teller.kind, name, namespace)
         if resource is None:
             self._told.pop((namespace, name), None)
             return await self.run(namespace, name)
         deciding = resource
-        if self.teller.kind == names.FILESYSTEM_KIND:  # its store runs the image of its cluster
+        # A file system follows its cluster, because its object servers run the cluster's image.
+        if self.teller.kind == names.FILESYSTEM_KIND:
             deciding = await cluster_named(kube, namespace, resource["spec"].get("clusterName", "")) or resource
         owner = operator_of(deciding)
         if owner == self.me:
@@ -56,19 +63,21 @@ class Ownership:
         mark = {"annotations": {names.ANNOTATION_OPERATOR: self.me}, "resourceVersion": metadata["resourceVersion"]}
         try:
             await kube.patch(names.API, deciding["kind"], metadata["name"], namespace, {"metadata": mark})
-        except (Aborted, NotFound):  # perhaps the other one was faster
+        # Another operator may have claimed the resource first.
+        except (Aborted, NotFound):
             return Outcome(ACTED)
         return await self.run(namespace, name)
 
     async def _remind(self, resource: dict[str, Any], owner: str) -> None:
-        """By an event: the status is the other one's to write."""
+        """Report the conflict with an event, because only the managing operator may write the status."""
         namespace, name = key = resource["metadata"]["namespace"], resource["metadata"]["name"]
         now = self.teller.wall()
         if key in self._told and abs(now - self._told[key]) < REMIND:
             return
         self._told[key] = now
         text = (
-            f"operator {self.me} leaves it to operator {owner}. If that one is gone or shall let go: kubectl annotate "
-            f"{self.teller.kind.lower()} {name} -n {namespace} --overwrite {names.ANNOTATION_OPERATOR}={self.me}"
+            f"operator {self.me} is ignoring this resource because operator {owner} manages it. To transfer it: "
+            f"kubectl annotate {self.teller.kind.lower()} {name} -n {namespace} --overwrite "
+            f"{names.ANNOTATION_OPERATOR}={self.me}"
         )
         await self.teller.event(resource, EventText("Warning", "OfAnotherOperator", text))

@@ -1,4 +1,4 @@
-"""The life of one operator process: health endpoint, Lease, kopf, workers; and its end when the Lease is lost."""
+"""Run one operator process: the health endpoint, leader election, watches and workers."""
 
 from __future__ import annotations
 
@@ -30,6 +30,14 @@ log = logs.get("curve_operator.process")
 
 @dataclass
 class OperatorProcess:
+    """The configuration and main loop of the operator.
+
+    Attributes:
+        image: The default image of the daemons.
+        namespaces: The namespaces to watch. Empty means all.
+        http: The host and port of the health and metrics endpoint.
+    """
+
     image: str
     namespaces: Sequence[str]
     lease_namespace: str
@@ -38,10 +46,16 @@ class OperatorProcess:
     http: tuple[str, int]
 
     async def run(self, stop: asyncio.Event) -> int:
-        """Exit code: 0 after `stop`, 1 when leadership was lost or a part of it died (start again as a standby)."""
+        """Wait for the leader Lease, reconcile until stopped, and return the exit code.
+
+        The code is 0 after `stop` is set. It is 1 if the Lease was lost or a task ended, so that the process restarts
+        as a standby.
+        """
         if not self.image:
             raise ConfigError(
-                "no image for the daemons", where="--image", todo="Pass --image or set CURVE_IMAGE in the Deployment"
+                "no container image is configured for the daemons",
+                where="--image",
+                todo="Pass --image or set CURVE_IMAGE in the Deployment",
             )
         clock = SystemClock()
         self._workers: dict[str, Workers] = {}
@@ -70,6 +84,7 @@ class OperatorProcess:
         return next((why for each in self._workers.values() if (why := each.stuck())), None)
 
     async def _lead(self, kube: Kube, lease: Lease, clock: SystemClock, stop: asyncio.Event) -> int:
+        """Run the watches and workers while this process holds the Lease."""
         lost = asyncio.Event()
         me = f"{self.lease_namespace}/{self.lease_name}"
         served = await scope.reachable(kube, self.namespaces)
@@ -113,10 +128,10 @@ class OperatorProcess:
                 return 0
             for name, task in tasks.items():
                 if task.done() and not task.cancelled() and task.exception() is not None:
-                    log.error("part of the operator died", part=name, error=str(task.exception()))
+                    log.error("an operator task failed; exiting", part=name, error=str(task.exception()))
             return 1
         finally:
-            # first of all: nothing may act once the Lease is given up
+            # Stop the workers first, because nothing may act after the Lease is released.
             await asyncio.gather(*(each.close() for each in workers.values()))
             ending.set()
             await asyncio.wait([tasks["watch"]], timeout=5)

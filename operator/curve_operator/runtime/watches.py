@@ -1,7 +1,7 @@
-"""kopf's part: watching. Every event of a resource or of what it owns wakes that one's worker, nothing more.
+"""Watch resources with kopf. Every event of a resource, or of an object it owns, only wakes that resource's worker.
 
-Low-level event handlers are used on purpose: they keep no progress, no diff base and no finalizer on the objects, so
-there is no second place where a step could be remembered. A restart lists everything, which wakes every cluster.
+kopf's low-level event handlers are used on purpose. They store no progress, diff base or finalizer on the objects, so
+there is no second source of state. After a restart kopf lists all objects, which wakes every worker.
 """
 
 from __future__ import annotations
@@ -16,14 +16,17 @@ from curve_operator.api import kinds
 from curve_operator.metrics import WATCH_EVENTS
 
 Wake = Callable[[str, str, str], None]
-"""Kind, namespace, name."""
+"""A callback that takes the kind, namespace and name of a resource to reconcile."""
 
 OWNED = (("apps", "v1", "statefulsets"), ("apps", "v1", "deployments"), ("", "v1", "secrets"), ("", "v1", "configmaps"))
 
 
 class News:
-    """Which events of file systems are worth a round. Not their usage: while somebody writes, every round would change
-    it, and so wake the next one."""
+    """A filter that passes only the CurveFilesystem events that need a reconcile.
+
+    Changes of usage are ignored. While a client writes, every reconcile would update the usage and trigger the next
+    one.
+    """
 
     def __init__(self) -> None:
         self._last: dict[str, list[object]] = {}
@@ -39,11 +42,16 @@ class News:
 
 
 def registry(wake: Wake) -> kopf.OperatorRegistry:
+    """Return a kopf registry whose handlers call `wake` for the affected resources."""
     found = kopf.OperatorRegistry()
     news = News()
 
     def wake_all(label: str | None, namespace: str | None, name: str | None) -> None:
-        """Objects do not say of which kind their cluster is; the round of one that does not exist ends at once."""
+        """Wake the resource under every kind that uses this label.
+
+        An object does not record which kind its cluster has. The reconcile of a nonexistent resource returns
+        immediately.
+        """
         for each in kinds.ALL:
             if each.label == label and namespace and name:
                 wake(each.kind, namespace, name)
@@ -61,7 +69,7 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
                 wake(param.kind, namespace, name)
                 wake_all(
                     names.APPLICATION, namespace, body["spec"].get("clusterName")
-                )  # its deletion may wait for this
+                )  # The cluster's deletion may be waiting for this file system.
 
     ours = {names.LABEL_MANAGED_BY: names.FIELD_MANAGER}
     for group, version, plural in OWNED:
@@ -80,12 +88,16 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
 
 def settings() -> kopf.OperatorSettings:
     found = kopf.OperatorSettings()
-    found.posting.enabled = False  # events are ours to write, on transitions only
-    found.peering.standalone = True  # leadership is the Lease's
-    found.scanning.disabled = True  # resources are fixed; needs no right on CRDs
+    # The operator writes its own events, and only on transitions.
+    found.posting.enabled = False
+    # Leader election uses a Lease instead of kopf's peering.
+    found.peering.standalone = True
+    # The resource kinds are fixed, so no permission to read CRDs is needed.
+    found.scanning.disabled = True
     found.watching.server_timeout = 300
     found.watching.client_timeout = 330
     found.watching.connect_timeout = 10
-    for owned in OWNED:  # a handler's labels filter only here, after every Secret of the cluster has been sent
+    # Filter on the server. A handler's label filter applies only after the API server has sent every Secret.
+    for owned in OWNED:
         found.watching.label_selectors[owned] = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
     return found

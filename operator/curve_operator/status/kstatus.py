@@ -1,4 +1,4 @@
-"""The conditions `Reconciling` and `Stalled`, by which Flux, Helm and all else that uses kstatus wait. Pure."""
+"""Compute the `Reconciling` and `Stalled` conditions, on which kstatus clients such as Flux and Helm wait."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ TYPES = ("Reconciling", "Stalled")
 
 
 def standing(before: Mapping[str, Any], after: ClusterStatus | FilesystemStatus) -> list[Finding]:
-    """Never both True. Reconciling lasts from a change of spec until nothing of it is left to do; trouble that comes
-    later is a matter of `Ready` and `health`."""
+    """Return the two conditions, of which at most one is True.
+
+    `Reconciling` is True from a change of the spec until that change is fully applied. Later failures are reported
+    through `Ready` and `health` instead.
+    """
     now = {item.type: item for item in after.conditions}
     failed = [now[name] for name in ("Accepted", "Reconciled") if name in now and now[name].status == "False"]
     stuck = next((item for item in failed if item.type == "Accepted" or item.reason == "InternalError"), None)

@@ -1,4 +1,4 @@
-"""Telling a resource how it stands: conditions, events on what has changed, and the writing of both."""
+"""Write a resource's status and conditions, and emit Kubernetes events for changes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ log = logs.get("curve_operator.status.publisher")
 S = TypeVar("S", ClusterStatus, FilesystemStatus)
 
 REPORTS = {"DisksRemoved", "MetaserversRemoved", "DisksRefused", "DeletionBlocked"}
-"""Conditions that report trouble when True; the others do when False."""
+"""The conditions that indicate a problem when True. All others indicate one when False."""
 
 TOLD_AT_ONCE = {
     "Accepted",
@@ -32,18 +32,24 @@ TOLD_AT_ONCE = {
     "DisksRefused",
     "Reconciled",
 }
-"""Trouble worth an event when first seen; of the others only a change is, or every new cluster would warn."""
+"""The conditions whose problems produce an event when they first appear.
+
+The others produce one only when they change, because they start out False in every new cluster.
+"""
 
 
 @dataclass(frozen=True)
 class EventText:
-    type: str  # Normal or Warning
+    # Either "Normal" or "Warning".
+    """The content of a Kubernetes event."""
+
+    type: str
     reason: str
     message: str
 
 
 def unreadable(model: type[S], resource: Mapping[str, Any], error: str, now: datetime) -> S:
-    """For a resource that does not fit the model: everything else of its status stays as it was."""
+    """Return the previous status, marked as Failed because the spec was rejected."""
     before = model.model_validate(resource.get("status") or {})
     generation = int(resource["metadata"].get("generation") or 0)
     finding = Finding("Accepted", False, "BadSpec", error)
@@ -59,7 +65,7 @@ def unreadable(model: type[S], resource: Mapping[str, Any], error: str, now: dat
 
 
 def interrupted(model: type[S], resource: Mapping[str, Any], error: Exception, now: datetime) -> S:
-    """For a round that an error ended: the next good one clears the condition, everything else stays as it was."""
+    """Return the previous status with the error that aborted a reconcile. The next successful one clears it."""
     before = model.model_validate(resource.get("status") or {})
     generation = int(resource["metadata"].get("generation") or 0)
     if isinstance(error, CurveError):
@@ -67,8 +73,8 @@ def interrupted(model: type[S], resource: Mapping[str, Any], error: Exception, n
     else:
         reason = "InternalError"
         text = (
-            f"the operator failed with {type(error).__name__}: {error}. It tries again; if this began with a change of "
-            "spec, take that back, and report it with the operator's log"
+            f"the operator failed with {type(error).__name__}: {error}. It will retry. If this began with a change "
+            "to spec, revert the change, and report the problem with the operator's log"
         )
     present = [item.model_dump(by_alias=True) for item in before.conditions]
     finding = Finding("Reconciled", False, reason, text)
@@ -85,7 +91,11 @@ def conditions(
     *,
     keep: bool = False,
 ) -> list[Condition]:
-    """One of each type, the last finding wins; the time moves only when the status does. keep: others stay."""
+    """Return the new conditions, sorted by type.
+
+    The last update of each type wins, and `lastTransitionTime` changes only with the status. If `keep` is set, previous
+    conditions without an update are retained.
+    """
     old = {str(item["type"]): item for item in before}
     stamp = now.strftime("%Y-%m-%dT%H:%M:%SZ")
     result: dict[str, Condition] = {}
@@ -111,7 +121,7 @@ def conditions(
 def with_standing(
     resource: Mapping[str, Any], status: ClusterStatus | FilesystemStatus, now: datetime
 ) -> ClusterStatus | FilesystemStatus:
-    """The status with the two conditions that sum up all others."""
+    """Return the status with the `Reconciling` and `Stalled` conditions added."""
     before = resource.get("status") or {}
     generation = int(resource["metadata"].get("generation") or 0)
     summary = conditions(kstatus.standing(before, status), before.get("conditions") or [], generation, now)
@@ -120,7 +130,7 @@ def with_standing(
 
 
 def changed(before: Mapping[str, Any], after: Mapping[str, Any]) -> bool:
-    """Worth a write? Everything counts: times of conditions move only with their status."""
+    """Return whether the status needs to be written. Condition timestamps are stable, so every difference counts."""
     return {key: value for key, value in before.items() if key in after} != dict(after)
 
 
@@ -150,7 +160,7 @@ def transitions(before: Mapping[str, Any], after: ClusterStatus | FilesystemStat
 
 @dataclass(frozen=True)
 class Teller:
-    """Writes to resources of one kind. wall: seconds since 1970."""
+    """A writer of statuses and events for resources of one kind. `wall` returns the Unix time in seconds."""
 
     kube: Kube
     kind: str
@@ -161,20 +171,26 @@ class Teller:
     async def guarded(
         self, model: type[S], resource: dict[str, Any], round_: Callable[[datetime], Awaitable[float]]
     ) -> float:
-        """What the round returns. Raises what kept it from its end, after telling the resource."""
+        """Run a reconcile and return its result. If it fails, record the error in the status and re-raise it."""
         now = datetime.fromtimestamp(self.wall(), UTC)
         try:
             return await round_(now)
         except Exception as error:
-            # what passes by itself is no news; everything else nobody would learn from a blank status
+            # Transient errors are not worth reporting. Any other error would be invisible without a status.
             if self.leading() and not (isinstance(error, CurveError) and error.retryable):
                 try:
                     await self.tell(resource, interrupted(model, resource, error, now))
-                except Exception as second:  # the first one is the one to raise
-                    log.warning("status not written", resource=resource["metadata"]["name"], error=str(second))
+                # Only log this error, so that the original one is raised.
+                except Exception as second:
+                    log.warning(
+                        "failed to record a reconcile error in the status",
+                        resource=resource["metadata"]["name"],
+                        error=str(second),
+                    )
             raise
 
     async def tell(self, resource: dict[str, Any], status: ClusterStatus | FilesystemStatus) -> None:
+        """Write the status if it has changed, and emit events for the changes."""
         before = resource.get("status") or {}
         status = with_standing(resource, status, datetime.fromtimestamp(self.wall(), UTC))
         after = status.model_dump(mode="json", by_alias=True)
@@ -186,15 +202,17 @@ class Teller:
                 names.API, self.kind, metadata["name"], metadata["namespace"], {"status": after}, subresource="status"
             )
         except Aborted:
-            return  # changed meanwhile: the next round looks anew
+            # The resource has changed in the meantime. The next reconcile will write the status.
+            return
         except NotFound:
-            pass  # just deleted: what went wrong with that is still worth an event
+            # The resource has just been deleted. Problems with its deletion still deserve an event.
+            pass
         for event in transitions(before, status):
             log.info("event", resource=f"{metadata['namespace']}/{metadata['name']}", reason=event.reason)
             await self.event(resource, event)
 
     async def event(self, resource: dict[str, Any], event: EventText) -> None:
-        """One that cannot be written is only logged."""
+        """Create an event for the resource. A failure is only logged."""
         metadata = resource["metadata"]
         stamp = datetime.fromtimestamp(self.wall(), UTC)
         body = {
@@ -224,4 +242,4 @@ class Teller:
         try:
             await self.kube.create(body)
         except CurveError as error:
-            log.warning("event not written", error=str(error))
+            log.warning("failed to create a Kubernetes event", error=str(error))

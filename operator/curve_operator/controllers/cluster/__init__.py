@@ -1,1 +1,16 @@
-"""One round for a `CurveCluster` or a `Curvefs`: observe → plan → act → report."""
+"""The controller for `CurveCluster` and `Curvefs` resources.
+
+`reconcile` runs four steps in order:
+
+1. `observe` reads the Kubernetes objects and queries the MDS and etcd.
+2. `plan` compares the observed state with the spec and returns actions. It performs no I/O.
+3. `apply` executes the actions.
+4. `status` computes the resource's status.
+
+No progress is kept in memory. Each reconcile derives the next step from the observed state, so the operator can be
+stopped at any point.
+
+`parse_spec` converts the resource to `Settings`. `dependents` and `path_conflicts` add to the observed state. The
+remaining modules each plan one concern: `secrets` and `etcd_ca` (certificates and keys), `backup`, `etcd_cleanup`,
+`deletion_blockers` and `deletion`.
+"""

@@ -1,4 +1,7 @@
-"""Carry out a plan. One failed action does not stop the others; what failed goes into the status."""
+"""Apply the actions of a cluster's plan.
+
+A failed action does not stop the others. Its error is reported in the status.
+"""
 
 from __future__ import annotations
 
@@ -52,11 +55,18 @@ _ADMIN_STATES = {
 async def act(
     kube: Kube, mds: MdsConnection, settings: Settings, observed: Observed, plan: Plan, now: datetime
 ) -> tuple[list[str], bool]:
-    """Returns the errors, each with what was tried, and whether anything became different by it."""
+    """Apply the plan's actions, unless the resource has been deleted since it was read.
+
+    Returns:
+        One message for each failed action, and whether anything changed.
+    """
     if plan.actions:
         current = await kube.get(names.API, settings.kind, settings.name, settings.namespace)
         if current is None or current["metadata"]["uid"] != settings.uid:
-            log.info("the resource is gone", cluster=f"{settings.namespace}/{settings.name}")
+            log.info(
+                "skipping the planned actions because the resource was deleted",
+                cluster=f"{settings.namespace}/{settings.name}",
+            )
             return [], True
     errors = []
     different = False
@@ -68,11 +78,13 @@ async def act(
             log.warning("action failed", do=_title(action), error=str(error))
             errors.append(f"{_title(action)}: {error}")
             if isinstance(action, SetFinalizers):
-                break  # the resource may be gone, and what is made for it would stay for good
+                # The resource may be gone, and objects created for it now would never be deleted.
+                break
     return errors, different
 
 
 def _title(action: Action) -> str:
+    """Return a short description of the action for logs and error messages."""
     match action:
         case Apply(manifest=manifest):
             return f"apply {manifest['kind']} {manifest['metadata']['name']}"
@@ -97,9 +109,9 @@ def _title(action: Action) -> str:
         case RaiseFeatureLevel():
             return "raise the feature level"
         case SetAdminState(id=number, state=state, workload=workload):
-            return f"set number {number} of {workload} to {state}" if state else f"annotate StatefulSet {workload}"
+            return f"set daemon ID {number} of {workload} to {state}" if state else f"annotate StatefulSet {workload}"
         case ChangeEtcd(step=step, member=member):
-            return f"{step} member {member} of etcd"
+            return f"{step} etcd member {member}"
         case SetFinalizers():
             return "set finalizers"
 
@@ -107,7 +119,7 @@ def _title(action: Action) -> str:
 async def _do(
     kube: Kube, mds: MdsConnection, settings: Settings, observed: Observed, action: Action, now: datetime
 ) -> bool:
-    """False: the API server found nothing to change."""
+    """Apply one action and return whether it changed anything."""
     match action:
         case Apply(manifest=manifest):
             before = observed.get(manifest["kind"], manifest["metadata"]["name"]) or {}
@@ -118,7 +130,7 @@ async def _do(
         case Disown(api=api, kind=kind, name=name, owners=owners):
             await kube.disown(api, kind, name, settings.namespace, owners, names.KEEP)
         case ConfirmDeletion():
-            # with the uid: one that was made anew meanwhile has not been confirmed
+            # Include the UID, so that a recreated resource of the same name is not confirmed by mistake.
             mark = {"metadata": {"uid": settings.uid, "annotations": {names.ANNOTATION_CONFIRM: settings.name}}}
             await kube.patch(names.API, settings.kind, settings.name, settings.namespace, mark)
         case Scale(name=name, replicas=replicas):
@@ -175,7 +187,11 @@ async def _do(
 async def _set_admin_state(
     kube: Kube, mds: MdsConnection, settings: Settings, observed: Observed, action: SetAdminState
 ) -> None:
-    """A drain is noted before it begins and until it has ended: whatever fails between, it is known to be ours."""
+    """Change a daemon's administrative state in the MDS and update the drain annotation.
+
+    The annotation is written before a drain starts and removed only after it has been cancelled. Whichever step fails,
+    a drain that the operator started can still be recognized as its own.
+    """
 
     async def note() -> None:
         if action.drained is not None:

@@ -1,6 +1,7 @@
-"""Backups of the metadata on a schedule: a CronJob that runs `curve metadata backup`, and what has become of it.
+"""Plan scheduled metadata backups and report their result.
 
-A second CronJob never runs by itself: it is the pattern of a Job that restores from the same place.
+One CronJob runs `curve metadata backup`. A second CronJob is always suspended. It is the template for a Job that
+restores from the same location.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def _name(settings: Settings, verb: str) -> str:
 
 
 async def with_claim(kube: Kube, settings: Settings, observed: Observed) -> Observed:
-    """With what speaks against the claim that backups go to."""
+    """Return `observed` with `backup_claim_error` set if the backup PVC is missing or stored in this cluster."""
     name = settings.backup.volume_claim if settings.backup is not None else None
     if not name:
         return observed
@@ -38,23 +39,25 @@ async def with_claim(kube: Kube, settings: Settings, observed: Observed) -> Obse
     volume = await kube.get("v1", "PersistentVolume", bound) if bound else None
     why = ""
     if claim is None:
-        why = f"PersistentVolumeClaim {name} does not exist: make it, or correct etcd.backup.volumeClaim"
+        why = f"PersistentVolumeClaim {name} does not exist: create it, or correct etcd.backup.volumeClaim"
     elif volume is not None and of_cluster(volume, observed.cluster_id):
         why = (
-            f"PersistentVolumeClaim {name} lies in this very cluster: its backups cannot be read when they are needed. "
-            "Give etcd.backup other storage"
+            f"PersistentVolumeClaim {name} is stored in the cluster that it backs up, so the backups would be "
+            "unreadable after a failure. Use other storage for etcd.backup"
         )
     return replace(observed, backup_claim=why)
 
 
 def plan_backups(settings: Settings, observed: Observed, plan: Plan) -> None:
+    """Plan the backup and restore CronJobs, or their deletion, and set the BackedUp condition."""
     backup = settings.backup
     if backup is None:
         for name in (_name(settings, "backup"), _name(settings, "restore")):
             if observed.get("CronJob", name) is not None:
-                plan.add(Delete("batch/v1", "CronJob", name, "etcd.backup was removed; the backups stay"))
+                plan.add(Delete("batch/v1", "CronJob", name, "etcd.backup was removed; existing backups are kept"))
         return
-    waits = not observed.status.get("poolCreated")  # there is nothing to back up before
+    # There is nothing to back up until the pool exists.
+    waits = not observed.status.get("poolCreated")
     whose = [f"--cluster={observed.cluster_id}"] if observed.cluster_id and not waits else []
     jobs = [
         _cron_job(settings, backup, "backup", "--keep", str(backup.keep), suspend=waits),
@@ -65,11 +68,13 @@ def plan_backups(settings: Settings, observed: Observed, plan: Plan) -> None:
 
 
 def last_success(settings: Settings, observed: Observed) -> str:
+    """Return the time of the last successful backup, or "" if there is none."""
     status = (observed.get("CronJob", _name(settings, "backup")) or {}).get("status") or {}
     return str(status.get("lastSuccessfulTime") or "")
 
 
 def _finding(settings: Settings, observed: Observed) -> Finding:
+    """Return the BackedUp condition, based on the backup PVC and the most recent finished Job."""
     name, last = _name(settings, "backup"), last_success(settings, observed)
     if observed.backup_claim:
         return Finding(CONDITION, False, "BadClaim", observed.backup_claim)
@@ -80,13 +85,13 @@ def _finding(settings: Settings, observed: Observed) -> Finding:
             break
         if "Failed" in ends and str(ends["Failed"].get("lastTransitionTime") or "") >= last:
             said = (trouble(pod) for pod in observed.pods if _owned(pod, job["metadata"]["name"]))
-            why = next(filter(None, said), "") or ends["Failed"].get("message") or "no reason is given"
-            since = f"the last good one is of {last}" if last else "there is none yet"
-            text = f"the backup of the metadata has failed, and {since}. Job {job['metadata']['name']}: {why}"
+            why = next(filter(None, said), "") or ends["Failed"].get("message") or "no reason was reported"
+            since = f"the last successful backup was at {last}" if last else "there is no earlier backup"
+            text = f"the metadata backup failed; {since}. Job {job['metadata']['name']}: {why}"
             return Finding(CONDITION, False, "JobFailed", text)
     if not last:
-        return Finding(CONDITION, None, "NoneYet", "the first backup has not been made yet")
-    return Finding(CONDITION, True, "Succeeded", f"the last backup is of {last}")
+        return Finding(CONDITION, None, "NoneYet", "the first backup has not run yet")
+    return Finding(CONDITION, True, "Succeeded", f"the last successful backup was at {last}")
 
 
 def _owned(item: Manifest, owner: str) -> bool:

@@ -1,4 +1,4 @@
-"""Deleting a cluster: what goes in which order, and how its data on the nodes goes when that was confirmed. Pure."""
+"""Plan the deletion of a cluster: the order of the teardown, and wiping the nodes if `cleanupConfirm` is set."""
 
 from __future__ import annotations
 
@@ -15,18 +15,20 @@ from curve_operator.model.settings import Settings
 from curve_operator.planning import manifests
 
 WIPE_DEADLINE = 300
+"""The deadline of a wipe Job, in seconds."""
 STORE_PATIENCE = timedelta(minutes=3)
-"""A deletion that is confirmed waits so long for stores to be unmounted: without the cluster that would hang."""
+"""How long a confirmed deletion waits for object stores to unmount. Unmounting hangs once the cluster is gone."""
 
 
 def plan_blocked(settings: Settings, found: list[str], plan: Plan) -> None:
+    """Set the DeletionBlocked condition, with the command that forces the deletion."""
     plan.findings.append(
         Finding(
             "DeletionBlocked",
             True,
             "VolumesExist",
             "; ".join(found)
-            + ". Delete them first, or lose them: "
+            + ". Delete them first, or force the deletion and lose their data: "
             + f"kubectl annotate {settings.kind.lower()} {settings.name} -n {settings.namespace} "
             + f"{names.ANNOTATION_CONFIRM}={settings.name}",
         )
@@ -35,77 +37,98 @@ def plan_blocked(settings: Settings, found: list[str], plan: Plan) -> None:
 
 
 def plan_filesystems(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> bool:
-    """File systems that hold nothing go first, while the cluster still serves their stores. True: they are waited for.
+    """Delete empty file systems first, while the cluster still serves their object stores.
 
-    Those that hold something stay when the deletion is confirmed, like every other volume's claim."""
+    File systems that hold data are kept even if the deletion is confirmed, like the PVCs of other volumes.
+
+    Returns:
+        True if the teardown must wait for file systems or their stores.
+    """
     going = [item for item in observed.filesystems if not item.in_use]
     leaving = [store.volume for store in observed.stores if store.leaving and not store.stranded]
     waited = now - moment(observed.resource["metadata"]["deletionTimestamp"])
     if (going or leaving) and not (settings.confirm_deletion and waited > STORE_PATIENCE):
         for item in going:
             if not item.deleting:
-                plan.add(Delete(names.API, names.FILESYSTEM_KIND, item.name, "it is empty, and its cluster is deleted"))
+                plan.add(
+                    Delete(
+                        names.API,
+                        names.FILESYSTEM_KIND,
+                        item.name,
+                        "the file system is empty and its cluster is being deleted",
+                    )
+                )
         if going:
             plan.wait(f"file systems to be deleted: {names.some([item.name for item in going])}")
         else:
-            plan.wait(f"the driver to delete the stores of file systems: PersistentVolume {names.some(leaving)}")
+            plan.wait(f"the CSI driver to delete the object store PersistentVolume {names.some(leaving)}")
         return True
     left = [store.volume for store in observed.stores if store.leaving]
     if left:
         text = (
-            f"PersistentVolume {names.some(left)} of a file system's store was not removed by its driver: "
-            "delete its pod with --force, take the finalizers off the volume, and restart the node that had it mounted"
+            f"object store PersistentVolume {names.some(left)} was not removed by its CSI driver: delete its pod "
+            "with --force, remove the volume's finalizers, and restart the node that had it mounted"
         )
         plan.findings.append(Finding("DataRemoved", False, "StoreLeft", text))
     return False
 
 
 def plan_disowning(observed: Observed, plan: Plan) -> None:
-    """Objects made when they still belonged to the resource: a deletion in the foreground would take them at once."""
+    """Remove the owner references that earlier releases set on the cluster's objects.
+
+    With them, a foreground deletion of the resource would delete the objects immediately, despite the finalizer.
+    """
     for (kind, name), item in sorted(observed.objects.items()):
         references = item["metadata"].get("ownerReferences") or ()
         owners = tuple(str(each["uid"]) for each in references if each.get("kind") == names.KIND)
         if owners and kind != "Job":
-            plan.add(Disown(item["apiVersion"], kind, name, owners, "only the operator may remove it"))
+            plan.add(Disown(item["apiVersion"], kind, name, owners, "only the operator may delete this object"))
 
 
 def plan_teardown(settings: Settings, observed: Observed, plan: Plan) -> None:
-    """Without a wipe the objects go, then the finalizer. With one: stop, wipe, then that."""
+    """Delete the cluster's objects and then remove the finalizer.
+
+    If the data is to be wiped, first stop the daemons and run the wipe Jobs.
+    """
     if names.FINALIZER not in observed.finalizers:
         return
     if not settings.confirm_deletion:
         plan.add(ConfirmDeletion("nothing depends on the cluster any more"))
         return
-    # without StatefulSets the wipe is over: they go after it
+    # The StatefulSets are deleted after the wipe, so the wipe is complete if none is left.
     if settings.wipe_data and any(kind == "StatefulSet" for kind, _ in observed.objects):
         for (kind, name), item in sorted(observed.objects.items()):
             if kind == "StatefulSet" and item["spec"].get("replicas") != 0:
-                plan.add(Scale(name, 0, "the cluster is deleted"))
+                plan.add(Scale(name, 0, "the cluster is being deleted"))
         running = running_pods(observed)
         if running:
-            plan.wait(f"pods to end: {names.some(running)}")
+            plan.wait(f"pods to terminate: {names.some(running)}")
             return
         for name in observed.claims:
-            plan.add(Delete("v1", "PersistentVolumeClaim", name, "data of the cluster, as cleanupConfirm says"))
+            plan.add(
+                Delete(
+                    "v1", "PersistentVolumeClaim", name, "cleanupConfirm requests that the cluster's data be deleted"
+                )
+            )
         waiting = _wipe(settings, observed, plan)
         if observed.claims:
-            plan.wait(f"claims of etcd to be deleted: {names.some(observed.claims)}")
+            plan.wait(f"the etcd PersistentVolumeClaims to be deleted: {names.some(observed.claims)}")
             return
         if waiting:
-            plan.wait(f"data of the cluster to be removed on {', '.join(waiting)}")
+            plan.wait(f"the cluster's data to be wiped on {', '.join(waiting)}")
             return
     left = [(kind, name) for kind, name in observed.objects if kind != "Job"]
     for kind, name in sorted(left, key=lambda each: (each[0] != "StatefulSet", *each)):
-        plan.add(Delete(observed.objects[kind, name]["apiVersion"], kind, name, "the cluster is deleted"))
+        plan.add(Delete(observed.objects[kind, name]["apiVersion"], kind, name, "the cluster is being deleted"))
     if left:
-        plan.wait("its objects to be gone")
+        plan.wait("the cluster's Kubernetes objects to be deleted")
         return
     rest = tuple(name for name in observed.finalizers if name != names.FINALIZER)
-    plan.add(SetFinalizers(rest, "nothing is left of the cluster"))
+    plan.add(SetFinalizers(rest, "all objects of the cluster have been deleted"))
 
 
 def running_pods(observed: Observed) -> tuple[str, ...]:
-    """The daemons' pods that may still write; a pod on an unreachable node is not waited for."""
+    """Return the names of the daemon pods that may still write. Pods on unreachable nodes are ignored."""
     ready = _ready(observed)
     return tuple(
         pod["metadata"]["name"]
@@ -117,14 +140,17 @@ def running_pods(observed: Observed) -> tuple[str, ...]:
 
 
 def _wipe(settings: Settings, observed: Observed, plan: Plan) -> list[str]:
-    """Nodes whose Job has not ended. What stays on the others is told when none is left: a deletion ends without it."""
+    """Plan the wipe Jobs and return the nodes whose Job has not finished.
+
+    Data that could not be wiped does not block the deletion. It is reported once all Jobs have finished.
+    """
     waiting = []
     remains = []
     for wanted in wipe_jobs(settings, observed):
         name, node = wanted["metadata"]["name"], wanted["metadata"]["annotations"][names.ANNOTATION_NODE]
         job = observed.get("Job", name)
         if job is None:
-            plan.add(Apply(wanted, f"data of the cluster on {node} is removed, as cleanupConfirm says"))
+            plan.add(Apply(wanted, f"cleanupConfirm requests that the cluster's data on {node} be wiped"))
             waiting.append(node)
             continue
         ended = {
@@ -140,7 +166,7 @@ def _wipe(settings: Settings, observed: Observed, plan: Plan) -> list[str]:
     found = _places(settings, observed)
     for node in sorted(found.keys() - _ready(observed)):
         paths = ", ".join(path for _, path in found[node])
-        remains.append(f"data remains on {node}, which is not ready: empty {paths} there")
+        remains.append(f"data remains on {node}, which is not ready: erase {paths} on that node manually")
     if remains and not waiting:
         plan.findings.append(Finding("DataRemoved", False, reason, "; ".join(remains)))
     return waiting
@@ -151,7 +177,7 @@ def _ready(observed: Observed) -> set[str]:
 
 
 def _places(settings: Settings, observed: Observed) -> dict[str, list[tuple[str, str]]]:
-    """node → (option of `disk wipe`, path) of what the daemons have there."""
+    """Return, for each node, the (`disk wipe` option, path) pairs of the cluster's data on it."""
     found: dict[str, list[tuple[str, str]]] = {}
     for role in reversed(ROLES):
         for item in observed.workloads(role.NAME):
@@ -166,8 +192,11 @@ def _places(settings: Settings, observed: Observed) -> dict[str, list[tuple[str,
 
 
 def wipe_jobs(settings: Settings, observed: Observed) -> list[dict[str, Any]]:
-    """One per reachable node, for what this cluster's own daemons had there: a path that was only asked for may be
-    another's. It removes only what carries this cluster's marker and id."""
+    """Return one wipe Job for each ready node on which the cluster's daemons stored data.
+
+    Paths that the spec requested but no daemon used are excluded, because they may belong to another cluster. The Job
+    removes only data that carries this cluster's marker and ID.
+    """
     found = _places(settings, observed)
     return [
         wipe_job(settings, observed, node, found[node], f"{settings.name}-wipe-{names.short_hash(settings.uid + node)}")
@@ -178,7 +207,7 @@ def wipe_jobs(settings: Settings, observed: Observed) -> list[dict[str, Any]]:
 def wipe_job(
     settings: Settings, observed: Observed, node: str, places: list[tuple[str, str]], name: str
 ) -> dict[str, Any]:
-    """places: (option of `disk wipe`, path)."""
+    """Return a Job that wipes the given (`disk wipe` option, path) pairs on one node."""
     mounts: list[dict[str, Any]] = []
     volumes: list[dict[str, Any]] = []
     command = ["curve-operator", "disk", "wipe", "--cluster", settings.uid, "--cluster-id", observed.cluster_id]
@@ -188,7 +217,8 @@ def wipe_job(
             disks = True
             command += [option, path]
             continue
-        command += [option, f"/wipe{path}"]  # messages then name the path of the node
+        # Keep the host path in the mount path, so that the Job's messages show it.
+        command += [option, f"/wipe{path}"]
         mounts.append({"name": f"d{index}", "mountPath": f"/wipe{path}"})
         volumes.append({"name": f"d{index}", "hostPath": {"path": path}})
     if disks:

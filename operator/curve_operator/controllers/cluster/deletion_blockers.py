@@ -1,4 +1,4 @@
-"""What depends on a cluster and would be lost with it: one function for each kind of thing. Pure."""
+"""Find the volumes and file systems that would be lost if a cluster were deleted."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from curve_operator.names import some
 
 
 def _persistent_volumes(observed: Observed) -> list[str]:
-    """Of whatever driver."""
+    """Report the PersistentVolumes in this cluster, regardless of their CSI driver's name."""
     claims = observed.persistent_volumes
-    return [f"{len(claims)} PersistentVolume(s) use it: {some(claims)}"] if claims else []
+    return [f"{len(claims)} PersistentVolume(s) use this cluster: {some(claims)}"] if claims else []
 
 
 def _volumes(observed: Observed) -> list[str]:
+    """Report the volumes in the MDS, except object store volumes, unless PersistentVolumes already block."""
     mds = observed.mds
     if not mds.known:
         if observed.status.get("poolCreated"):
-            return [f"the MDS does not answer, so nobody knows which volumes exist ({mds.error})"]
+            return [f"cannot check for remaining volumes because the MDS is unreachable ({mds.error})"]
         return []
     stores = {store.volume for store in observed.stores}
     others = mds.volumes - len(stores) - len(observed.store_volumes)
@@ -34,11 +35,11 @@ def _volumes(observed: Observed) -> list[str]:
 
 
 def _filesystems(observed: Observed) -> list[str]:
-    """A CurveFilesystem that holds nothing goes with its cluster."""
+    """Report the file systems that are in use. An empty CurveFilesystem is deleted with its cluster."""
     mds = observed.mds
     found = [f"file system {item.name} is in use: {item.in_use}" for item in observed.filesystems if item.in_use]
     if not mds.known and observed.status.get("metaPoolCreated") and not observed.status.get("poolCreated"):
-        found.append(f"the MDS does not answer, so nobody knows which file systems exist ({mds.error})")
+        found.append(f"cannot check for remaining file systems because the MDS is unreachable ({mds.error})")
     others = sorted(set(mds.filesystems) - {item.name for item in observed.filesystems})
     if others and not observed.persistent_volumes:
         found.append(f"{len(others)} file system(s) without a CurveFilesystem exist: {some(others)}")
@@ -49,7 +50,7 @@ BLOCKERS: tuple[Callable[[Observed], list[str]], ...] = (_persistent_volumes, _v
 
 
 def blockers(settings: Settings, observed: Observed) -> list[str]:
-    """Sentences on what would be lost; empty: the cluster may go."""
+    """Return a message for everything that blocks the deletion. An empty list means that it may proceed."""
     if settings.confirm_deletion:
         return []
     return [sentence for blocker in BLOCKERS for sentence in blocker(observed)]

@@ -1,4 +1,4 @@
-"""Read what lives on a cluster: its CurveFilesystems, their stores, and the PersistentVolumes of everybody else."""
+"""Observe what depends on a cluster: CurveFilesystems, their object stores, and other PersistentVolumes."""
 
 from __future__ import annotations
 
@@ -13,14 +13,17 @@ from curve_operator.model.settings import Settings
 
 
 def of_cluster(volume: Mapping[str, Any], cluster_id: str) -> bool:
-    """Does this PersistentVolume name the cluster? By its id, since drivers can be renamed."""
+    """Return whether the PersistentVolume is stored in the cluster.
+
+    The cluster ID is compared, because CSI drivers can be installed under any name.
+    """
     csi = (volume.get("spec") or {}).get("csi") or {}
     attributes = csi.get("volumeAttributes") or {}
     return bool(cluster_id) and (cluster_id in str(csi.get("volumeHandle", "")) or cluster_id in attributes.values())
 
 
 async def with_dependents(kube: Kube, settings: Settings, observed: Observed) -> Observed:
-    """All PersistentVolumes are read only for a deletion."""
+    """Return `observed` with the cluster's dependents. All PersistentVolumes are listed only during a deletion."""
     filesystems: list[FilesystemView] = []
     claims: list[Mapping[str, Any]] = []
     if settings.metaserver is not None:
@@ -63,6 +66,9 @@ async def with_dependents(kube: Kube, settings: Settings, observed: Observed) ->
 
 
 async def _is_going(kube: Kube, reference: Mapping[str, Any]) -> bool:
-    """By its name: a claim without this cluster's labels may be the store of another cluster's file system."""
+    """Return whether the referenced PVC is gone or being deleted.
+
+    The PVC is fetched by name, because one without this cluster's labels may belong to another cluster's file system.
+    """
     claim = await kube.get("v1", "PersistentVolumeClaim", reference["name"], reference["namespace"])
     return claim is None or bool(claim["metadata"].get("deletionTimestamp"))

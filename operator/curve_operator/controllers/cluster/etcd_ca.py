@@ -1,9 +1,11 @@
-"""The authority of etcd alone: its members, the MDS and the operator have certificates of it, nobody else. Pure.
+"""Plan etcd's dedicated certificate authority (CA), which signs only for etcd, the MDS and the operator.
 
-A cluster from when one authority signed everything changes over in three steps, and at each all trust one another:
-1. both authorities are trusted, the cluster's signs; members and MDS restart for it one by one;
-2. etcd's own signs, once the way back to the release before is closed;
-3. once that has reached the pods, the cluster's is no longer trusted; the members restart once more.
+Release 0.1.0 used the cluster CA for everything. Such a cluster migrates in three steps, and all parties trust each
+other at every step:
+
+1. Both CAs are trusted and the cluster CA signs. The etcd members and the MDS restart one at a time.
+2. The etcd CA signs, once a downgrade to the previous release is no longer possible.
+3. When the new certificates have reached the pods, the cluster CA is distrusted and the members restart again.
 """
 
 from __future__ import annotations
@@ -24,11 +26,16 @@ from curve_operator.pki import authority as tls
 from curve_operator.planning import downgrade_guard
 
 DELIVERY = timedelta(minutes=5)
-"""Kubelets have brought a changed Secret to its pods by then."""
+"""The time within which kubelets propagate a changed Secret to their pods."""
 
 
 def plan_authority(settings: Settings, observed: Observed, hosts: Sequence[str], now: datetime, plan: Plan) -> None:
-    """hosts: of the members. etcd looks up a peer's names, and must find its address among them."""
+    """Plan the creation, migration and rotation of the etcd CA and its certificates.
+
+    Args:
+        hosts: The DNS names of the members. etcd resolves the names in a peer's certificate and requires the peer's
+            address to be among the results.
+    """
     if not settings.tls or settings.etcd.external:
         return
     name, wanted = settings.etcd_ca_secret, _certificates(hosts)
@@ -36,58 +43,67 @@ def plan_authority(settings: Settings, observed: Observed, hosts: Sequence[str],
     own = parse_authority(observed.get("Secret", name) or {})
     if own is None:
         trusted = dict.fromkeys(pem for item in held.values() for pem in split_pem(data(item, "ca.crt")))
-        plan.add(StoreAuthority(None, "etcd gets a certificate authority", tuple(filter(tls.readable, trusted)), name))
+        plan.add(StoreAuthority(None, "the etcd CA does not exist yet", tuple(filter(tls.readable, trusted)), name))
         return
     shared = _shared(settings, observed, own)
     leaves, members = [data(item, "tls.crt") for item in held.values()], data(held[etcd.NAME], "tls.crt")
     common = parse_authority(observed.get("Secret", settings.ca_secret) or {})
     if common is None and members:
-        return  # it is made anew in this round: only then is it known whether etcd still depends on it
+        # This reconcile recreates the cluster CA. Only afterwards is it known whether etcd still depends on it.
+        return
     begun = tls.signed_by(members, own)
-    # an older operator has put etcd back under the cluster's authority, or that has got a successor meanwhile
+    # Trust the cluster CA again if an older operator has put etcd back under it, or if it was rotated during the
+    # migration.
     under = split_pem(common.bundle()) if common and not begun and (shared or tls.signed_by(members, common)) else []
-    # what the cluster has forgotten may be stolen; it stays only while members may show a certificate of it
+    # A CA that the cluster no longer trusts may be compromised. Keep it only while members may still present a
+    # certificate that it signed.
     past = common and tls.signed_by(members, common) and now - tls.made(members) >= DELIVERY
     kept = (pem for pem in own.retired if pem in under or not past)
     if (retired := (*kept, *(pem for pem in under if pem not in own.retired))) != own.retired:
         both = replace(own, retired=retired)
-        plan.add(StoreAuthority(both, "etcd is still under the cluster's authority", secret=name))
+        plan.add(StoreAuthority(both, "etcd still uses the cluster CA", secret=name))
         return
     if begun and not own.retired and not observed.etcd.known:
         _plan_restart(observed, name, plan)
     step, reason = tls.advance(own, name, now)
-    ended = own.current.certificate.not_valid_after_utc <= now  # then no member gets ready without the successor
+    # With an expired CA no member becomes ready, so the rotation cannot wait for the members to restart.
+    ended = own.current.certificate.not_valid_after_utc <= now
     if own.upcoming and not ended and not _started_with(observed, own):
         step, reason = own, ""
     if shared and all(tls.signed_by(leaf, own) and now - tls.made(leaf) >= DELIVERY for leaf in leaves):
-        # also those that the cluster has forgotten meanwhile: they may be stolen
+        # Also drop CAs that the cluster has stopped trusting in the meantime, because they may be compromised.
         step = replace(step, retired=tuple(pem for pem in step.retired if pem not in own.retired))
-        shared, reason = None, "etcd no longer trusts the authority of the other daemons and the clients"
+        shared, reason = None, "etcd no longer needs to trust the cluster CA"
     if reason:
         plan.add(StoreAuthority(step, reason, secret=name))
     signer = step
     if shared:
         put_off = not begun and downgrade_guard.may_be_open(observed)
         if put_off:
-            plan.held.append("etcd lets in every certificate of the cluster, and changes over to its own authority")
+            plan.held.append("etcd accepts every certificate of the cluster CA, and will migrate to a dedicated CA")
         else:
-            plan.wait("etcd to change over to a certificate authority of its own")
+            plan.wait("etcd to migrate to its dedicated certificate authority")
         if put_off or not (begun or _known(settings, observed, step)):
             others = (pem for pem in split_pem(step.bundle()) if pem != shared.current.cert)
             signer = tls.Authority(shared.current, None, tuple(others))
     started = _started_with(observed, step)
     for role, sans in wanted:
         cert, key = data(held[role], "tls.crt"), data(held[role], "tls.key")
-        known = started or tls.signed_by(cert, own)  # members that an older operator has put back do not know that one
-        why = tls.renewal_reason(cert, signer, sans, now, known=known) if cert and key else "there is none"
+        # Members that an older operator has put back under the cluster CA do not trust the etcd CA.
+        known = started or tls.signed_by(cert, own)
+        why = (
+            tls.renewal_reason(cert, signer, sans, now, known=known)
+            if cert and key
+            else "the certificate does not exist"
+        )
         if shared and signer is step and not tls.signed_by(cert, own):
-            why = "etcd's own authority is known to all who need it"
+            why = "all etcd members and MDS pods now trust the etcd CA"
         if why or sorted(split_pem(data(held[role], "ca.crt"))) != sorted(split_pem(signer.bundle())):
             plan.add(_issue(settings, signer, role, sans, why or "the CAs changed", None if why else (cert, key)))
 
 
 def plan_renewal(settings: Settings, observed: Observed, hosts: Sequence[str], now: datetime, plan: Plan) -> None:
-    """For a cluster that is otherwise left as it is. Whoever signed a certificate signs the next."""
+    """Renew expiring etcd certificates of a paused or invalid cluster, each with the CA that signed it."""
     secrets = (observed.get("Secret", name) or {} for name in (settings.etcd_ca_secret, settings.ca_secret))
     authorities = [each for each in map(parse_authority, secrets) if each and not tls.ends_soon(each.current.cert, now)]
     for role, sans in _certificates(hosts):
@@ -96,22 +112,33 @@ def plan_renewal(settings: Settings, observed: Observed, hosts: Sequence[str], n
         signer = next((each for each in authorities if tls.signed_by(cert, each)), None)
         if signer and tls.ends_soon(cert, now):
             others = tuple(pem for pem in split_pem(data(held, "ca.crt")) if pem != signer.current.cert)
-            plan.add(_issue(settings, tls.Authority(signer.current, None, others), role, sans, "it ends soon", None))
+            plan.add(
+                _issue(
+                    settings,
+                    tls.Authority(signer.current, None, others),
+                    role,
+                    sans,
+                    "the certificate expires soon",
+                    None,
+                )
+            )
 
 
 def _plan_restart(observed: Observed, secret: str, plan: Plan) -> None:
-    """Of members that are older than an authority which succeeds none: all of etcd's Secrets were deleted.
+    """Restart the members that started before the CA Secret was created.
 
-    They trust nobody any more, so one that restarted alone would never get ready."""
+    This applies to a CA without a predecessor, that is, after all of etcd's Secrets were deleted. The running members
+    trust none of the new certificates, so a member that restarted alone would never become ready.
+    """
     made = (observed.get("Secret", secret) or {})["metadata"].get("creationTimestamp")
     for pod in (each for each in observed.pods if made and component_of(each) == etcd.NAME):
         metadata = pod["metadata"]
         states = (each.get("state") or {} for each in (pod.get("status") or {}).get("containerStatuses") or ())
         started = next((state["running"].get("startedAt") for state in states if "running" in state), None)
-        # the pod's own age too: its node's clock may be behind
+        # Check the pod's creation time too, because the node's clock may be behind.
         times = (started, metadata.get("creationTimestamp"))
         if all(each and moment(each) < moment(made) for each in times) and not metadata.get("deletionTimestamp"):
-            why = f"{metadata['name']} has started with an authority that is gone"
+            why = f"{metadata['name']} was started with a CA that no longer exists"
             plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", "")))
 
 
@@ -127,7 +154,7 @@ def _issue(
 
 
 def _shared(settings: Settings, observed: Observed, own: tls.Authority) -> tls.Authority | None:
-    """The cluster's authority, while etcd still trusts it."""
+    """Return the cluster CA if etcd still trusts it, otherwise None."""
     common = parse_authority(observed.get("Secret", settings.ca_secret) or {})
     return common if common and any(pem in common.bundle() for pem in own.retired) else None
 
@@ -137,7 +164,10 @@ def _members(observed: Observed) -> list[Manifest]:
 
 
 def _started_with(observed: Observed, authority: tls.Authority) -> bool:
-    """Every member that runs has read its bundle. No time tells that: while one is down, the others do not restart."""
+    """Return whether every running member was started with this CA's trust bundle.
+
+    Elapsed time cannot show this, because the rolling restart pauses while any member is down.
+    """
     trust = etcd.trust_of(authority.bundle())
     return all(
         (item["spec"]["template"]["metadata"].get("annotations") or {}).get(names.ANNOTATION_TRUST, "") == trust
@@ -147,7 +177,7 @@ def _started_with(observed: Observed, authority: tls.Authority) -> bool:
 
 
 def _known(settings: Settings, observed: Observed, own: tls.Authority) -> bool:
-    """Every member has started with both authorities, and every MDS has the certificate that is for etcd alone."""
+    """Return whether every member trusts both CAs and every MDS mounts its dedicated etcd client certificate."""
     members = _members(observed)
     servers = observed.workloads("mds")
     trust, secret = etcd.trust_of(own.bundle()), settings.tls_secret(names.ETCD_CLIENT)

@@ -1,4 +1,4 @@
-"""What former members of etcd leave behind: their StatefulSets go, then their data. Pure."""
+"""Plan the cleanup after former etcd members: first their StatefulSets, then their data."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from curve_operator.model.observed import Observed, component_of
 from curve_operator.model.settings import Settings
 
 RETRY = 3600
-"""Seconds after which a Job that has failed goes, and is made again."""
+"""Seconds after which a failed wipe Job is deleted, so that the next reconcile recreates it."""
 
 
 def plan_leftovers(settings: Settings, observed: Observed, roster: Roster, plan: Plan) -> None:
-    """Only of those that the stored roster calls former, too: that is what a later round will go by.
+    """Plan the next cleanup step for each former member.
 
-    Data are removed only while etcd is whole and has this cluster's metadata: till then they may be the last copy."""
+    A member is cleaned up only after the stored member list also records it as former, because later reconciles rely on
+    that list. Its data is deleted only while etcd is complete and holds this cluster's metadata. Until then the data
+    may be the last copy.
+    """
     before = {each.name for each in (rosters.stored(settings, observed) or Roster()).former}
     ready = {node.name for node in observed.nodes if node.ready}
     whole = len(roster.voters) >= settings.etcd.count and all(
@@ -27,12 +30,13 @@ def plan_leftovers(settings: Settings, observed: Observed, roster: Roster, plan:
     for each in roster.former:
         if each.name not in before:
             continue
-        why, job = f"{each.name} is no member of etcd any more", rosters.wipe_job(each.name)
+        why, job = f"{each.name} is no longer an etcd member", rosters.wipe_job(each.name)
         workload = observed.get("StatefulSet", each.name)
         if workload is not None and workload["spec"].get("replicas") != 0:
             plan.add(Scale(each.name, 0, why))
         elif observed.pods_of(each.name):
-            continue  # on a dead node; a pod without its StatefulSet would upset the disruption budget
+            # The pod is probably on a failed node. Without its StatefulSet it would break the PodDisruptionBudget.
+            continue
         elif workload is not None:
             plan.add(Delete("apps/v1", "StatefulSet", each.name, why))
         elif each.kept or not safe:
@@ -48,4 +52,4 @@ def plan_leftovers(settings: Settings, observed: Observed, roster: Roster, plan:
     for (kind, name), item in sorted(observed.objects.items()):
         ours = kind == "Job" and component_of(item) == "wipe" and name.startswith(f"{settings.etcd_service}-")
         if ours and name not in needed:
-            plan.add(Delete("batch/v1", "Job", name, "the directory of a former member of etcd is gone"))
+            plan.add(Delete("batch/v1", "Job", name, "the former etcd member's directory has been wiped"))

@@ -1,4 +1,4 @@
-"""Read everything a plan needs, in parallel, with deadlines."""
+"""Read the state that a cluster's plan needs from Kubernetes, the MDS and etcd."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ KINDS = (
 
 
 async def observe(kube: Kube, mds: MdsConnection, settings: Settings, resource: Mapping[str, Any]) -> Observed:
+    """Return the cluster's observed state. An unreachable MDS or etcd is recorded in the result, not raised."""
     selector = names.selector(settings.name)
     *groups, pods, nodes = await asyncio.gather(
         *(kube.list(api, kind, settings.namespace, selector, keep=_needed) for api, kind in KINDS),
@@ -66,7 +67,7 @@ async def observe(kube: Kube, mds: MdsConnection, settings: Settings, resource: 
 
 
 def _needed(item: dict[str, Any], of_pods: Container[str] = ("nodeName",)) -> dict[str, Any]:
-    """Without what no plan reads, which is most of the memory of a round with many nodes."""
+    """Strip the fields that planning never reads. On large clusters they account for most of the memory used."""
     item["metadata"].pop("managedFields", None)
     if item["kind"] == "Pod" and "spec" in item:
         item["spec"] = {key: value for key, value in item["spec"].items() if key in of_pods}
@@ -82,15 +83,19 @@ def _with_volumes(pod: dict[str, Any]) -> dict[str, Any]:
 async def conflicts(
     kube: Kube, settings: Settings, observed: Observed, namespaces: Sequence[str]
 ) -> dict[tuple[str, str], str]:
-    """(node, path) that another CurveCluster has → a sentence on it. namespaces: those served; none: all.
+    """Return a message for each requested (node, path) that belongs to another cluster.
 
-    Nodes are shared by all namespaces: of a cluster in another one, spec and status tell what it has.
-    Looks at the others only while this cluster is about to take something new."""
+    Other clusters are read only while this one requests a path that it does not hold yet. Nodes are shared by all
+    namespaces, so clusters in unwatched namespaces count too. Their paths are taken from their spec and status.
+
+    Args:
+        namespaces: The namespaces that the operator watches. Empty means all.
+    """
     wanted = path_conflicts.claims(settings, observed)
     if all(claim.held for claim in wanted):
         return {}
     found = [item for each in kinds.CLUSTERS for item in await kube.list_known(each.kind)]
-    # one of the other kind with this very name is refused
+    # Skip this name in both kinds: a resource of the other kind with the same name is rejected anyway.
     others = [
         item
         for item in found
@@ -111,7 +116,8 @@ async def _mds(
         return NO_MDS
     secret = objects.get(("Secret", settings.client_secret))
     if secret is None and "tls.key" in (shared := objects.get(("Secret", settings.shared_secret), {})).get("data", ()):
-        secret = shared  # the first round after an upgrade
+        # The first reconcile after an upgrade from 0.1.0 has only the legacy shared certificate.
+        secret = shared
     if settings.tls and secret is None:
         return NO_MDS
     try:
@@ -122,6 +128,7 @@ async def _mds(
 
 
 def node_of(item: Mapping[str, Any]) -> Node:
+    """Convert a Kubernetes Node object to the fields that placement needs."""
     spec = item.get("spec") or {}
     conditions = {entry["type"]: entry["status"] for entry in (item.get("status") or {}).get("conditions") or []}
     return Node(

@@ -1,4 +1,4 @@
-"""A resource as users write it, in any generation of spellings → `Settings`, with notes and problems in plain words."""
+"""Parse a cluster resource into `Settings`, resolving deprecated field names and collecting notes and errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ M = TypeVar("M", bound=BaseModel)
 
 
 def interpret(resource: Mapping[str, Any], *, default_image: str) -> Settings:
-    """Raises InvalidArgument only when the resource does not fit the model at all; bad combinations are `problems`."""
+    """Parse a CurveCluster or Curvefs. Invalid combinations of fields are returned in `Settings.problems`.
+
+    Raises:
+        InvalidArgument: The spec does not match the schema.
+    """
     metadata = resource["metadata"]
     kind = resource.get("kind", names.KIND)
     given = resource.get("spec") or {}
@@ -32,7 +36,11 @@ def interpret(resource: Mapping[str, Any], *, default_image: str) -> Settings:
 
 
 def validated(model: type[M], spec: Mapping[str, Any], kind: str, metadata: Mapping[str, Any]) -> M:
-    """Raises InvalidArgument that names the first field that does not fit."""
+    """Validate a spec against its model.
+
+    Raises:
+        InvalidArgument: The spec is invalid. The message names the first invalid field.
+    """
     try:
         return model.model_validate(spec)
     except ValidationError as error:
@@ -46,6 +54,8 @@ def validated(model: type[M], spec: Mapping[str, Any], kind: str, metadata: Mapp
 
 
 class _Reader(Reader):
+    """A reader for the cluster-wide fields, which delegates the other sections to the components."""
+
     def __init__(self, spec: ClusterSpec, default_image: str, folder: str) -> None:
         super().__init__(spec, folder)
         self.default_image = default_image
@@ -80,7 +90,9 @@ class _Reader(Reader):
         )
         self._unused(storage=storage.wanted)
         if len(settings.name) > names.MAX_CLUSTER_NAME:
-            self.problems.append(f"the name has {len(settings.name)} characters: use at most {names.MAX_CLUSTER_NAME}")
+            self.problems.append(
+                f"the cluster's name has {len(settings.name)} characters: use at most {names.MAX_CLUSTER_NAME}"
+            )
         return replace(settings, notes=tuple(dict.fromkeys(self.notes)), problems=tuple(dict.fromkeys(self.problems)))
 
     def _image(self) -> str:
@@ -89,8 +101,8 @@ class _Reader(Reader):
         older = self.spec.curve_version.image if self.spec.curve_version else None
         if older and _EARLIER_IMAGE.search(older):
             self.notes.append(
-                f"curveVersion.image {older} is of the earlier C++ daemons: {self.default_image} is used. "
-                "Set spec.image to choose another"
+                f"curveVersion.image {older} is an image of the earlier C++ daemons, so {self.default_image} is used "
+                "instead. Set spec.image to choose another image"
             )
             return self.default_image
         return older or self.default_image
@@ -103,26 +115,27 @@ class _Reader(Reader):
         return (chosen or DEFAULT_DATA_DIR).rstrip("/") or "/"
 
     def _unused(self, *, storage: bool) -> None:
+        """Add a note for each field of the earlier operator that is accepted but has no effect."""
         spec = self.spec
         clone = spec.snap_shot_clone or spec.snapshotclone
         if clone and clone.enable:
-            self.notes.append("snapShotClone.enable is not acted on: this version has no snapshot service yet")
+            self.notes.append("snapShotClone.enable is ignored: this version has no snapshot service yet")
         configs = [each for each in (clone.s3_config, clone.s3) if each] if clone else []
         if any(key and not _PLACEHOLDER.fullmatch(key) for each in configs for key in (each.ak, each.sk)):
             self.notes.append(
                 "snapShotClone holds S3 keys in clear text, readable by everyone who may read the resource"
             )
         if spec.monitor and spec.monitor.enable:
-            self.notes.append("monitor.enable is not acted on: scrape the daemons by the charts' PodMonitors")
+            self.notes.append("monitor.enable is ignored: scrape the daemons with the charts' PodMonitors")
         if spec.curve_version:
             self.notes.append(
-                "daemons use the network of pods, not that of their nodes as with the earlier operator: "
-                "clients outside Kubernetes do not reach the MDS at a node's address"
+                "daemons use the pod network, not the host network as with the earlier operator: clients outside "
+                "Kubernetes cannot reach the MDS at a node's address"
             )
         if spec.log_dir or spec.log_dir_host_path:
             self.notes.append("logDir is not used: daemons log to standard error, read them with kubectl logs")
         if spec.copysets and not storage:
-            self.notes.append("copysets is not used: the number of copysets in all is metaserver.pool.copysets")
+            self.notes.append("copysets is not used: set the total number of copysets in metaserver.pool.copysets")
         devices = [*(spec.storage.devices or ())]
         if any(device.mount_path for device in devices):
             self.notes.append("devices[].mountPath is not used: the disk is mounted inside its pod only")

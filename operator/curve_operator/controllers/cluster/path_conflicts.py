@@ -1,4 +1,4 @@
-"""Which paths on the nodes belong to which CurveCluster, and whether this one asks for another's. Pure."""
+"""Detect host paths that a cluster requests but that belong to another cluster."""
 
 from __future__ import annotations
 
@@ -17,11 +17,16 @@ from curve_storage.errors import InvalidArgument
 
 Manifest = Mapping[str, Any]
 NODES_SHOWN = 3
+"""The maximum number of nodes that a message lists."""
 
 
 @dataclass(frozen=True)
 class Claim:
-    """held: a daemon has the path, or had it and will again; otherwise its cluster only asks for it."""
+    """A cluster's use of a path on a node.
+
+    Attributes:
+        held: True if a daemon uses the path, or used it and will again. False if the spec only requests it.
+    """
 
     node: str
     path: str
@@ -29,11 +34,14 @@ class Claim:
 
 
 def claims(settings: Settings | None, observed: Observed) -> list[Claim]:
-    """Of one cluster. settings None: the resource is not readable, so that only what runs is known."""
+    """Return the host paths that one cluster holds or requests.
+
+    If `settings` is None, the spec is invalid and only the held paths are known.
+    """
     held = {
         found for (kind, _), item in observed.objects.items() if kind == "StatefulSet" and (found := host_path(item))
     }
-    # somebody may have deleted a StatefulSet: the data are still there
+    # The data is still on the node even if someone has deleted the StatefulSet.
     held |= {(item.node, item.path) for role in ("chunkserver", "metaserver") for item in observed.remembered(role)}
     asked: list[tuple[str, str]] = []
     if settings is not None:
@@ -51,10 +59,17 @@ def conflicts(
     workloads: Sequence[Manifest],
     nodes: Sequence[Node],
 ) -> dict[tuple[str, str], str]:
-    """(node, path) that `resource` is about to take from another cluster → a sentence on it; whoever has a path, or
-    asked first, keeps it.
+    """Return a message for each (node, path) that `resource` would take from another cluster.
 
-    wanted: its claims; others: the other resources; workloads: the StatefulSets of them all."""
+    A path belongs to the cluster that holds it or, if none does, to the oldest cluster that requests it.
+
+    Args:
+        resource: The cluster to check.
+        desired: The path claims of that cluster.
+        others: All other cluster resources.
+        workloads: The StatefulSets of all clusters.
+        nodes: The Kubernetes nodes.
+    """
     found: dict[tuple[str, str, str], list[str]] = {}
     new: dict[str, list[Claim]] = {}
     for claim in wanted:
@@ -75,8 +90,8 @@ def _sentence(path: str, theirs: str, cluster: str, nodes: Sequence[str]) -> str
     more = f" and {len(nodes) - NODES_SHOWN} more" if len(nodes) > NODES_SHOWN else ""
     relation = "belongs to" if path == theirs else f"overlaps {theirs} of"
     return (
-        f"{path} on {', '.join(nodes[:NODES_SHOWN])}{more} {relation} {cluster}: "
-        "name another path in spec, or delete that cluster first"
+        f"{path} on {', '.join(nodes[:NODES_SHOWN])}{more} {relation} {cluster}: use another path in spec, or delete "
+        "that cluster first"
     )
 
 

@@ -1,4 +1,4 @@
-"""What to do now, from what is wanted and what is there. Pure: every step is derived anew, none is remembered."""
+"""Compute a cluster's plan from its settings and its observed state, without I/O."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ from curve_operator.planning.rollout import keep
 
 
 def make_plan(settings: Settings, observed: Observed, now: datetime) -> tuple[Plan, Layout]:
+    """Return the actions for this reconcile, and the layout of daemons on which they are based."""
     plan = Plan()
     where = place(settings, observed)
     if not observed.deleting and names.FINALIZER not in observed.finalizers:
-        # before everything else: without it the resource may go at any moment, and nothing would remove what is made
+        # Add the finalizer first. Without it the resource can disappear at any time, and nothing would delete the
+        # objects created for it.
         finalizers = (*observed.finalizers, names.FINALIZER)
-        plan.add(SetFinalizers(finalizers, "deletion must ask first whether volumes exist"))
+        plan.add(SetFinalizers(finalizers, "deletion must first check for remaining volumes"))
     deletion.plan_disowning(observed, plan)
     if observed.deleting:
         found = blockers(settings, observed)
@@ -39,7 +41,8 @@ def make_plan(settings: Settings, observed: Observed, now: datetime) -> tuple[Pl
             deletion.plan_teardown(settings, observed, plan)
             return plan, where
         elif settings.confirm_deletion:
-            return plan, where  # its end may have begun: nothing is made again
+            # The teardown may have started, so nothing must be recreated.
+            return plan, where
     here = Situation(settings, observed, where, now)
     hosts = [settings.etcd_host(name) for name in here.roster.names]
     if settings.problems or settings.paused:
@@ -47,21 +50,32 @@ def make_plan(settings: Settings, observed: Observed, now: datetime) -> tuple[Pl
         etcd_ca.plan_renewal(settings, observed, hosts, now, plan)
     if settings.problems:
         plan.findings.append(Finding("Accepted", False, "BadSpec", "; ".join(settings.problems)))
-        plan.wait("a correction of spec")
+        plan.wait("the errors in spec to be corrected")
         return plan, where
     plan.findings.append(Finding("Accepted", True, "Valid"))
     if settings.paused:
-        plan.wait(f"annotation {names.ANNOTATION_PAUSE} to be removed: meanwhile only certificates are renewed")
+        plan.wait(
+            f"annotation {names.ANNOTATION_PAUSE} to be removed; until then the operator only renews certificates"
+        )
         return plan, where
     plan_security(settings, observed, now, plan)
     etcd_ca.plan_authority(settings, observed, hosts, now, plan)
     for node in where.missing_nodes:
         there = ", ".join(sorted(item.name for item in observed.nodes)[:5])
-        plan.wait(f"node {node}: no such node (there are {there}); correct the name in spec or add the node")
+        plan.wait(
+            f"node {node}: no such node (existing nodes include {there}); correct the name in spec or add the node"
+        )
     if observed.taken:
         text = "; ".join(dict.fromkeys(observed.taken.values()))
         plan.wait(text)
-        plan.findings.append(Finding("DisksRefused", True, "TakenByAnother", f"no chunkserver is made there: {text}"))
+        plan.findings.append(
+            Finding(
+                "DisksRefused",
+                True,
+                "TakenByAnother",
+                f"cannot create chunkservers on paths of another cluster: {text}",
+            )
+        )
     keep(plan, [*(item for role in ROLES for item in role.objects(here)), manifests.access(settings)], observed.get)
     plan_budget(here, plan)
     progress: dict[str, Progress] = {}
@@ -74,7 +88,7 @@ def make_plan(settings: Settings, observed: Observed, now: datetime) -> tuple[Pl
 
 
 def place(settings: Settings, observed: Observed) -> Layout:
-    """Where the daemons are and shall be."""
+    """Return the desired placement of all daemons, taking the existing ones into account."""
     nodes, taken = observed.nodes, observed.taken
     etcd = _etcd_now(settings, observed.etcd_nodes())
     where = layout(settings, nodes, observed.existing("chunkserver"), etcd, observed.remembered("chunkserver"), taken)

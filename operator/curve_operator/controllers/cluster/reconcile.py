@@ -1,4 +1,7 @@
-"""One round for one cluster: observe → plan → act → report. Called for every reason there is; always does the same."""
+"""Reconcile one cluster: observe, plan, apply, and publish the status.
+
+The steps are the same regardless of the event that triggered the reconcile.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,11 @@ from curve_storage.errors import InvalidArgument
 
 
 async def cluster_named(kube: Kube, namespace: str, name: str) -> dict[str, Any] | None:
-    """Of whatever kind. Two of one name would have the same objects: it is the one that has made them, or the older."""
+    """Return the CurveCluster or Curvefs with this name, or None.
+
+    Two resources with the same name would manage the same objects. If both exist, the one with the finalizer wins, and
+    otherwise the older one.
+    """
 
     def rank(resource: Mapping[str, Any]) -> tuple[bool, str, str]:
         metadata = resource["metadata"]
@@ -38,13 +45,21 @@ async def cluster_named(kube: Kube, namespace: str, name: str) -> dict[str, Any]
 
 @dataclass
 class Reconciler:
+    """The reconciler for all cluster resources of one kind. It keeps one MDS connection for each cluster.
+
+    Attributes:
+        image: The default image of the daemons.
+        identity: The name of this operator process, for events.
+        is_leader: Returns whether this process still holds the leader Lease.
+    """
+
     kube: Kube
     image: str
     identity: str
     leading: Callable[[], bool]
     wall: Callable[[], float] = time.time
     namespaces: Sequence[str] = ()
-    """Those that are served; none: all."""
+    """The namespaces that the operator watches. Empty means all."""
     kind: str = names.KIND
     _connections: dict[str, MdsConnection] = field(default_factory=dict)
 
@@ -58,7 +73,10 @@ class Reconciler:
         self._connections.clear()
 
     async def round(self, namespace: str, name: str) -> Outcome:
-        """Raises what kept it from its end, after telling the resource; the caller tries again later."""
+        """Reconcile one resource and return when to requeue it.
+
+        An error is recorded in the resource's status and then re-raised, so that the work queue retries with backoff.
+        """
         resource = await self.kube.get(names.API, self.kind, name, namespace)
         if resource is None:
             connection = self._connections.pop(f"{namespace}/{name}", None)
@@ -80,11 +98,12 @@ class Reconciler:
         mds = self._connections.setdefault(f"{namespace}/{name}", MdsConnection())
         observed = await observe(self.kube, mds, settings, resource)
         taken = await conflicts(self.kube, settings, observed, self.namespaces)
-        if observed.ever_ran:  # it must go on with what it has
+        # A running cluster must continue with the paths that it has, so a conflict only excludes the new ones.
+        if observed.ever_ran:
             observed = replace(observed, taken=taken)
         else:
             settings = replace(settings, problems=(*settings.problems, *dict.fromkeys(taken.values())))
-        # in a thread: with many nodes and a busy processor it takes seconds, and the Lease must be renewed meanwhile
+        # Plan in a thread. With many nodes and a busy CPU it takes seconds, and the Lease must be renewed meanwhile.
         plan, where = await asyncio.to_thread(make_plan, settings, observed, now)
         if not self.leading():
             return WAITING
@@ -97,13 +116,16 @@ class Reconciler:
         return WAITING if plan.waiting else SETTLED
 
     async def _refuse(self, resource: dict[str, Any], other: str, now: datetime) -> float:
-        """Without a finalizer: its deletion must not take the other one's daemons."""
+        """Reject a resource whose name is used by a cluster of the other kind.
+
+        Its finalizer is removed, so that deleting it does not tear down the other cluster's daemons.
+        """
         if not self.leading():
             return WAITING
         metadata = resource["metadata"]
         if names.FINALIZER in (metadata.get("finalizers") or ()):
             rest = [each for each in metadata["finalizers"] if each != names.FINALIZER]
             await self.kube.set_finalizers(self.kind, metadata, rest)
-        text = f"a {other} in this namespace has the same name: delete this resource, and make it with another one"
+        text = f"a {other} in this namespace has the same name: delete this resource and recreate it with another name"
         await self._teller.tell(resource, unreadable(ClusterStatus, resource, text, now))
         return SETTLED

@@ -1,4 +1,4 @@
-"""What the cluster's Secrets need: the CA and its succession, certificates of the roles, the token keyring. Pure."""
+"""Plan a cluster's Secrets: the certificate authority (CA), the components' certificates and the token keyring."""
 
 from __future__ import annotations
 
@@ -19,15 +19,18 @@ from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
 
 def plan_security(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> None:
-    """The random bytes of a new key are drawn by whoever acts; here only the need for one is decided."""
+    """Plan the creation, renewal and rotation of the keyring, the CA and the certificates.
+
+    Planning only decides that a key is needed. The random key is generated when the action is applied.
+    """
     _plan_keyring(settings, observed, now, plan)
     if not settings.tls:
         return
     secret = observed.get("Secret", settings.ca_secret)
     authority = parse_authority(secret) if secret else None
     if authority is None:
-        what = "it cannot be read" if secret else "the cluster has none"
-        plan.add(StoreAuthority(None, f"a certificate authority is made: {what}", _trusted(settings, observed)))
+        what = "its Secret cannot be parsed" if secret else "the cluster has none yet"
+        plan.add(StoreAuthority(None, f"creating a certificate authority because {what}", _trusted(settings, observed)))
         return
     step, reason = tls.advance(authority, settings.name, now)
     if reason:
@@ -39,7 +42,7 @@ def plan_security(settings: Settings, observed: Observed, now: datetime, plan: P
         common_name, name = f"{settings.name}-{role}", settings.tls_secret(role)
         held = observed.get("Secret", name)
         cert, key = data(held, "tls.crt"), data(held, "tls.key")
-        why = tls.renewal_reason(cert, step, sans, now) if cert and key else "there is none"
+        why = tls.renewal_reason(cert, step, sans, now) if cert and key else "the certificate does not exist"
         if why:
             plan.add(IssueCertificate(step, name, common_name, tuple(sans), role, f"certificate of {role}: {why}"))
         elif data(held, "ca.crt") != step.bundle():
@@ -57,30 +60,36 @@ def plan_security(settings: Settings, observed: Observed, now: datetime, plan: P
 
 
 def plan_renewal(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> None:
-    """For a cluster that is otherwise left as it is: certificates run out all the same."""
+    """Renew the certificates of a paused or invalid cluster, because they expire regardless."""
     authority = parse_authority(observed.get("Secret", settings.ca_secret) or {})
     if authority is None or tls.ends_soon(authority.current.cert, now):
-        return  # none of its certificates would last longer
+        # A new certificate cannot outlive its CA, so renewing would not help.
+        return
     for role, sans in _certificates(settings, shared=True):
         name = settings.tls_secret(role)
-        lacking = name == settings.client_secret and observed.get("Secret", name) is None  # after an upgrade
+        # The administrator's Secret is missing after an upgrade from 0.1.0.
+        lacking = name == settings.client_secret and observed.get("Secret", name) is None
         if lacking or tls.ends_soon(data(observed.get("Secret", name), "tls.crt"), now):
-            why = f"certificate of {role}: {'there is none' if lacking else 'it ends soon'}"
+            why = (
+                f"certificate of {role}: "
+                f"{'the certificate does not exist' if lacking else 'the certificate expires soon'}"
+            )
             plan.add(IssueCertificate(authority, name, f"{settings.name}-{role}", tuple(sans), role, why))
 
 
 def _certificates(settings: Settings, *, shared: bool) -> list[tuple[str, list[str]]]:
-    """The word in the name of each Secret, and the names in its certificate."""
+    """Return the component name and the subject alternative names of each certificate that the CA issues."""
     found: list[tuple[str, list[str]]] = [each for one in ROLES for each in one.certificates(settings)]
     return [*found, ("admin", [ADMINISTRATOR.uri]), *([("client", [])] if shared else [])]
 
 
 def _plan_trust_of_nodes(settings: Settings, observed: Observed, authority: tls.Authority, plan: Plan) -> None:
+    """Plan the Secret that nodes mount, so that it holds only the trust bundle."""
     held = observed.get("Secret", settings.shared_secret)
     if data(held, "tls.key"):
-        why = "the shared certificate is withdrawn: nodes have their own"
+        why = "removing the legacy shared certificate because nodes now have their own"
     elif data(held, "ca.crt") != authority.bundle():
-        why = "trust bundle of nodes: " + ("the CAs changed" if held else "there is none")
+        why = "trust bundle of nodes: " + ("the CAs changed" if held else "the Secret does not exist")
     else:
         return
     plan.add(IssueCertificate(authority, settings.shared_secret, "", (), "client", why, keep=(b"", b"")))
@@ -90,27 +99,29 @@ def _plan_keyring(settings: Settings, observed: Observed, now: datetime, plan: P
     secret = observed.get("Secret", settings.keyring_secret)
     document = data(secret, "keyring.json")
     if not document:
-        plan.add(StoreKeyring("the cluster has no token keys yet"))
+        plan.add(StoreKeyring("the cluster has no token signing keys yet"))
         return
     history = ((secret or {}).get("metadata", {}).get("annotations") or {}).get(names.ANNOTATION_KEYRING, "")
     try:
         ring = keyring.parse(document, history, now)
     except (ValueError, KeyError, TypeError):
         plan.wait(
-            f"Secret {settings.keyring_secret} is not a keyring: restore it, or delete it and restart all daemons"
+            f"Secret {settings.keyring_secret} to be repaired, because it is not a keyring: restore it, or delete it "
+            "and restart all daemons"
         )
         return
     if not history:
-        plan.add(StoreKeyring("the age of the token keys is noted", ring.document(), ring.history()))
+        plan.add(StoreKeyring("recording the age of the token signing keys", ring.document(), ring.history()))
         return
-    # whether a step is due does not depend on the key drawn; the actor repeats it with real randomness
+    # Whether a rotation is due does not depend on the new key, so zeros suffice here. Applying the action repeats the
+    # rotation with real randomness.
     _, reason = keyring.rotate(ring, now, lambda size: bytes(size))
     if reason:
         plan.add(StoreKeyring(reason, document, history))
 
 
 def _trusted(settings: Settings, observed: Observed) -> tuple[bytes, ...]:
-    """The CAs in the bundles that daemons and clients have; etcd's are another matter."""
+    """Return the CA certificates that daemons and clients currently trust, excluding those of etcd."""
     apart = (settings.etcd_ca_secret, settings.tls_secret("etcd"), settings.tls_secret(names.ETCD_CLIENT))
     found = [item for (kind, name), item in sorted(observed.objects.items()) if kind == "Secret" and name not in apart]
     bundles = [data(item, "ca.crt") for item in found]
@@ -118,6 +129,7 @@ def _trusted(settings: Settings, observed: Observed) -> tuple[bytes, ...]:
 
 
 def parse_authority(secret: Mapping[str, Any]) -> tls.Authority | None:
+    """Return the CA stored in the Secret, or None if it is missing or malformed."""
     cert, key = data(secret, "tls.crt"), data(secret, "tls.key")
     if not cert or not key:
         return None
@@ -134,6 +146,7 @@ def parse_authority(secret: Mapping[str, Any]) -> tls.Authority | None:
 
 
 def authority_data(authority: tls.Authority) -> dict[str, bytes]:
+    """Return the Secret data that stores the CA. This is the inverse of `parse_authority`."""
     found = {"tls.crt": authority.current.cert, "tls.key": authority.current.key, "ca.crt": authority.bundle()}
     if authority.upcoming:
         found.update({"next.crt": authority.upcoming.cert, "next.key": authority.upcoming.key})

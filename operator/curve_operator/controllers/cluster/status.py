@@ -1,4 +1,4 @@
-"""What was seen and planned → `status`. Pure."""
+"""Compute a cluster's `status` from its observed state and its plan."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ from curve_storage.units import format_size
 def make_status(
     settings: Settings, observed: Observed, plan: Plan, where: Layout, now: datetime, errors: Sequence[str] = ()
 ) -> ClusterStatus:
-    """errors: what went wrong while acting, in the words of whoever refused."""
+    """Return the new status. `errors` are the messages of the actions that failed in this reconcile."""
     mds = observed.mds
     before = observed.status
     here = Situation(settings, observed, where, now)
-    # where nothing is carried out, nothing that was only planned may be remembered
+    # If the plan is not applied, the status must not record etcd members that were only planned.
     idle = settings.problems or settings.paused or observed.deleting
     roster = recalled(settings, observed) if idle else here.roster
     counts = {role.NAME: role.count(here) for role in ROLES}
@@ -54,7 +54,7 @@ def make_status(
     findings = list(plan.findings)
     if errors:
         findings.append(Finding("Reconciled", False, "ActionFailed", "; ".join(errors)))
-        waiting.extend(f"an action to succeed: {error}" for error in errors)
+        waiting.extend(f"a failed action to be retried: {error}" for error in errors)
     else:
         findings.append(Finding("Reconciled", True, "Succeeded"))
     ready = pool_created and mds.known and mds.health != "unavailable" and not settings.problems
@@ -146,6 +146,7 @@ def _phase(
 
 
 def _health(observed: Observed, plan: Plan, *, pool_created: bool) -> tuple[Health, list[str]]:
+    """Return the cluster's health, and the reasons why it is not Healthy."""
     mds = observed.mds
     trouble_found = [
         finding.message
@@ -156,7 +157,7 @@ def _health(observed: Observed, plan: Plan, *, pool_created: bool) -> tuple[Heal
     ]
     if not mds.known:
         if pool_created:
-            why = observed.another_cluster or f"the MDS does not answer: {mds.error}"
+            why = observed.another_cluster or f"the MDS is unreachable: {mds.error}"
             # Without etcd no MDS can start, so the advice for a lost etcd comes first.
             advice = [text for text in trouble_found if names.ANNOTATION_ETCD_ANEW in text]
             return "Unavailable", list(dict.fromkeys([*advice, why, *trouble_found]))
@@ -172,8 +173,9 @@ def _health(observed: Observed, plan: Plan, *, pool_created: bool) -> tuple[Heal
 
 
 def _message(settings: Settings, phase: str, health: str, waiting: list[str], reasons: list[str]) -> str:
+    """Return the one-line summary that `kubectl get -o wide` shows."""
     if phase == "Deleting":
-        return f"deletion waits: {waiting[0]}" if waiting else "the cluster is being deleted"
+        return f"deletion is blocked: {waiting[0]}" if waiting else "the cluster is being deleted"
     if settings.problems:
         return settings.problems[0]
     if phase != "Ready" and waiting:
@@ -183,14 +185,15 @@ def _message(settings: Settings, phase: str, health: str, waiting: list[str], re
         return f"the cluster serves {'volumes' if settings.storage.wanted else 'file systems'}{paused}"
     if reasons:
         return reasons[0]
-    return f"waiting for {waiting[0]}" if waiting else "the cluster is being made"
+    return f"waiting for {waiting[0]}" if waiting else "the cluster is being created"
 
 
 def _capacity(observed: Observed) -> Capacity:
     mds = observed.mds
     if not mds.known:
         return Capacity.model_validate(observed.status.get("capacity") or {})
-    usable, used = mds.capacity, mds.used  # not the sum over the pools, which may share disks
+    # Use the MDS's totals. Pools may share disks, so their sum would be too high.
+    usable, used = mds.capacity, mds.used
     return Capacity(
         total_bytes=usable,
         used_bytes=used,
@@ -201,7 +204,11 @@ def _capacity(observed: Observed) -> Capacity:
 
 
 def _shown(settings: Settings, observed: Observed, where: Layout) -> Sequence[Slot]:
-    """The status is the memory of which disks have data of this cluster: none that it could not take yet."""
+    """Return the chunkserver slots to list in the status.
+
+    The status is the record of which disks hold this cluster's data. While the cluster is paused or invalid, it must
+    not list disks that the cluster has not started to use.
+    """
     if not observed.cluster_id or not (settings.problems or settings.paused):
         return where.slots
     known = {item.name for item in (*observed.existing("chunkserver"), *observed.remembered("chunkserver"))}
@@ -209,16 +216,18 @@ def _shown(settings: Settings, observed: Observed, where: Layout) -> Sequence[Sl
 
 
 def _started(metaservers: Sequence[Slot], observed: Observed) -> list[Slot]:
-    """One that is only planned has no data to be remembered by."""
+    """Return the metaservers that exist or have existed. One that is only planned has no data to record."""
     known = {item.name for item in (*observed.existing("metaserver"), *observed.remembered("metaserver"))}
     return [slot for slot in metaservers if slot.name in known]
 
 
 def _in_use(observed: Observed) -> int:
+    """Return the number of file systems that block the cluster's deletion."""
     if not observed.mds.known:
         return int(observed.status.get("filesystemsInUse") or 0)
     by_hand = set(observed.mds.filesystems) - {item.name for item in observed.filesystems}
-    return len(by_hand) + sum(bool(item.in_use) for item in observed.filesystems)  # also those that the MDS has lost
+    # CurveFilesystems count even if the MDS has lost their record.
+    return len(by_hand) + sum(bool(item.in_use) for item in observed.filesystems)
 
 
 def _disks(
@@ -245,7 +254,7 @@ def _disks(
 def _identified(disk: DiskStatus, identity: Identity, observed: Observed) -> DiskStatus:
     update: dict[str, object] = {"id": identity.id, "replaces": list(identity.replaces)}
     if identity.id in observed.mds.retired and disk.state in ("Waiting", "Preparing"):
-        update |= {"state": "Failed", "message": f"number {identity.id} is retired: empty the disk to use it anew"}
+        update |= {"state": "Failed", "message": f"daemon ID {identity.id} is retired: empty the disk to reuse it"}
     return disk.model_copy(update=update)
 
 
@@ -257,11 +266,13 @@ def _disk(slot: Slot, observed: Observed) -> DiskStatus:
     why = next((text for text in (trouble(pod) for pod in observed.pods_of(slot.name)) if text), "")
     if seen is not None and seen.online:
         if seen.state == "error":
-            return base.model_copy(update={"state": "Failed", "message": why or "the disk reports errors"})
+            return base.model_copy(update={"state": "Failed", "message": why or "the disk reports I/O errors"})
         if seen.silent:
-            return base.model_copy(update={"state": "Failed", "message": why or "the MDS does not hear from it"})
+            return base.model_copy(
+                update={"state": "Failed", "message": why or "the daemon has missed heartbeats to the MDS"}
+            )
         state = "Formatting" if seen.state == "formatting" else "Ready"
-        message = "the disk is full: reads go on, writes wait" if seen.state == "full" else ""
+        message = "the disk is full: reads continue, writes are blocked" if seen.state == "full" else ""
         return base.model_copy(update={"state": state, "progress": seen.format_percent, "message": message})
     if why:
         return base.model_copy(update={"state": "Failed", "message": why})

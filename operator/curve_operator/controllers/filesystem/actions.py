@@ -1,4 +1,4 @@
-"""What a file system's plan may ask of the cluster, beside what it asks of Kubernetes. Each carries its reason."""
+"""The calls to the Curve cluster that a file system's plan can contain, in addition to Kubernetes actions."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from curve_operator.model.actions import Plan
 
 @dataclass(frozen=True)
 class Create:
+    """Create the file system in the MDS."""
+
     name: str
     store: str
     options: Mapping[str, str] = field(repr=False)
@@ -18,7 +20,11 @@ class Create:
 
 @dataclass(frozen=True)
 class SetOptions:
-    """followers: file systems that take them too, if they have the same ones now."""
+    """Change the file system's object store options.
+
+    Attributes:
+        followers: Other file systems in the same store. Each gets the new options if it has the same old ones.
+    """
 
     name: str
     options: Mapping[str, str] = field(repr=False)
@@ -28,6 +34,8 @@ class SetOptions:
 
 @dataclass(frozen=True)
 class SetLimits:
+    """Set the file system's quota. Zero means unlimited."""
+
     name: str
     most_bytes: int
     most_files: int
@@ -36,7 +44,7 @@ class SetLimits:
 
 @dataclass(frozen=True)
 class Remove:
-    """force: its mounts are released first."""
+    """Delete the file system. If `force` is set, its mounts are released first."""
 
     name: str
     leave_objects: bool
@@ -46,7 +54,7 @@ class Remove:
 
 @dataclass(frozen=True)
 class MakeVolume:
-    """Of the store of file system `name`, as the next ones. size: bytes."""
+    """Create the object store volume of the file system `name`, with `size` bytes."""
 
     name: str
     size: int
@@ -55,6 +63,8 @@ class MakeVolume:
 
 @dataclass(frozen=True)
 class GrowVolume:
+    """Extend the object store volume to `size` bytes."""
+
     name: str
     id: int
     size: int
@@ -63,7 +73,7 @@ class GrowVolume:
 
 @dataclass(frozen=True)
 class MarkVolume:
-    """Label it as this store's. data: as in `seen.Volume`."""
+    """Label a volume as the object store of the file system `name`. `data` is as in `StoreVolume`."""
 
     name: str
     id: int
@@ -73,7 +83,7 @@ class MarkVolume:
 
 @dataclass(frozen=True)
 class RemoveVolume:
-    """Into the recycle bin, whoever holds it."""
+    """Move the object store volume to the recycle bin, even if it is attached."""
 
     name: str
     id: int
@@ -86,7 +96,12 @@ Call = Create | SetOptions | SetLimits | Remove | VolumeCall
 
 @dataclass
 class FilesystemPlan(Plan):
-    """calls: after the actions, in order, up to the first that fails; nothing waits for a volume to grow."""
+    """The plan of a file system.
+
+    Attributes:
+        calls: Executed in order after the actions. A failure skips the remaining calls, unless the failed call only
+            extends a volume.
+    """
 
     calls: list[Call] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)

@@ -1,4 +1,7 @@
-"""File systems that a restore has found have no names: any resource that the MDS does not know may be one. Pure."""
+"""Advise the administrator on file systems that a metadata restore has found.
+
+Such file systems have an ID but no name, so any resource that the MDS does not know may be one of them.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +11,18 @@ from curve_operator.controllers.filesystem.settings import Wanted
 
 
 def adoption(wanted: Wanted, seen: Seen) -> str:
-    """Why nothing empty may be made for it now, and what to do; '' when it may. Its status may be lost, too."""
+    """Return why no empty file system may be created for this resource and what to do, or "" if one may be.
+
+    The resource's status is not consulted, because it may have been lost too.
+    """
     found = seen.answers.found_filesystems
     if not found or seen.answers.record is not None:
         return ""
     return (
-        f"a restore has found file systems ({names.some([str(each) for each in found])}), and an empty one must not "
-        f"take the name of one. If this is among them: {command(wanted, 'ID')}. It is made anew when each is adopted "
-        "under another name (curve metadata status), or given up for good: curve metadata accept ID"
+        f"a restore has found unnamed file systems ({names.some([str(each) for each in found])}), so no empty file "
+        f"system is created under this name. If this resource is one of them: {command(wanted, 'ID')}. An empty one "
+        "is created once each of them is adopted under another name (curve metadata status) or permanently "
+        "discarded: curve metadata accept ID"
     )
 
 
@@ -29,11 +36,12 @@ def dedicated_claims(wanted: Wanted, seen: Seen) -> str:
     number = str(found[0]) if len(found) == len(unknown) == 1 else "ID"
     commands = "; ".join(command(wanted, number, name) for name in unknown[:5])
     return (
-        f"{len(unknown)} dedicated claim(s) were made after the backup and must be adopted. Do not run `curve metadata "
-        f"accept` for them, which gives up their data. See `curve metadata status`, then run: {commands}"
+        f"{len(unknown)} dedicated claim(s) were created after the backup and must be adopted. Do not run `curve "
+        f"metadata accept` for them, which discards their data. See `curve metadata status`, then run: {commands}"
     )
 
 
 def command(wanted: Wanted, number: str, name: str = "") -> str:
+    """Return the CLI command that adopts a found file system into this resource's object store."""
     prefix = " --prefix PREFIX" if wanted.spec.s3 else ""
     return f"curve metadata adopt-fs {number} {name or wanted.name} --store {wanted.store}{prefix}"

@@ -1,4 +1,4 @@
-"""Carry out a file system's plan; what failed goes into the status."""
+"""Apply the plan of a file system. Errors are reported in the status."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from curve_storage.telemetry import logs
 log = logs.get("curve_operator.controllers.filesystem")
 
 TIMEOUT = 60.0
-"""Seconds for a call. One that is cut short, such as the emptying of a large bucket, goes on in the next round."""
+"""The timeout of one call, in seconds. The next reconcile resumes long calls, such as emptying a large bucket."""
 _TITLES = {
     Create: "create",
-    SetOptions: "change the store of",
+    SetOptions: "change the object store options of",
     SetLimits: "set the quota of",
     Remove: "delete",
-    MakeVolume: "make the volume of",
+    MakeVolume: "create the volume of",
     GrowVolume: "extend the volume of",
     MarkVolume: "label the volume of",
     RemoveVolume: "delete the volume of",
@@ -45,7 +45,11 @@ _TITLES = {
 
 
 async def act(kube: Kube, mds: MdsConnection, seen: Seen, plan: FilesystemPlan) -> tuple[list[str], bool]:
-    """Returns the errors, each with what was tried, and whether anything became different."""
+    """Apply the Kubernetes actions and then the calls to the cluster, unless the resource has been deleted.
+
+    Returns:
+        One message for each failure, and whether anything changed.
+    """
     if not plan.actions and not plan.calls:
         return [], False
     metadata = seen.resource["metadata"]
@@ -73,13 +77,15 @@ async def act(kube: Kube, mds: MdsConnection, seen: Seen, plan: FilesystemPlan) 
                     await kube.set_finalizers(names.FILESYSTEM_KIND, metadata, finalizers)
                     different = True
                 case _:
-                    raise AssertionError(f"no action for a file system: {action.reason}")
+                    raise AssertionError(f"unsupported action in a file system plan: {action.reason}")
         except CurveError as error:
             errors.append(f"{action.reason}: {error}")
             if isinstance(action, SetFinalizers):
-                return errors, different  # the resource may be gone, and what is made for it would stay for good
+                # The resource may be gone, and objects created for it now would never be deleted.
+                return errors, different
             if isinstance(action, MarkClaim) and seen.deleting:
-                return errors, different  # the record's end would look like its loss
+                # Without the annotation, deleting the MDS record would later look as if it had been lost.
+                return errors, different
     for call in plan.calls:
         assert seen.cluster is not None
         title = f"{_TITLES[type(call)]} file system {call.name}"
@@ -88,7 +94,14 @@ async def act(kube: Kube, mds: MdsConnection, seen: Seen, plan: FilesystemPlan) 
             await within(TIMEOUT, "cluster and store", _call(await connect(kube, mds, seen.cluster), seen, call))
         except CurveError as error:
             way_out = isinstance(call, Remove) and not call.leave_objects
-            todo = f". To go on without its store: curve fs delete {call.name} --yes --leave-objects" if way_out else ""
+            todo = (
+                (
+                    f". To delete the file system but leave its objects: curve fs delete {call.name} --yes "
+                    "--leave-objects"
+                )
+                if way_out
+                else ""
+            )
             errors.append(f"{title}: {error}{todo}")
             if isinstance(call, GrowVolume):
                 continue
@@ -105,7 +118,7 @@ async def _call(cluster: Cluster, seen: Seen, call: Call) -> None:
         case SetLimits():
             await lifecycle.usage(cluster, call.name, SetQuota(call.most_bytes, call.most_files))
         case SetOptions():
-            # its own last: until then they tell who follows
+            # Update this file system last. Until then its old options identify the followers, in case of a retry.
             for name in call.followers:
                 if dict((await service.Administer(pb.NameRequest(name=name))).store_options) == seen.answers.options:
                     await lifecycle.set_store_options(cluster, name, call.options)

@@ -1,4 +1,4 @@
-"""The store on a volume of the cluster: two pods, of which one holds the volume and the other takes over. Pure."""
+"""Plan a highly available object store: two pods, of which one attaches a block volume and the other stands by."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from curve_storage.objectstore.protocol import address_of
 PODS = 2
 REQUESTS = {"requests": {"cpu": "100m", "memory": "192Mi"}}
 LOST_AFTER = 30
-"""Seconds that a pod stays on a node that does not answer. Its successor is safe at any time: the MDS fences."""
+"""Seconds before a pod is evicted from an unreachable node. A failover is safe at any time, because the MDS fences."""
 _LOST = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 _PASSING = "node.kubernetes.io/"
-"""Taints by which Kubernetes tells a node's state."""
+"""The prefix of the taints with which Kubernetes marks a node's temporary state."""
 
 
 def plan_pair(wanted: Wanted, cluster: Settings, seen: Seen, now: datetime, plan: FilesystemPlan) -> Finding | None:
-    """What is wrong with it, or what it lacks while it serves; None: both pods are ready."""
+    """Plan the store's objects, and return the StoreReady condition, or None if both pods are ready."""
     wrong = plan_volume(wanted, cluster, seen, plan)
     if wrong is not None:
         return wrong
@@ -48,7 +48,8 @@ def plan_pair(wanted: Wanted, cluster: Settings, seen: Seen, now: datetime, plan
     budget = manifests.render(
         cluster, "disruption.yaml.j2", name=name, labels=labels, selector={"matchLabels": labels}, away=away
     )
-    budget["spec"]["unhealthyPodEvictionPolicy"] = "AlwaysAllow"  # else two that cannot start would stop every drain
+    # Otherwise two pods that cannot start would block every node drain.
+    budget["spec"]["unhealthyPodEvictionPolicy"] = "AlwaysAllow"
     keep(
         plan,
         [objectserver_on_pvc.files(wanted, cluster, config), manifests.complete(cluster, service), budget],
@@ -62,17 +63,20 @@ def plan_pair(wanted: Wanted, cluster: Settings, seen: Seen, now: datetime, plan
     why = next((f" ({pod['metadata']['name']}: {text})" for pod in staying if (text := trouble(pod))), "")
     if ready >= PODS:
         if why:
-            plan.notes.append(f"the earlier object servers serve on: a new one does not run{why}")
+            plan.notes.append(f"the previous object server pods keep serving because a new one is not running{why}")
         return None
     if not ready:
         return Finding("StoreReady", False, "NotReady", f"no pod of Deployment {name} is ready{why}")
-    text = f"{ready}/{PODS} object servers ready: none could take over{why}"
+    text = f"{ready}/{PODS} object servers ready: there is no standby for a failover{why}"
     plan.notes.append(text)
     return Finding("StoreReady", True, MISSING, text)
 
 
 def configuration(wanted: Wanted, cluster: Settings, volume_id: int) -> str:
-    """The id: a restore may put an earlier volume at the path. Each pod's environment overrides `advertise`."""
+    """Return the object servers' configuration file. Each pod overrides `advertise` from its environment.
+
+    The volume ID is included because a restore may put an earlier volume at the same path.
+    """
     volume = {
         "path": names.store_volume(wanted.name),
         "id": volume_id,
@@ -83,7 +87,10 @@ def configuration(wanted: Wanted, cluster: Settings, volume_id: int) -> str:
 
 
 def _confined(seen: Seen, options: PodOptions) -> bool:
-    """To one node, also when all others are back and uncordoned: its drain would wait for a successor for ever."""
+    """Return whether only one node can ever run the pods, even if all others were ready and uncordoned.
+
+    A drain of that node would wait forever for a replacement pod.
+    """
     mended = (
         Node(node.name, node.labels, tuple(each for each in node.taints if not each["key"].startswith(_PASSING)))
         for node in seen.nodes
@@ -93,7 +100,7 @@ def _confined(seen: Seen, options: PodOptions) -> bool:
 
 
 def _plan_spread(seen: Seen, options: PodOptions, now: datetime, plan: FilesystemPlan) -> None:
-    """As for the MDS: the one that does not hold the volume leaves a node that both are on."""
+    """Delete the standby pod if both pods share a node and another node is free, as is done for the MDS."""
     holder = seen.volume.holder if seen.volume else ""
     others = [pod for pod in seen.live_pods if (pod.get("status") or {}).get("podIP") != _host(holder)]
     steady = sum(is_up(pod) and now - (ready_since(pod) or now) >= mds_spread.PACE for pod in seen.live_pods)
@@ -102,7 +109,7 @@ def _plan_spread(seen: Seen, options: PodOptions, now: datetime, plan: Filesyste
     free = [node for node in seen.nodes if node.name != seen.only_node and mds_spread.admits(node, options)]
     metadata = others[0]["metadata"]
     if free and mds_spread.may_move(metadata, options, mds_spread.latest_arrival(free, seen.daemons, now), now):
-        why = f"{metadata['name']} shares its node with the other object server, and {free[0].name} has none"
+        why = f"{metadata['name']} shares its node with the other object server, and {free[0].name} is free"
         plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", "")))
 
 
@@ -124,8 +131,8 @@ def _workload(wanted: Wanted, cluster: Settings, pods: PodOptions, config: str) 
         "resources": pods.resources or REQUESTS,
         "pods": {**vars(pods), "tolerations": [*pods.tolerations, *short]},
     }
-    # In a rollout the old pods may fill all nodes: above all, a new one avoids the other new one. The label is ours,
-    # since `matchLabelKeys` needs Kubernetes 1.31.
+    # During a rollout the old pods may occupy all nodes, so a new pod must above all avoid the other new pod. The
+    # operator sets its own revision label, because `matchLabelKeys` requires Kubernetes 1.31.
     plain = manifests.render(cluster, "objectserver.yaml.j2", **values)
     own = {**labels, names.LABEL_REVISION: plain["metadata"]["annotations"][names.ANNOTATION_TEMPLATE]}
     apart = {"preferredDuringSchedulingIgnoredDuringExecution": [_avoid(own, 100), _avoid(labels, 20)]}

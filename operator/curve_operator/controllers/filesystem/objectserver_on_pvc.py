@@ -1,4 +1,8 @@
-"""The store on a claim that nothing owns: one pod and its Service. Also what every object server needs. Pure."""
+"""Plan an object store on a PersistentVolumeClaim (PVC): one object server pod and its Service.
+
+The PVC has no owner reference, so it is never garbage-collected. This module also has the helpers that
+`objectserver_ha` shares.
+"""
 
 from __future__ import annotations
 
@@ -26,36 +30,52 @@ REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
 
 
 def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPlan) -> Finding | None:
-    """What is wrong with it; None: its pod is ready."""
+    """Plan the store's objects, and return the StoreReady condition, or None if the pod is ready."""
     name, claim_name = names.store_name(wanted.name), names.store_claim(wanted.name)
     claim = seen.get("PersistentVolumeClaim", claim_name)
     has_data = seen.has_data(wanted.store)
     if claim is None and has_data:
         text = (
-            f"PersistentVolumeClaim {claim_name} with the file system's data is gone. If its volume is left, make the "
-            f"claim again with that volumeName and the labels of StatefulSet {name}; else delete this resource"
+            f"PersistentVolumeClaim {claim_name} with the file system's data is gone. If its PersistentVolume still "
+            f"exists, recreate the claim with that volumeName and the labels of StatefulSet {name}; otherwise delete "
+            "this resource"
         )
         return Finding("StoreReady", False, "ClaimLost", text)
     if claim is None and not wanted.spec.object_server.storage_class_name:
-        text = f"StatefulSet {name} is left of a store on a claim: bring back {claim_name}, or delete the StatefulSet"
+        text = (
+            f"StatefulSet {name} needs the missing PersistentVolumeClaim {claim_name}: restore the claim, or "
+            "delete the StatefulSet"
+        )
         return Finding("StoreReady", False, "ClaimLost", text)
-    if claim is None and seen.answers.error:  # an empty one would stand in the way of the one that is being restored
-        return Finding("StoreReady", False, "Starting", f"PersistentVolumeClaim {claim_name} waits for the cluster")
+    # A new, empty PVC would block the one that may be about to be restored.
+    if claim is None and seen.answers.error:
+        return Finding(
+            "StoreReady",
+            False,
+            "Starting",
+            f"PersistentVolumeClaim {claim_name} will be created when the cluster is reachable",
+        )
     if claim is None and (text := adoption.adoption(wanted, seen)):
-        text += f". If it had a claim, bring that back first: PersistentVolumeClaim {claim_name}"
+        text += f". If the file system had a claim, restore it first: PersistentVolumeClaim {claim_name}"
         return Finding("StoreReady", False, "Restored", text)
     if claim is not None and claim["metadata"].get("deletionTimestamp"):
         if not has_data and not seen.answers.error:
-            return Finding("StoreReady", False, "Starting", f"the earlier PersistentVolumeClaim {claim_name} is going")
+            return Finding(
+                "StoreReady",
+                False,
+                "Starting",
+                f"the earlier PersistentVolumeClaim {claim_name} is still being deleted",
+            )
         text = (
-            f"PersistentVolumeClaim {claim_name} was deleted: all data are lost when pod {name}-0 ends. Set "
-            f"persistentVolumeReclaimPolicy of PersistentVolume {claim['spec'].get('volumeName')} to Retain now"
+            f"PersistentVolumeClaim {claim_name} was deleted: all data will be lost when pod {name}-0 terminates. "
+            f"Set persistentVolumeReclaimPolicy of PersistentVolume {claim['spec'].get('volumeName')} to Retain now"
         )
         return Finding("StoreReady", False, "ClaimDeleted", text)
     owner = made_for(claim) or seen.cluster_id
-    if owner != seen.cluster_id:  # objects are named by numbers that each cluster counts from the start
+    # Object names are built from IDs that every cluster assigns from the same start, so they would collide.
+    if owner != seen.cluster_id:
         text = (
-            f"PersistentVolumeClaim {claim_name} has data of cluster {owner}: make that cluster again from its disks, "
+            f"PersistentVolumeClaim {claim_name} has data of cluster {owner}: recreate that cluster from its disks, "
             "give this file system another name, or delete the claim with its data"
         )
         return Finding("StoreReady", False, "ClaimOfAnother", seen.answers.error or text)
@@ -79,9 +99,9 @@ def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPl
     why = next((text for pod in seen.pods if (text := trouble(pod))), "")
     if claim is None or (claim.get("status") or {}).get("phase") != "Bound":
         why = (
-            f"PersistentVolumeClaim {claim_name} is not bound. It needs StorageClass "
-            f"{_class_of(wanted, claim)}, its driver, and room for "
-            f"{wanted.spec.object_server.size}: kubectl describe pvc {claim_name} -n {wanted.namespace}"
+            f"PersistentVolumeClaim {claim_name} is not bound. It needs StorageClass {_class_of(wanted, claim)}, its "
+            f"CSI driver, and {wanted.spec.object_server.size} of free space: kubectl describe pvc {claim_name} -n "
+            f"{wanted.namespace}"
         ) + (f" ({why})" if why else "")
     return Finding("StoreReady", False, "NotReady", f"pod {name}-0 is not ready" + (f": {why}" if why else ""))
 
@@ -93,6 +113,7 @@ def _class_of(wanted: Wanted, claim: Mapping[str, Any] | None) -> str | None:
 def _plan_claim(
     wanted: Wanted, cluster: Settings, claim: Mapping[str, Any] | None, owner: str, plan: FilesystemPlan
 ) -> None:
+    """Plan the creation or expansion of the store's PVC."""
     server, name = wanted.spec.object_server, names.store_claim(wanted.name)
     spec = {
         "accessModes": ["ReadWriteOnce"],
@@ -110,23 +131,22 @@ def _plan_claim(
     present = claim["spec"]["resources"]["requests"]["storage"]
     try:
         more = parse_size(server.size) - parse_size(present)
-    except InvalidArgument:  # Kubernetes has more spellings, such as thousandths of a byte
+    # Kubernetes has more quantity formats than `parse_size`, such as thousandths of a byte.
+    except InvalidArgument:
         return
     if more and (claim.get("status") or {}).get("phase") != "Bound":
         plan.notes.append(
-            f"objectServer.size {server.size}: the claim keeps its {present} until it is bound. If that is too much, "
-            "delete this resource and make it again"
+            f"objectServer.size {server.size} cannot be applied until the claim, which requests {present}, is bound. "
+            "If that request is too large, delete and recreate this resource"
         )
     elif more < 0:
-        plan.notes.append(
-            f"objectServer.size {server.size} is not acted on: the claim has {present}, and cannot shrink"
-        )
+        plan.notes.append(f"objectServer.size {server.size} is ignored: the claim has {present} and cannot shrink")
     elif more:
-        plan.add(Apply(manifest, f"PersistentVolumeClaim {name} grows to {server.size}"))
+        plan.add(Apply(manifest, f"expanding PersistentVolumeClaim {name} to {server.size}"))
 
 
 def configuration(wanted: Wanted, cluster: Settings, place: Mapping[str, Any]) -> str:
-    """place: the keys that say where the objects lie."""
+    """Return the object server's configuration file. `backend` has the keys that say where objects are stored."""
     config: dict[str, Any] = {
         "name": names.store_name(wanted.name),
         **place,
@@ -141,16 +161,17 @@ def configuration(wanted: Wanted, cluster: Settings, place: Mapping[str, Any]) -
 
 
 def files(wanted: Wanted, cluster: Settings, config: str) -> Manifest:
+    """Return the ConfigMap with the object server's configuration file."""
     metadata = {"name": names.store_name(wanted.name), "labels": names.store_labels(cluster.name, wanted.name)}
     manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {FILE: config}}
     return manifests.complete(cluster, manifest)
 
 
 def gate(cluster: Settings, seen: Seen) -> str:
-    """Why no object server may be restarted now; empty: they may."""
+    """Return why object servers must not be restarted now, or "" if they may be."""
     busy = cluster.paused or seen.cluster_status.get("phase") == "Updating"
     behind = seen.cluster_status.get("observedGeneration") != cluster.generation
-    return "the cluster's daemons come first" if busy or behind else ""
+    return "the cluster's daemons must be updated first" if busy or behind else ""
 
 
 def pod_options(wanted: Wanted, seen: Seen) -> PodOptions:
@@ -159,7 +180,7 @@ def pod_options(wanted: Wanted, seen: Seen) -> PodOptions:
 
 
 def pod_values(wanted: Wanted, cluster: Settings, pods: PodOptions, config: str) -> dict[str, Any]:
-    """For the template, but for `claim`."""
+    """Return the variables of the object server template, except `claim`."""
     name, labels = names.store_name(wanted.name), names.store_labels(cluster.name, wanted.name)
     return {
         "name": name,

@@ -1,4 +1,4 @@
-"""Read everything that a file system's plan needs, with deadlines."""
+"""Read the state that a file system's plan needs from Kubernetes, the MDS, the metaservers and the object store."""
 
 from __future__ import annotations
 
@@ -36,17 +36,21 @@ KINDS = (
     ("policy/v1", "PodDisruptionBudget"),
 )
 TIMEOUT = 15.0
-"""Seconds for an answer of metaservers or store."""
+"""The timeout of a query to the metaservers or the object store, in seconds."""
 _STATES = {pb.FILESYSTEM_STATUS_CREATING: "creating", pb.FILESYSTEM_STATUS_READY: "ready"}
 
 
 async def within(seconds: float, who: str, work: Awaitable[T]) -> T:
-    """Raises DeadlineExceeded, and what the work raises."""
+    """Await `work` with a timeout.
+
+    Raises:
+        DeadlineExceeded: The timeout expired. The message names `target`.
+    """
     try:
         async with asyncio.timeout(seconds):
             return await work
     except TimeoutError:
-        raise DeadlineExceeded(f"no answer within {seconds:g} s", where=who) from None
+        raise DeadlineExceeded(f"no reply within {seconds:g} s", where=who) from None
 
 
 async def connect(kube: Kube, mds: MdsConnection, cluster: Settings) -> Cluster:
@@ -54,6 +58,7 @@ async def connect(kube: Kube, mds: MdsConnection, cluster: Settings) -> Cluster:
 
 
 async def observe(kube: Kube, mds: MdsConnection, wanted: Wanted, resource: Mapping[str, Any], image: str) -> Seen:
+    """Return the file system's observed state. An unreachable cluster is recorded in the result, not raised."""
     namespace, cluster_name = wanted.namespace, wanted.spec.cluster_name
     selector = ",".join(f"{key}={value}" for key, value in names.store_labels(cluster_name, wanted.name).items())
     *groups, pods = await asyncio.gather(
@@ -61,7 +66,8 @@ async def observe(kube: Kube, mds: MdsConnection, wanted: Wanted, resource: Mapp
     )
     objects = {(item["kind"], item["metadata"]["name"]): item for group in groups for item in group}
     key = "PersistentVolumeClaim", names.store_claim(wanted.name)
-    # one that was kept for a cluster of another name has other labels, and applying ours would take it over
+    # A PVC that was kept from a cluster with another name has other labels. Fetch it by name, because applying our
+    # manifest would take it over.
     if key not in objects and (claim := await kube.get("v1", *key, namespace)) and made_for(claim):
         objects[key] = claim
     found = await cluster_named(kube, namespace, cluster_name)
@@ -106,7 +112,10 @@ def _metadata(item: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def lies_in(volume: Mapping[str, Any], cluster_id: str, filesystem: str) -> bool:
-    """Is this PersistentVolume in the file system or its store? One made by hand names no cluster: it counts. Pure."""
+    """Return whether the PersistentVolume is stored in the file system or in its object store.
+
+    A statically provisioned volume names no cluster, and is counted as this cluster's.
+    """
     csi = (volume.get("spec") or {}).get("csi") or {}
     cluster, *path = str(csi.get("volumeHandle", "")).split("/")
     named = filesystem in (*path[:1], (csi.get("volumeAttributes") or {}).get("filesystem"))
@@ -114,33 +123,39 @@ def lies_in(volume: Mapping[str, Any], cluster_id: str, filesystem: str) -> bool
 
 
 def _not_asked(wanted: Wanted, seen: Seen) -> str:
+    """Return why the cluster cannot be queried about the file system, or "" if it can."""
     name = wanted.spec.cluster_name
     if seen.cluster_resource is None:
-        return f"there is no cluster {name} in this namespace: make it, or make this resource anew with another one"
+        return (
+            f"there is no cluster {name} in this namespace: create it, or recreate this resource with another "
+            "clusterName"
+        )
     if seen.cluster is None:
-        return f"cluster {name} is not accepted: see its status"
+        return f"cluster {name} has an invalid spec: see its status"
     if seen.cluster.metaserver is None:
         return f"cluster {name} has no metaservers: add `metaserver: {{}}` to its spec"
     if not seen.cluster_status.get("metaPoolCreated"):
         conditions = {item["type"]: item for item in seen.cluster_status.get("conditions") or []}
         told = conditions.get("MetaPoolReady") or conditions.get("MetaserverReady") or {}
-        return f"cluster {name} has no pool of metaservers yet" + (f" ({told['message']})" if told else "")
+        return f"cluster {name} has no metaserver pool yet" + (f" ({told['message']})" if told else "")
     return ""
 
 
 async def _ask(kube: Kube, cluster: Cluster, wanted: Wanted, seen: Seen) -> Answers:
+    """Query the MDS, the metaservers and the object store about the file system."""
     service = cluster.mds.filesystems
     try:
         cluster_id = (await cluster.mds.admin.GetStatus(mds_pb2.Empty())).cluster_id
         listed = (await service.List(pb.ListRequest())).filesystems
     except CurveError as error:
-        return Answers(error=f"the MDS does not answer: {error}")
+        return Answers(error=f"the MDS is unreachable: {error}")
     if cluster_id != seen.cluster_status.get("clusterId"):
         return Answers(error=f"the MDS has metadata of another cluster: see the status of {wanted.spec.cluster_name}")
     records = {item.name: _record(item) for item in listed}
     record = records.pop(wanted.name, None)
     sharing = [each for each in records.values() if each.store == wanted.store]
-    if sharing and wanted.spec.s3 is not None:  # a bucket may serve several resources
+    # Several CurveFilesystems may share one bucket. Each manages its own record.
+    if sharing and wanted.spec.s3 is not None:
         resources = await kube.list_known(names.FILESYSTEM_KIND, wanted.namespace)
         sharing = [each for each in sharing if each.name not in {item["metadata"]["name"] for item in resources}]
     answers = Answers(cluster_id=cluster_id, record=record, sharing=tuple(sharing))
@@ -149,7 +164,7 @@ async def _ask(kube: Kube, cluster: Cluster, wanted: Wanted, seen: Seen) -> Answ
         if wanted.spec.s3 is None and wanted.spec.object_server.storage_class_name is None:
             answers = await with_volume(cluster.mds, answers, wanted.name, int(seen.status.get("volumeId") or 0))
     except CurveError as error:
-        return Answers(error=f"the MDS does not answer: {error}")
+        return Answers(error=f"the MDS is unreachable: {error}")
     if record is None or record.store != wanted.store or record.state != "ready":
         return answers
     try:
@@ -157,7 +172,7 @@ async def _ask(kube: Kube, cluster: Cluster, wanted: Wanted, seen: Seen) -> Answ
             answers, options=dict((await service.Administer(pb.NameRequest(name=record.name))).store_options)
         )
     except CurveError as error:
-        return Answers(error=f"the MDS does not answer: {error}")
+        return Answers(error=f"the MDS is unreachable: {error}")
     try:
         answers = replace(answers, usage=await within(TIMEOUT, "metaservers", lifecycle.usage(cluster, record.name)))
         answers = replace(

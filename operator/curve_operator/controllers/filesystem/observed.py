@@ -1,4 +1,4 @@
-"""What is there of one file system: its cluster, its store's objects, the MDS's record. Plain data."""
+"""The observed state of one file system: its cluster, its object store's Kubernetes objects and its MDS record."""
 
 from __future__ import annotations
 
@@ -14,25 +14,30 @@ from curve_storage.fs.protocol.model import Usage
 from curve_storage.fs.protocol.requests import Backlog
 
 DELETED = "deleted"
-"""In the place of a file system's id on its store's claim or volume, before the operator has the MDS forget it."""
+"""Replaces the file system ID on the store's PVC or volume before the operator deletes the MDS record."""
 UNKNOWN = "unknown"
-"""In its place on a volume that a restore has found, until the file system is adopted."""
+"""Replaces the file system ID on a volume that a restore has found, until the file system is adopted."""
 
 
 def made_for(claim: Manifest | None) -> str:
-    """The id of the cluster whose data a store's claim has; '' when it does not tell, as one made by hand."""
+    """Return the ID of the cluster whose data the store's PVC holds, or "" if the PVC is not annotated."""
     annotations = (claim["metadata"].get("annotations") if claim else None) or {}
     return str(annotations.get(names.ANNOTATION_CLUSTER_ID, ""))
 
 
 def data_of(claim: Manifest) -> str:
-    """The id of the file system whose data a store's claim has, or DELETED; '' when it does not tell."""
+    """Return the ID of the file system whose data the store's PVC holds, DELETED, or "" if it is not annotated."""
     return str((claim["metadata"].get("annotations") or {}).get(names.ANNOTATION_FILESYSTEM_ID, ""))
 
 
 @dataclass(frozen=True)
 class Record:
-    """A file system as the MDS has it. state: creating, ready or deleting; mounts: node:path of each."""
+    """A file system as recorded in the MDS.
+
+    Attributes:
+        state: "creating", "ready" or "deleting".
+        mounts: The node:path of each mount.
+    """
 
     name: str
     id: int
@@ -43,9 +48,15 @@ class Record:
 
 @dataclass(frozen=True)
 class Volume:
-    """As the MDS has it. size: bytes. holder: to whom it is attached.
+    """A block volume as recorded in the MDS.
 
-    By its labels, '' without them: store_of, the name of a file system; data, its id once it is made, or DELETED."""
+    Attributes:
+        size: The size in bytes.
+        store_of: The name of the file system whose object store it is. Empty if the label is missing.
+        data: That file system's ID once it has been created, or DELETED. Empty if the label is missing.
+        holder: The client to which it is attached.
+        recycled: Whether it is in the recycle bin.
+    """
 
     id: int
     path: str
@@ -57,17 +68,26 @@ class Volume:
 
     @property
     def content(self) -> str:
-        """`data`; one that has lost its labels is not blank for that."""
+        """The value of `data`, or UNKNOWN if the volume has lost its labels, because it may still hold data."""
         return self.data or ("" if self.store_of else UNKNOWN)
 
 
 @dataclass(frozen=True)
 class Answers:
-    """Of MDS, metaservers and store; each `…error` says why there are none.
+    """What the MDS, the metaservers and the object store report about a file system.
 
-    record: of this name, whatever its store. sharing: those in its store that are no CurveFilesystem themselves.
-    options: of its store, as the MDS has them. volume: at the path of its store's, whosever it is.
-    stray: the one that was there, and is no longer. found and found_filesystems: ids that a restore has found."""
+    Attributes:
+        error: Why the MDS could not be queried. `usage_error` and `store_error` are the same for the metaservers and
+            the object store.
+        record: The file system with this name, even if it uses another object store.
+        sharing: Other file systems in the same object store that have no CurveFilesystem.
+        options: The object store options that the MDS holds.
+        volume: The volume at the store's path, even if it is not this file system's.
+        stray: The volume that used to be at that path.
+        found: The IDs of the volumes that a restore has found.
+        found_filesystems: The IDs of the file systems that a restore has found.
+        backlog: Objects whose deletion the store has been refusing.
+    """
 
     error: str = ""
     cluster_id: str = ""
@@ -86,11 +106,17 @@ class Answers:
 
 @dataclass(frozen=True)
 class Seen(OfResource):
-    """cluster_resource None: there is none of that name; cluster None: or it cannot be read.
+    """Everything that one reconcile observed about a file system.
 
-    objects: of the store by (kind, name), its claim too. options: that the store shall have; None: `options_error`.
-    persistent_volumes: that lie in this file system (deletion only).
-    nodes, and the cluster's daemons (their metadata): only with an `only_node`."""
+    Attributes:
+        cluster_resource: The cluster that the spec names, or None if it does not exist.
+        cluster: That cluster's settings, or None if it does not exist or cannot be parsed.
+        objects: The object store's Kubernetes objects, including its PVC, by (kind, name).
+        options: The desired object store options, or None if `options_error` is set.
+        persistent_volumes: The PersistentVolumes in this file system. Read only during a deletion.
+        nodes: All nodes. Read only if `only_node` is set.
+        daemons: The metadata of the cluster's StatefulSets. Read only if `only_node` is set.
+    """
 
     cluster_resource: Manifest | None
     cluster: Settings | None
@@ -111,17 +137,17 @@ class Seen(OfResource):
 
     @property
     def elsewhere(self) -> bool:
-        """It was made in another cluster than the one that has this name now."""
+        """Whether the file system was created in a different cluster than the one that now has this name."""
         return not self.answers.error and self.status.get("clusterId", "") not in ("", self.answers.cluster_id)
 
     @property
     def cluster_id(self) -> str:
-        """Of the cluster that it was or will be made in; '' when nobody knows."""
+        """The ID of the cluster in which the file system was or will be created, or "" if unknown."""
         return str(self.status.get("clusterId") or self.answers.cluster_id)
 
     @property
     def claim(self) -> Manifest | None:
-        """Of its store, unless that is being deleted or is another cluster's."""
+        """The store's PVC, or None if it is missing, being deleted or another cluster's."""
         claim = self.get("PersistentVolumeClaim", names.store_claim(self.resource["metadata"]["name"]))
         if claim is None or claim["metadata"].get("deletionTimestamp") or made_for(claim) not in ("", self.cluster_id):
             return None
@@ -129,7 +155,10 @@ class Seen(OfResource):
 
     @property
     def volume(self) -> Volume | None:
-        """Of its store, unless that is somebody else's. A restore may lose labels, never the id."""
+        """The store's volume, or None if the volume at its path is not this file system's.
+
+        The ID in the status takes precedence over the labels, because a restore can lose labels but never changes IDs.
+        """
         volume, metadata = self.answers.volume, self.resource["metadata"]
         if volume is None or self.elsewhere:
             return None
@@ -139,7 +168,10 @@ class Seen(OfResource):
 
     @property
     def on_volume(self) -> bool:
-        """Without S3. One that names no class still stays on a claim that it finds, as when it is made again."""
+        """Whether the object store is on a block volume of the cluster, rather than in S3 or on a PVC.
+
+        A resource without a storageClassName still uses an existing PVC, for example after it has been recreated.
+        """
         name, spec = self.resource["metadata"]["name"], self.resource.get("spec") or {}
         if spec.get("s3") or (spec.get("objectServer") or {}).get("storageClassName"):
             return False
@@ -150,7 +182,7 @@ class Seen(OfResource):
 
     @property
     def place(self) -> str:
-        """Of the data of its own store, for people."""
+        """The volume or PVC of the object store, as text for messages."""
         name = self.resource["metadata"]["name"]
         return (
             f"volume {names.store_volume(name)}"
@@ -160,18 +192,21 @@ class Seen(OfResource):
 
     @property
     def live_pods(self) -> list[Manifest]:
-        """Those of a Deployment that their node has ended, as at its shutdown, stay listed."""
+        """The pods that have not terminated. A Deployment's pods remain listed after a node shutdown."""
         return [pod for pod in self.pods if (pod.get("status") or {}).get("phase") not in ("Succeeded", "Failed")]
 
     @property
     def only_node(self) -> str:
-        """The one that all pods are on that have a node; '' when there is none."""
+        """The node on which all scheduled pods run, or "" if there is not exactly one."""
         nodes = {str(node) for pod in self.live_pods if (node := (pod.get("spec") or {}).get("nodeName"))}
         return nodes.pop() if len(nodes) == 1 else ""
 
     @property
     def forgotten(self) -> bool:
-        """Its store has data that the MDS knows nothing of, and not by the operator's doing: etcd may be an old one."""
+        """Whether the store holds data of which the MDS has no record, although the operator did not delete it.
+
+        This happens when etcd is restored from an older backup.
+        """
         record = self.answers.record
         if self.answers.error or self.elsewhere or (record and record.state != "creating"):
             return False
@@ -184,7 +219,7 @@ class Seen(OfResource):
         return mark is not None and (mark or self.status.get("id") or DELETED) != DELETED
 
     def has_data(self, store: str) -> bool:
-        """It was made: an empty store must not take the place of its own."""
+        """Return whether the file system has been created, so that its store must not be replaced by an empty one."""
         record = self.own(store)
         return bool(self.status.get("id")) or (record is not None and record.state == "ready")
 
@@ -192,6 +227,6 @@ class Seen(OfResource):
         return self.objects.get((kind, name))
 
     def own(self, store: str) -> Record | None:
-        """The record, unless it is somebody else's: one with another store, or of another cluster."""
+        """Return the MDS record, or None if there is none or it has another object store or cluster."""
         record = self.answers.record
         return record if record is not None and record.store == store and not self.elsewhere else None

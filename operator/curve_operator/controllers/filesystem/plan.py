@@ -1,4 +1,4 @@
-"""What to do now for a file system, from what is wanted and what is there. Pure: no step is remembered."""
+"""Compute a file system's plan from its settings and its observed state, without I/O."""
 
 from __future__ import annotations
 
@@ -33,11 +33,12 @@ def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
     if refusal is not None:
         own = wanted.spec.s3 is None and refusal.reason == "Lost" and seen.forgotten and (seen.volume or seen.claim)
         if own and not wanted.paused and (started or not leaving):
-            # who adopts the file system asks its store; who gives it up deletes the resource, and the store with it
+            # Keep the object store running. Adopting the file system reads from it, and deleting the resource removes
+            # it.
             _plan_store(wanted, seen, now, plan)
         return plan
     if wanted.paused:
-        plan.wait(f"annotation {names.ANNOTATION_PAUSE} to be removed: nothing is changed meanwhile")
+        plan.wait(f"annotation {names.ANNOTATION_PAUSE} to be removed; until then the operator changes nothing")
         return plan
     silent = seen.answers.error
     if not started and leaving:
@@ -51,7 +52,8 @@ def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
     made = record is not None and record.state == "ready"
     if wrong is None and seen.answers.store_error:
         wrong = Finding("StoreReady", False, "NotReached", seen.answers.store_error)
-    if seen.options is None:  # one that was made goes on with those it has
+    # An existing file system continues with the credentials that the MDS already has.
+    if seen.options is None:
         _tell(plan, Finding("CredentialsRead", False, "BadSecret", seen.options_error))
     if wrong is not None or made:
         _tell(plan, wrong or told or Finding("StoreReady", True, "Answers", wanted.store))
@@ -62,57 +64,74 @@ def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
     elif wrong is None and (text := adoption.adoption(wanted, seen)):
         _tell(plan, Finding("MetadataReady", False, "Restored", text))
     elif wrong is None and seen.options is not None and not seen.deleting:
-        plan.calls.append(Create(wanted.name, wanted.store, seen.options, "it does not exist yet"))
-        plan.wait("the file system to be made")
+        plan.calls.append(Create(wanted.name, wanted.store, seen.options, "the file system does not exist yet"))
+        plan.wait("the file system to be created")
     return plan
 
 
 def _plan_store(wanted: Wanted, seen: Seen, now: datetime, plan: FilesystemPlan) -> Finding | None:
+    """Plan the finalizer and the object store, and return the StoreReady condition if it has a problem to report."""
     assert seen.cluster is not None
     if names.FILESYSTEM_FINALIZER not in seen.finalizers:
         finalizers = (*seen.finalizers, names.FILESYSTEM_FINALIZER)
-        plan.add(SetFinalizers(finalizers, "deletion must ask first whether it holds anything"))
+        plan.add(SetFinalizers(finalizers, "deletion must first check whether the file system holds data"))
     if seen.on_volume:
         return plan_pair(wanted, seen.cluster, seen, now, plan)
     return plan_store(wanted, seen.cluster, seen, plan) if wanted.spec.s3 is None else None
 
 
 def _tell(plan: FilesystemPlan, finding: Finding) -> None:
+    """Add the condition to the plan and, unless it is True, wait for it."""
     plan.findings.append(finding)
     if not finding.ok:
         plan.wait(finding.message)
 
 
 def _refusal(wanted: Wanted, seen: Seen) -> Finding | None:
-    """One that is lost is not made again: an empty file system of the same name would hide that."""
+    """Return the Accepted=False condition if the spec is invalid, the name is taken or the file system is lost.
+
+    A lost file system is not recreated, because an empty one with the same name would hide the loss.
+    """
     record = seen.answers.record
     if wanted.problems:
         return Finding("Accepted", False, "BadSpec", "; ".join(wanted.problems))
     if seen.answers.error:
         return None
-    anew = "delete this resource, and make it again for an empty one"
+    anew = "delete and recreate this resource to get an empty file system"
     if seen.elsewhere:
-        text = f"it was made in cluster {seen.status['clusterId']}, and this is {seen.answers.cluster_id}: {anew}"
+        text = (
+            f"the file system was created in cluster {seen.status['clusterId']}, but the current cluster is "
+            f"{seen.answers.cluster_id}: {anew}"
+        )
         return Finding("Accepted", False, "Lost", text)
     if record is not None and record.store != wanted.store:
-        text = f"the cluster has a file system of this name with the store {record.store}: use another name"
+        text = (
+            f"the cluster already has a file system with this name, in the object store {record.store}: use "
+            "another name"
+        )
         return Finding("Accepted", False, "NameTaken", text)
     if seen.forgotten and wanted.spec.s3 is None:
         text = (
-            f"the file system was deleted at the MDS, or etcd was restored from before it. Its {seen.place} still has "
-            f"its objects: adopt it (curve metadata status), restore a later etcd, or {anew}"
+            f"the file system was deleted in the MDS, or etcd was restored from an older backup. Its {seen.place} "
+            f"still has its objects: adopt it (curve metadata status), restore a newer backup, or {anew}"
         )
         if seen.on_volume and seen.volume is None:
             text += f". Before it is adopted, {whereabouts(wanted, seen)}"
         return Finding("Accepted", False, "Lost", text)
     if record is None and (number := seen.status.get("id")) in seen.answers.found_filesystems:
-        return Finding("Accepted", False, "Lost", f"a restore has found it: {adoption.command(wanted, str(number))}")
+        return Finding(
+            "Accepted",
+            False,
+            "Lost",
+            f"a restore has found this file system; adopt it: {adoption.command(wanted, str(number))}",
+        )
     if (record is None and seen.status.get("id")) or (record is not None and record.state == "deleting"):
-        return Finding("Accepted", False, "Lost", f"the file system was deleted at the MDS: {anew}")
+        return Finding("Accepted", False, "Lost", f"the file system was deleted in the MDS: {anew}")
     return None
 
 
 def _keep(wanted: Wanted, seen: Seen, record: Record, plan: FilesystemPlan) -> None:
+    """Plan the labels, quota and object store options of an existing file system, and report its conditions."""
     answers = seen.answers
     usage = answers.usage
     if text := adoption.dedicated_claims(wanted, seen):
@@ -120,18 +139,28 @@ def _keep(wanted: Wanted, seen: Seen, record: Record, plan: FilesystemPlan) -> N
     _tell(plan, Finding("MetadataReady", usage is not None, "Answers" if usage else "NotReached", answers.usage_error))
     if (backlog := answers.backlog) is not None and backlog.objects:
         text = (
-            f"the store has refused to delete {backlog.objects} objects ({format_size(backlog.size)}) for "
+            f"the object store has refused to delete {backlog.objects} objects ({format_size(backlog.size)}) for "
             f"{backlog.age_seconds // 60} minutes. Check the bucket's permissions and object locks"
         )
         plan.findings.append(Finding("GarbageCollected", False, "DeletionRefused", text))
     if seen.on_volume:
         volume = seen.volume
         if volume is not None and volume.store_of == wanted.name and volume.data != str(record.id):
-            plan.calls.append(MarkVolume(wanted.name, volume.id, str(record.id), "it must tell that it has data"))
+            plan.calls.append(
+                MarkVolume(
+                    wanted.name, volume.id, str(record.id), "recording that the volume holds the file system's data"
+                )
+            )
     elif wanted.spec.s3 is None and seen.claim is not None and data_of(seen.claim) != str(record.id):
-        plan.add(MarkClaim(names.store_claim(wanted.name), str(record.id), "its claim must tell that it has data"))
+        plan.add(
+            MarkClaim(
+                names.store_claim(wanted.name), str(record.id), "recording that the claim holds the file system's data"
+            )
+        )
     if usage is not None and (usage.most_bytes, usage.most_files) != wanted.limits:
-        plan.calls.append(SetLimits(record.name, *wanted.limits, "its quota is not as wanted"))
+        plan.calls.append(SetLimits(record.name, *wanted.limits, "the quota differs from spec"))
     if seen.options is not None and seen.options != answers.options:
         followers = tuple(each.name for each in answers.sharing if each.state == "ready")
-        plan.calls.append(SetOptions(record.name, seen.options, followers, "address or credentials of S3 have changed"))
+        plan.calls.append(
+            SetOptions(record.name, seen.options, followers, "the S3 address or credentials have changed")
+        )

@@ -1,4 +1,4 @@
-"""One round for one file system: observe → plan → act → report."""
+"""Reconcile one file system: observe, plan, apply, and publish the status."""
 
 from __future__ import annotations
 
@@ -24,6 +24,8 @@ from curve_storage.errors import InvalidArgument
 
 @dataclass
 class FilesystemReconciler:
+    """The reconciler for all CurveFilesystems. It keeps one MDS connection for each resource."""
+
     kube: Kube
     image: str
     identity: str
@@ -41,7 +43,10 @@ class FilesystemReconciler:
         self._connections.clear()
 
     async def round(self, namespace: str, name: str) -> Outcome:
-        """Raises what kept it from its end, after telling the resource; the caller tries again later."""
+        """Reconcile one resource and return when to requeue it.
+
+        An error is recorded in the resource's status and then re-raised, so that the work queue retries with backoff.
+        """
         resource = await self.kube.get(names.API, names.FILESYSTEM_KIND, name, namespace)
         if resource is None:
             connection = self._connections.pop(f"{namespace}/{name}", None)

@@ -1,4 +1,4 @@
-"""A `CurveFilesystem` as users write it → what it means. Pure."""
+"""Parse a `CurveFilesystem` resource into `FilesystemSettings`."""
 
 from __future__ import annotations
 
@@ -18,12 +18,18 @@ from curve_storage.units import parse_size
 PORT = 6900
 HTTP_PORT = 6901
 CREDENTIALS = {"access_key_id": "AWS_ACCESS_KEY_ID", "secret_access_key": "AWS_SECRET_ACCESS_KEY"}
-"""Option of the store → key of the Secret."""
+"""The key in the credentials Secret for each object store option."""
 
 
 @dataclass(frozen=True)
 class Wanted:
-    """config: extra keys of the object server's file. confirmed: its deletion may lose data."""
+    """The desired state of a file system.
+
+    Attributes:
+        config: Extra keys for the object server's configuration file.
+        confirmed: Whether the administrator has confirmed that a deletion may lose data.
+        problems: Errors in the spec.
+    """
 
     name: str
     namespace: str
@@ -35,12 +41,12 @@ class Wanted:
 
     @property
     def service(self) -> str:
-        """host:port of its object servers."""
+        """The host:port of the object servers' Service."""
         return f"{names.store_name(self.name)}.{self.namespace}.svc:{PORT}"
 
     @property
     def store(self) -> str:
-        """As the MDS has it."""
+        """The URL of the object store, as recorded in the MDS."""
         s3 = self.spec.s3
         if s3 is None:
             return f"curve://{self.service}"
@@ -48,12 +54,17 @@ class Wanted:
 
     @property
     def limits(self) -> tuple[int, int]:
-        """Bytes and files, the root among them; 0: none."""
+        """The quota as (bytes, inodes), where the inodes include the root directory. Zero means unlimited."""
         quota = self.spec.quota
         return (parse_size(quota.size or 0), quota.files + 1 if quota.files else 0) if quota else (0, 0)
 
     def options(self, secret: Mapping[str, Any] | None) -> dict[str, str]:
-        """Of the store. secret: the one that `s3.secretRef` names. Raises NotFound, InvalidArgument."""
+        """Return the object store options, with the credentials from the Secret that `s3.secretRef` names.
+
+        Raises:
+            NotFound: The Secret does not exist.
+            InvalidArgument: The Secret lacks a required key.
+        """
         s3 = self.spec.s3
         if s3 is None:
             return {}
@@ -62,20 +73,24 @@ class Wanted:
         if s3.secret_ref is None:
             return found
         where = f"Secret {self.namespace}/{s3.secret_ref.name}"
-        todo = f"Make it with the keys {' and '.join(CREDENTIALS.values())}, or correct spec.s3.secretRef"
+        todo = f"Create it with the keys {' and '.join(CREDENTIALS.values())}, or correct spec.s3.secretRef"
         if secret is None:
-            raise NotFound("it does not exist", where=where, todo=todo)
+            raise NotFound("the S3 credentials Secret does not exist", where=where, todo=todo)
         for option, key in CREDENTIALS.items():
             found[option] = data(secret, key).decode(errors="replace").strip()
             if not found[option]:
-                raise InvalidArgument(f"it has no {key}", where=where, todo=todo)
+                raise InvalidArgument(f"the S3 credentials Secret has no {key}", where=where, todo=todo)
         if token := data(secret, "AWS_SESSION_TOKEN").decode(errors="replace").strip():
             found["session_token"] = token
         return found
 
 
 def read(resource: Mapping[str, Any]) -> Wanted:
-    """Raises InvalidArgument when the resource does not fit the model at all."""
+    """Parse the resource.
+
+    Raises:
+        InvalidArgument: The spec does not match the schema.
+    """
     metadata = resource["metadata"]
     annotations = metadata.get("annotations") or {}
     spec = validated(FilesystemSpec, resource.get("spec") or {}, names.FILESYSTEM_KIND, metadata)

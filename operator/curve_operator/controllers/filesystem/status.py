@@ -1,4 +1,4 @@
-"""What was seen and planned → the `status` of a file system. Pure."""
+"""Compute a file system's `status` from its observed state and its plan."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from curve_storage.units import format_size
 def make_status(
     wanted: Wanted, seen: Seen, plan: FilesystemPlan, now: datetime, errors: Sequence[str] = ()
 ) -> FilesystemStatus:
-    """errors: what went wrong while acting. What could not be found out stays as it was."""
+    """Return the new status. Fields that could not be observed keep their previous values.
+
+    `errors` are the messages of the actions that failed in this reconcile.
+    """
     before = FilesystemStatus.model_validate(seen.status)
     generation = int(seen.resource["metadata"].get("generation") or 0)
     answers, record = seen.answers, seen.own(wanted.store)
@@ -30,7 +33,10 @@ def make_status(
     trouble += [text for text in (answers.error, answers.store_error, answers.usage_error) if text]
     ready = usage is not None and not trouble
     if seen.deleting:
-        phase, message = "Deleting", f"deletion waits: {next(iter([*errors, *plan.waiting]), 'its end')}"
+        phase, message = (
+            "Deleting",
+            f"deletion is blocked: {next(iter([*errors, *plan.waiting]), 'the finalizer is being removed')}",
+        )
     elif "Accepted" in bad:
         phase, message = "Failed", bad["Accepted"]
     elif ready:

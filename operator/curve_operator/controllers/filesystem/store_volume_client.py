@@ -1,4 +1,4 @@
-"""Ask the MDS about the volume of a store, and change it."""
+"""Query and change a file system's object store volume through the MDS."""
 
 from __future__ import annotations
 
@@ -18,7 +18,12 @@ DATA_LABEL = "filesystem-id"
 
 
 async def with_volume(mds: MdsClient, answers: Answers, name: str, known: int) -> Answers:
-    """name: of the file system. known: the id that its volume had, or 0. Raises CurveError."""
+    """Return `reported` with the volume at the store's path, and with the earlier volume if that has moved.
+
+    Args:
+        name: The name of the file system.
+        known: The ID that its volume had, or 0.
+    """
     path = names.store_volume(name)
     if volume := await _get(mds, pb.VolumeRef(path=path)):
         answers = replace(answers, volume=_volume(volume))
@@ -33,10 +38,11 @@ async def with_volume(mds: MdsClient, answers: Answers, name: str, known: int) -
 
 
 async def with_findings(mds: MdsClient, answers: Answers) -> Answers:
-    """Of a restore. Raises CurveError."""
+    """Return `reported` with the IDs of the volumes and file systems that a metadata restore has found."""
     try:
         findings = (await mds.metadata.GetState(metadata_pb2.Empty())).findings
-    except Unimplemented:  # of release 0.1.0, which restores nothing
+    # The MDS of release 0.1.0 does not support restores.
+    except Unimplemented:
         return answers
     return replace(
         answers,
@@ -46,7 +52,7 @@ async def with_findings(mds: MdsClient, answers: Answers) -> Answers:
 
 
 async def change(mds: MdsClient, call: VolumeCall) -> None:
-    """Raises CurveError."""
+    """Execute a volume call against the MDS."""
     service, labels = mds.namespace, {VOLUME_LABEL: call.name}
     match call:
         case MakeVolume():
@@ -61,7 +67,8 @@ async def change(mds: MdsClient, call: VolumeCall) -> None:
             await service.UpdateVolume(pb.UpdateVolumeRequest(volume=pb.VolumeRef(id=call.id), labels=labels))
         case RemoveVolume():
             volume = pb.VolumeRef(id=call.id)
-            # ends the session of a server that was killed or cut off; without chunkservers that has to run out
+            # A forced attach ends the session of an object server that was killed or cut off. It fails if no
+            # chunkserver is reachable, and the session then has to expire.
             with suppress(CurveError):
                 await service.AttachVolume(pb.AttachVolumeRequest(volume=volume, node=names.FIELD_MANAGER, force=True))
             await service.ReleaseVolume(pb.ReleaseVolumeRequest(volume=volume))
