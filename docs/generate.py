@@ -302,7 +302,7 @@ def _resource(title: str) -> str:
     def walk(node: dict[str, Any], path: str) -> None:
         for name, child in node.get("properties", {}).items():
             text = str(child.get("description", "")) or SPEC_TEXTS.get(name, "")
-            if text.startswith(("Older spelling", "Not used")) or name in LEGACY:
+            if text.startswith(("Deprecated", "Ignored")) or name in LEGACY:
                 continue
             if not text:
                 raise SystemExit(f"spec {path}.{name} has no description: add it to the model, or to SPEC_TEXTS")

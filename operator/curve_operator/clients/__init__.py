@@ -1,1 +1,5 @@
-"""The clients package."""
+"""Clients for the daemons of a cluster: the MDS (`mds`), the etcd members (`etcd`) and /readyz endpoints (`readyz`).
+
+Every call has a timeout. Status queries return a failure as data instead of raising it, so that a reconcile can still
+plan and report while a daemon is down.
+"""

@@ -1,1 +1,4 @@
-"""The codegen package."""
+"""Generators for the files that are derived from the API models: the CRDs and the cluster chart's values schema.
+
+Run them with `make crds`.
+"""

@@ -1,1 +1,1 @@
-"""The controllers package."""
+"""The controllers: `cluster` and `filesystem` reconcile the custom resources, and `node_certificates` signs CSRs."""

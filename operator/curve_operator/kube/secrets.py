@@ -8,7 +8,7 @@ from typing import Any
 
 
 def data(secret: Mapping[str, Any] | None, key: str) -> bytes:
-    """Decoded value; empty when it is missing or not base64."""
+    """Return the decoded value of a key, or empty bytes if it is missing or not valid base64."""
     text = ((secret or {}).get("data") or {}).get(key) or ""
     try:
         return base64.b64decode(text, validate=True)

@@ -1,1 +1,6 @@
-"""The model package."""
+"""The data of one cluster reconcile. No module performs I/O.
+
+- Desired state: `settings`, parsed with `spec_reader`.
+- Observed state: `observed`, `etcd_status` and `daemon_ids`.
+- Results of planning: `placement`, `daemon_config` and `actions`.
+"""

@@ -91,4 +91,4 @@ def test_a_wipe_leaves_the_metadata_of_a_cluster_with_the_same_folder(
         monkeypatch.setenv(main.ETCD_SERVICE, f"{wiped.etcd_service}.{wiped.namespace}.svc")
         assert main.main(["wipe", "--cluster", "u", "--etcd", str(member.parent)]) == 0
         assert member.exists() == left
-        assert ("of db-etcd-a-0.db-etcd.team-a.svc: it is left alone" in capsys.readouterr().err) == left
+        assert ("(member db-etcd-a-0.db-etcd.team-a.svc) and was not modified" in capsys.readouterr().err) == left

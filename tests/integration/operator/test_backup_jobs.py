@@ -50,7 +50,7 @@ async def test_they_are_made_changed_and_removed(kubernetes: ControlPlane, monke
             elsewhere = {**made["saved-backup"], "metadata": {"name": "copy", "namespace": "restricted"}}
             run("create", "--dry-run=server", "-f", "-", text=json.dumps(elsewhere))
 
-            assert "one place" in change({"s3": S3}).stderr and change({"schedule": "often"}).returncode
+            assert "exactly one destination" in change({"s3": S3}).stderr and change({"schedule": "often"}).returncode
             assert not change({"s3": S3, "volumeClaim": None}).returncode
             pod = (await jobs())["saved-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
             assert "s3://b/" in pod["containers"][0]["command"] and "safe" not in json.dumps(pod)

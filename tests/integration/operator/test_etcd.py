@@ -172,7 +172,7 @@ async def test_members_come_and_go_and_the_metadata_stay(site: Site, monkeypatch
     (lost,) = (name for name, node in site.members().items() if node == "e2")
     site.pods.dead.add(lost)
     await site.node("e2", ready=False)
-    await site.until(lambda: f"{lost} is replaced at" in site.status["message"])
+    await site.until(lambda: f"{lost} to recover; it will be replaced at" in site.status["message"])
     assert site.status["health"] == "Degraded"
     await site.whole(3, without=lost)
     assert "e2" not in site.members().values() and await site.read() == b"kept"

@@ -190,7 +190,7 @@ async def test_a_node_taken_out_is_drained_and_released(site: Site, monkeypatch:
 
     await moving(False)
     await nodes("n0")
-    await site.until(CURVEFS, "files", lambda status: "is drained" in status["metaservers"][1]["message"])
+    await site.until(CURVEFS, "files", lambda status: "is draining" in status["metaservers"][1]["message"])
     assert ((await listed()).admin, (await listed()).copysets) == (mds_pb2.ADMIN_STATE_PENDING, 1)
     await nodes("n0", "n1")
     await site.until(CURVEFS, "files", lambda status: not condition(status, "MetaserversRemoved"))
@@ -293,7 +293,9 @@ async def test_a_file_system_on_a_claim_from_nothing_to_nothing(site: Site) -> N
     await site.delete(FILESYSTEM, "shared")
     status = await site.until(FILESYSTEM, "shared", lambda status: condition(status, "DeletionBlocked"))
     said = condition(status, "DeletionBlocked")["message"]
-    assert "mounted at n1:/mnt" in said and "holds 1 files" in said and "in its store: dedicated" in said, said
+    assert (
+        "mounted at n1:/mnt" in said and "holds 1 files" in said and "use the same object store: dedicated" in said
+    ), said
     assert condition(status, "Ready")["status"] == "True"
     await site.delete(CURVEFS, "files")
     status = await site.until(CURVEFS, "files", lambda status: condition(status, "DeletionBlocked"))
@@ -430,7 +432,7 @@ async def test_credentials_of_s3_come_from_a_secret_and_follow_it(site: Site, tm
         opened = grant.store(cluster)  # as a mount has it
         await opened.put("object", b"data")
         await keys("wrong-secret")
-        await site.until(FILESYSTEM, "far", says("change the store of file system"))
+        await site.until(FILESYSTEM, "far", says("change the object store options of file system"))
         await lifecycle.check(cluster, "far")  # those that work are kept
     with s3_server(bucket.parent, port, "second-secret"):
         await site.until(FILESYSTEM, "far", lambda status: status["phase"] == "Unavailable")

@@ -181,7 +181,10 @@ def test_two_operators_do_not_fight(kubernetes: ControlPlane, tmp_path: Path) ->
             advice = event("team", "OfAnotherOperator").strip().rpartition("kubectl ")[2]
             run(kubernetes, *advice.split())
             until("it is handed over", lambda: chunkservers() == {"curve:second,2"})
-            until("the first has let go", lambda: "leaves it to operator second/" in event("team", "OfAnotherOperator"))
+            until(
+                "the first has let go",
+                lambda: "ignoring this resource because operator second/" in event("team", "OfAnotherOperator"),
+            )
             assert chunkservers() == {"curve:second,2"}
             assert "unserved/forgotten" in event("second", "ClustersLeftBehind")
     query = 'jsonpath={.status.conditions[?(@.type=="Reconciling")].status}'

@@ -146,7 +146,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
 
         for api, why in (
             (first, "belongs to another node"),
-            (site.api("curve-csi-node"), "bound to no pod"),
+            (site.api("curve-csi-node"), "not bound to a pod"),
         ):
             with pytest.raises(PermissionDenied, match=why):
                 await asyncio.wait_for(site.plugin(api, "n1").look(), 60)
@@ -154,7 +154,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
             "create", "clusterrolebinding", "anybody-asks", f"--clusterrole={NAMESPACE}-curve-csi-node",
             f"--serviceaccount={NAMESPACE}:curve-csi-controller",
         )  # fmt: skip
-        with pytest.raises(PermissionDenied, match="curve-csi-controller has asked"):
+        with pytest.raises(PermissionDenied, match="curve-csi-controller, but only"):
             await asyncio.wait_for(site.plugin(site.api("curve-csi-controller", "controller"), "n1").look(), 60)
         second = site.api("curve-csi-node", "plugin-1")
         of_etcd = asyncio.create_task(site.plugin(second, "n1", f"{SIGNER}-etcd").look())

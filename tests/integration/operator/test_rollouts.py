@@ -89,7 +89,7 @@ async def test_the_cluster_of_the_release_before_is_upgraded_and_goes_back(plane
         assert [(d["name"], d["zone"]) for d in after["disks"]] == [(d["name"], d["zone"]) for d in before["disks"]]
         budgets = await kube.list("policy/v1", "PodDisruptionBudget", cluster.namespace)
         assert [item["metadata"]["name"] for item in budgets] == ["curve-chunkserver", "curve-mds"]
-        assert any("etcd lets in" in each for each in after["notes"])
+        assert any("etcd accepts every certificate" in each for each in after["notes"])
         started_with = await of_etcd(cluster)
         cluster.restarts.clear()
         async with cluster.operator("old", "curve:1", source(releases()[-1])):

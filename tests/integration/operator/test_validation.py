@@ -28,7 +28,7 @@ def test_an_upstream_sample_applies_unchanged(kubernetes: ControlPlane) -> None:
     [
         ("bad", {"unknownField": 1}, 'unknown field "spec.unknownField"'),
         ("bad", {"etcd": {"count": 2}}, "supported values"),
-        ("bad", {"dataDir": "/a", "hostDataDir": "/b"}, "give one"),
+        ("bad", {"dataDir": "/a", "hostDataDir": "/b"}, "set only one"),
         ("bad", {"storage": {"useSelectedNodes": True}}, "list each node"),
         (
             "bad",
@@ -96,7 +96,7 @@ def test_an_existing_etcd_changes_its_addresses_but_is_not_exchanged(kubernetes:
         kubernetes, {"moved": with_endpoints("b:1", "c:1"), "other": with_endpoints("c:1"), "own": with_endpoints()}
     )
     assert set(found) == {"other", "own"}
-    assert "must keep one of the present addresses" in found["other"] and "cannot move" in found["own"]
+    assert "must keep one of the current addresses" in found["other"] and "cannot move" in found["own"]
 
 
 def test_another_spelling_is_no_change(kubernetes: ControlPlane) -> None:

@@ -85,7 +85,7 @@ MESSAGES = [
     "is not a valid value for parameter",
     "the volume is attached to node",
     "already in use by another pod",
-    "it is left alone",
+    "was not modified",
     "waiting for the keeper",
     "not a file system",
 ]

@@ -56,7 +56,9 @@ def test_a_job_with_a_pod_on_a_lost_node_holds_up_no_later_backup(backed: Any) -
     assert backed.objects["CronJob", "demo-backup"]["spec"]["concurrencyPolicy"] == "Allow"
 
 
-@pytest.mark.parametrize(("handle", "words"), [(None, "does not exist"), ("{}/7", "this very cluster"), ("nfs", "")])
+@pytest.mark.parametrize(
+    ("handle", "words"), [(None, "does not exist"), ("{}/7", "in the cluster that it backs up"), ("nfs", "")]
+)
 async def test_a_claim_that_is_no_good(backed: Any, handle: str | None, words: str) -> None:
     observed = backed.observed()
 

@@ -72,7 +72,7 @@ class TestDeletion:
         assert applied(plan, "Service") == ["demo-mds"]
         message = next(item.message for item in world.status().conditions if item.type == "DeletionBlocked")
         assert "/a, /b" in message and f"{names.ANNOTATION_CONFIRM}=demo" in message
-        assert world.status().message == "deletion waits: 2 volume(s) exist: /a, /b"
+        assert world.status().message == "deletion is blocked: 2 volume(s) exist: /a, /b"
 
     def test_claims_block_it(self, world: Any) -> None:
         world.settle()
@@ -114,7 +114,7 @@ class TestDeletion:
         self.delete(world)
         plan = world.step()
         assert {type(action) for action in plan.actions} == {Scale}
-        assert not self.released(world) and any("pods to end" in sentence for sentence in plan.waiting)
+        assert not self.released(world) and any("pods to terminate" in sentence for sentence in plan.waiting)
         world.pods = []
         jobs = applied(world.step(), "Job")
         assert len(jobs) == 3

@@ -157,7 +157,7 @@ def test_a_live_chunkserver_keeps_its_data(folder: Path, termination: Path) -> N
     register(folder, "c-1")
     held = identity.lock(folder / "store")
     assert wipe(folder, cluster_id="c-1") == 1
-    assert "a chunkserver runs on" in termination.read_text()
+    assert "a chunkserver is running on" in termination.read_text()
     assert (folder / "store" / "chunk").exists()
     os.close(held)
     assert wipe(folder, cluster_id="c-1") == 0
@@ -206,7 +206,7 @@ def test_wipe_leaves_others_alone(folder: Path, capsys: pytest.CaptureFixture[st
     (folder / "precious").write_text("x")
     assert wipe(folder) == 0
     assert (folder / "precious").exists()
-    assert "left alone" in capsys.readouterr().err
+    assert "was not modified" in capsys.readouterr().err
 
 
 def test_one_refusal_does_not_keep_the_others_from_being_wiped(folder: Path, tmp_path: Path) -> None:

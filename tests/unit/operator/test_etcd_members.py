@@ -70,7 +70,7 @@ def test_members_that_are_all_emptied_found_nothing(start: Any) -> None:
     for name in (A, B, C):
         etcd.empty(name)
     etcd.run(10, 600)
-    assert not etcd.data and not etcd.changes and "etcd has no majority" in said(etcd)
+    assert not etcd.data and not etcd.changes and "etcd has no quorum" in said(etcd)
     etcd.world.mds = NO_MDS
     health, reasons = _health(etcd.world.observed(), etcd.plan, pool_created=True)
     assert health == "Unavailable" and "kubectl annotate" in reasons[0], "the first reason becomes the message"
@@ -83,7 +83,10 @@ def test_a_dead_node_loses_its_member_in_time_and_is_cleaned_when_it_returns(
     etcd = start(nodes)
     etcd.set_node("n2", ready=False)
     etcd.run(10, 60)
-    assert not etcd.changes and f"{C} is replaced at 2026-01-01T00:11:15Z unless it is back" in said(etcd)
+    assert (
+        not etcd.changes
+        and f"{C} to recover; it will be replaced at 2026-01-01T00:11:15Z unless it is back" in said(etcd)
+    )
     assert etcd.plan.findings[-1].reason == "SomeMissing"
     etcd.edit(image="etcd:next")
     etcd.run(15, 60)
@@ -247,7 +250,7 @@ def test_a_confirmation_starts_etcd_anew_once_and_old_data_stay(start: Any, spec
 def test_a_cluster_made_again_is_told_the_members_that_it_had(make_world: Any) -> None:
     world = make_world({"storage": {"useAllNodes": True, "directories": [{}]}})
     world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: "etcd-a"}
-    assert "write it like etcd-a=node-1" in world.settings.problems[0]
+    assert "use the format etcd-a=node-1" in world.settings.problems[0]
     world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: "etcd-a=n2, etcd-3f09c1=n0,etcd-c=n1"}
     for _ in range(2):
         world.step()

@@ -55,7 +55,7 @@ def test_quota_and_usage(made: Place) -> None:
     assert not made.step().actions and not made.step().calls
     made.resource["spec"] = {"quota": {"size": "1Gi", "files": 10}}
     made.answers = replace(EMPTY, usage=Usage(2048, 4))
-    assert made.step().calls == [SetLimits("shared", 1 << 30, 11, "its quota is not as wanted")]
+    assert made.step().calls == [SetLimits("shared", 1 << 30, 11, "the quota differs from spec")]
     assert (made.status.used, made.status.files) == ("2 KiB", 3)
     made.answers = Answers(error="silence")
     made.step()
@@ -106,8 +106,8 @@ def test_a_claim_that_was_deleted_keeps_its_pod_and_gets_no_empty_successor(made
 @pytest.mark.parametrize(
     ("answers", "words"),
     [
-        (Answers(cluster_id="c-1"), "was deleted at the MDS"),
-        (Answers(cluster_id="c-2"), "was made in cluster c-1"),
+        (Answers(cluster_id="c-1"), "was deleted in the MDS"),
+        (Answers(cluster_id="c-2"), "was created in cluster c-1"),
         (replace(EMPTY, record=replace(RECORD, store="s3://other")), "use another name"),
     ],
 )
@@ -164,7 +164,7 @@ class TestDeletion:
     def test_an_empty_one_goes_before_its_store(self, made: Place) -> None:
         made.delete()
         plan = made.step()
-        assert plan.calls == [Remove("shared", True, False, "its resource is deleted")]
+        assert plan.calls == [Remove("shared", True, False, "the CurveFilesystem is being deleted")]
         assert [type(action) for action in plan.actions] == [MarkClaim]
         made.answers = Answers(cluster_id="c-1")
         assert made.released() and not made.objects
@@ -172,13 +172,17 @@ class TestDeletion:
     @pytest.mark.parametrize(
         ("answers", "volumes", "words"),
         [
-            (EMPTY, ("pv-1",), "1 PersistentVolume(s) use it: pv-1"),
+            (EMPTY, ("pv-1",), "1 PersistentVolume(s) use the file system: pv-1"),
             (replace(EMPTY, record=replace(RECORD, mounts=("n1:/m",))), (), "mounted at n1:/m"),
             (replace(EMPTY, usage=Usage(0, 2)), (), "holds 1 files"),
-            (replace(EMPTY, sharing=(replace(RECORD, name="own"),)), (), "in its store: own"),
-            (Answers(cluster_id="c-1", sharing=(replace(RECORD, name="own"),)), (), "in its store: own"),
-            (replace(EMPTY, usage=None, usage_error="no leader"), (), "nobody knows what it holds (no leader)"),
-            (Answers(error="silence"), (), "nobody knows what it holds (silence)"),
+            (replace(EMPTY, sharing=(replace(RECORD, name="own"),)), (), "use the same object store: own"),
+            (Answers(cluster_id="c-1", sharing=(replace(RECORD, name="own"),)), (), "use the same object store: own"),
+            (
+                replace(EMPTY, usage=None, usage_error="no leader"),
+                (),
+                "cannot check whether the file system is empty (no leader)",
+            ),
+            (Answers(error="silence"), (), "cannot check whether the file system is empty (silence)"),
         ],
     )
     def test_what_blocks_it(self, made: Place, answers: Answers, volumes: tuple[str, ...], words: str) -> None:

@@ -76,7 +76,7 @@ def test_a_new_cluster_has_none(world: Any) -> None:
 def test_it_stays_until_every_node_has_its_own(upgraded: Any) -> None:
     foreign = {"metadata": {"name": "mine"}, "spec": {"volumes": [{"secret": {"secretName": "demo-client-tls"}}]}}
     for pods, named in (
-        ([], "clients that the operator does not see"),
+        ([], "clients that the operator cannot see"),
         (driver(volumehost={"old": True}), "pod curve-volumehost-n1."),
         (driver(controller={"old": True}), "pod curve-csi-controller-n1."),
         (driver(node={"ready": False}), "curve-volumehost-n1"),
@@ -93,7 +93,7 @@ def test_it_stays_until_every_node_has_its_own(upgraded: Any) -> None:
     assert state(upgraded) == (True, True) and "feature level" in upgraded.status().notes[-1]
     upgraded.mds = replace(upgraded.mds, level=2)
     assert state(upgraded) == (False, False)
-    assert not any("may do everything" in note for note in upgraded.status().notes)
+    assert not any("grants full access" in note for note in upgraded.status().notes)
     upgraded.other_pods = driver(volumehost={"old": True})
     del upgraded.objects["Secret", "demo-client-tls"]
     assert state(upgraded) == (False, False), "root on a node can make a pod look old"

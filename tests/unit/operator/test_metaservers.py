@@ -110,7 +110,7 @@ class TestPlaces:
         [
             ({"count": 2}, "less than the pool's 3 replicas"),
             ({"directory": "/d0/inner"}, "overlap the disk /d0"),
-            ({"directory": "/etc"}, "belongs to the system"),
+            ({"directory": "/etc"}, "is a system directory"),
             ({"port": 6801}, "give two ports"),
             ({"pool": {"replicas": 2, "zones": 3}}, "exceeds replicas"),
         ],

@@ -39,7 +39,7 @@ def test_two_labelled_zones_do_not_suffice_for_three_replicas() -> None:
     nodes = [Node(f"n{index}", {"topology.kubernetes.io/zone": f"z{index % 2}"}) for index in range(4)]
     found = place(nodes)
     assert {slot.zone for slot in found.slots} == {"n0", "n1", "n2", "n3"}
-    assert "2 zones where 3 are needed" in found.notes[0]
+    assert "2 zones but 3 are needed" in found.notes[0]
 
 
 def test_one_node_carries_three_servers_and_says_so() -> None:

@@ -148,7 +148,7 @@ async def test_a_second_cluster_on_the_same_directory_starts_nothing(api: ApiInM
     await operator.round("b", "demo")
     accepted = api.condition("b", "demo", "Accepted")
     assert accepted["status"] == "False"
-    assert accepted["message"].startswith("/d0 on n0, n1, n2 belongs to CurveCluster a/demo: name another path")
+    assert accepted["message"].startswith("/d0 on n0, n1, n2 belongs to CurveCluster a/demo: use another path")
     assert api.condition("a", "demo", "Accepted")["status"] == "True"
     assert workloads(api, "b") == [] and len(workloads(api, "a")) == 6
     for key in [key for key in api.objects if key[1] == "a"]:

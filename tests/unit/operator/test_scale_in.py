@@ -75,7 +75,7 @@ def test_a_node_taken_out_is_drained_and_goes_when_the_mds_has_retired_it(four: 
     four.resource["spec"] = spec(ALL[:3])
     assert four.step().actions == [] and four.step().actions == [], "neither drained at once, nor restarted"
     assert rounds(four) == [(4, "draining")]
-    assert "/d0 on n3: number 4 is drained, 18 copysets are left" in said(four)
+    assert "/d0 on n3: daemon ID 4 is draining, 18 copysets are left" in said(four)
     four.change(4, copysets=0)
     assert rounds(four) == []
     four.retire(4)
@@ -103,10 +103,10 @@ def test_put_back_too_late_it_says_what_to_do(four: Any) -> None:
 @pytest.mark.parametrize(
     ("wanted", "words"),
     [
-        (spec(ALL[:2]), "needs 3 disks in 3 zones, and 2 in 2 would be left"),
+        (spec(ALL[:2]), "needs 3 disks in 3 zones, but only 2 in 2 would remain"),
         (spec([*ALL[:3], "m3"]), "the node m3, which does not exist"),
         (spec(ALL, directories=[{"path": "/same/by/a/link"}]), "same disk by another name"),
-        (spec([], useAllNodes=True, nodeSelector={"typo": "x"}), "and 0 in 0 would be left"),
+        (spec([], useAllNodes=True, nodeSelector={"typo": "x"}), "but only 0 in 0 would remain"),
     ],
 )
 def test_a_typo_drains_nothing(four: Any, wanted: Any, words: str) -> None:
@@ -120,12 +120,12 @@ def test_copies_are_not_gathered_on_one_node_with_three_zones(four: Any) -> None
     four.step()
     for number, name in enumerate(sorted(set(four.chunkservers()) - set(before)), 5):
         join(four, name, number)
-    assert rounds(four) == [] and "3 copies would share 1 node" in said(four)
+    assert rounds(four) == [] and "3 replicas would share 1 node" in said(four)
 
 
 @pytest.mark.parametrize(
     ("other", "words"),
-    [({"capacity": TiB}, "no room"), ({"silent": True}, "2 in 2"), ({"draining": True}, "2 in 2")],
+    [({"capacity": TiB}, "insufficient space"), ({"silent": True}, "2 in 2"), ({"draining": True}, "2 in 2")],
 )
 def test_the_others_must_be_able_to_take_the_copies(four: Any, other: Any, words: str) -> None:
     four.change(1, **other)
@@ -175,7 +175,7 @@ def test_a_dead_one_whose_number_was_never_seen_stays_while_any_is_unexplained(f
     die(four, LAST, 4, lost=True)
     four.resource["status"]["disks"][3]["id"] = 0
     four.resource["spec"] = spec(ALL[:3])
-    assert rounds(four) == [] and "No daemon is known of 4" in said(four)
+    assert rounds(four) == [] and "No daemon is known for the IDs 4" in said(four)
     four.retire(4)
     assert rounds(four) == GONE
 

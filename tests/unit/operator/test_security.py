@@ -86,8 +86,8 @@ def test_reasons_for_renewal(now: datetime) -> None:
     pair = tls.issue(authority, "x", ["a.b"], now)
     assert tls.renewal_reason(pair.cert, authority, ["a.b"], now) == ""
     assert "lacks the name c.d" in tls.renewal_reason(pair.cert, authority, ["a.b", "c.d"], now)
-    assert "ends" in tls.renewal_reason(pair.cert, authority, ["a.b"], now + timedelta(days=300))
-    assert "present CA" in tls.renewal_reason(pair.cert, tls.new_authority("y", now), ["a.b"], now)
+    assert "expires" in tls.renewal_reason(pair.cert, authority, ["a.b"], now + timedelta(days=300))
+    assert "current CA" in tls.renewal_reason(pair.cert, tls.new_authority("y", now), ["a.b"], now)
     assert tls.renewal_reason(b"junk", authority, [], now)
 
 

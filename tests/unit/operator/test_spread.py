@@ -184,7 +184,7 @@ def test_every_copy_ends_on_a_node_of_its_own(make_world: Any, others: Any, arri
 def test_a_rollout_takes_the_disks_of_a_node_together_only_when_no_copies_share_it(make_world: Any) -> None:
     cluster = started(make_world, spec())
     cluster.world.nodes.extend([Node("n1", {}), Node("n2", {})])
-    while "still have two copies in one zone" not in cluster.said()[1]:
+    while "still have two replicas in one zone" not in cluster.said()[1]:
         cluster.run(rounds=1)
         assert cluster.said()[0] != "Apart"
     cluster.world.resource["spec"]["storage"]["config"] = {"open_chunks": "99"}
@@ -203,7 +203,10 @@ def test_zones_of_labels_are_taken_and_no_copies_gathered_for_them(make_world: A
 
 @pytest.mark.parametrize(
     ("lack", "reason", "words"),
-    [("room", "NoRoom", "no room for 3 copies of 1 TiB in 3 zones: add disks"), ("mds", "Waiting", "upgraded first")],
+    [
+        ("room", "NoRoom", "insufficient space for 3 replicas of 1 TiB in 3 zones: add disks"),
+        ("mds", "Waiting", "upgraded first"),
+    ],
 )
 def test_it_says_why_it_waits(make_world: Any, lack: str, reason: str, words: str) -> None:
     cluster = started(make_world, spec())

@@ -63,9 +63,9 @@ def made() -> Place:
 def test_first_the_pool_then_the_volume_then_the_pods_then_the_file_system() -> None:
     place = Place({"objectServer": {"size": "1500Mi"}})
     place.cluster["status"]["poolCreated"] = False
-    assert not calls(place) and "waits for the pool" in place.status.message
+    assert not calls(place) and "until the chunkserver pool exists" in place.status.message
     place.cluster["status"]["poolCreated"] = True
-    assert place.step().calls == [MakeVolume("shared", 2 * GiB, "it does not exist yet")] and not place.objects
+    assert place.step().calls == [MakeVolume("shared", 2 * GiB, "the volume does not exist yet")] and not place.objects
     place.answers = replace(NOTHING, volume=replace(NEW, size=2 * GiB))
     assert not calls(place) and not place.status.notes
     assert {kind for kind, _ in place.objects} == {"ConfigMap", "Service", "PodDisruptionBudget", "Deployment"}
@@ -73,7 +73,9 @@ def test_first_the_pool_then_the_volume_then_the_pods_then_the_file_system() -> 
     run(place, 1)
     assert calls(place) == [Create]
     place.answers = replace(EMPTY, volume=place.answers.volume)
-    assert place.step().calls == [MarkVolume("shared", 7, "5", "it must tell that it has data")]
+    assert place.step().calls == [
+        MarkVolume("shared", 7, "5", "recording that the volume holds the file system's data")
+    ]
 
 
 def test_one_pod_is_enough_and_is_told(made: Place) -> None:
@@ -95,7 +97,7 @@ def test_a_cluster_without_chunkservers_says_what_to_do() -> None:
 
 def test_it_grows_and_never_shrinks(made: Place) -> None:
     made.resource["spec"] = {"objectServer": {"size": "20G"}}
-    assert made.step().calls == [GrowVolume("shared", 7, 19 * GiB, "it is to hold 19 GiB")]
+    assert made.step().calls == [GrowVolume("shared", 7, 19 * GiB, "spec requests 19 GiB")]
     made.resource["spec"] = {"objectServer": {"size": "1Gi"}}
     assert not calls(made) and "cannot shrink" in made.status.notes[0]
 
@@ -272,7 +274,7 @@ class TestDeletion:
         made.answers = replace(NOTHING, volume=replace(VOLUME, data=DELETED))
         assert not calls(made) and not made.objects
         made.pods = (pod(1, deletionTimestamp=(START + timedelta(seconds=30)).isoformat()),)
-        assert not calls(made) and "pods to end: p1" in made.status.message
+        assert not calls(made) and "pods to terminate: p1" in made.status.message
         made.now += timedelta(minutes=1)  # its node is lost
         assert calls(made) == [RemoveVolume] and not made.released()
         made.answers = replace(NOTHING, stray=replace(VOLUME, recycled=True))

@@ -27,8 +27,8 @@ def ended(message: str, code: int = 1, reason: str = "Error") -> list[dict[str, 
         (f'{INFO}Traceback:\n  File "a.py", line 1, in f\n    g()\nKeyError: 1\n', "KeyError: 1"),
         (INFO + '{"level":"fatal","msg":"discovery failed","error":"bootstrapped"}', "discovery failed: bootstrapped"),
         (f"{CUT}flag provided but not defined: -x\n", "flag provided but not defined: -x"),
-        (CUT + INFO, "container c ended with Error 1"),
-        (CUT, "container c ended with Error 1"),
+        (CUT + INFO, "container c exited with Error 1"),
+        (CUT, "container c exited with Error 1"),
     ],
     ids=["refusal", "complaint", "complaint-of-lines", "traceback", "etcd", "plain", "nothing", "cut"],
 )  # fmt: skip
@@ -38,7 +38,7 @@ def test_what_is_told_of_a_termination_message(message: str, told: str) -> None:
 
 def test_the_log_of_one_that_was_killed_is_not_the_reason() -> None:
     pod = {"status": {"containerStatuses": ended("a warning of a library", 137, "OOMKilled")}}
-    assert trouble(pod) == "container c ended with OOMKilled 137"
+    assert trouble(pod) == "container c exited with OOMKilled 137"
 
 
 def test_every_container_leaves_the_end_of_its_log(world: Any) -> None:
