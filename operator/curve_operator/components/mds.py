@@ -24,10 +24,11 @@ from curve_storage.rpc.caller_identity import ADMINISTRATOR
 NAME = "mds"
 WIPE = ""
 HTTP_PORT = 6701
-NO_ETCD = "etcd does not answer at "
-"""The start of an MDS's /readyz reply when it cannot reach etcd, which is followed by its etcd endpoints.
+NO_ETCD = ("etcd is unreachable at ", "etcd does not answer at ")
+"""The start of an MDS's /readyz reply when it cannot reach etcd, in this release and in earlier ones.
 
-An MDS of an older release reads the endpoints only at startup, and must be restarted if all have changed.
+Its etcd endpoints follow. An MDS of an older release reads the endpoints only at startup, and must be
+restarted if all have changed.
 """
 REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
 

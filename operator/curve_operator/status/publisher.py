@@ -40,8 +40,7 @@ The others produce one only when they change, because they start out False in ev
 
 @dataclass(frozen=True)
 class EventText:
-    # Either "Normal" or "Warning".
-    """The content of a Kubernetes event."""
+    """The content of a Kubernetes event. `type` is "Normal" or "Warning"."""
 
     type: str
     reason: str
