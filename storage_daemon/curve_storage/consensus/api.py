@@ -1,7 +1,8 @@
-"""What a state machine gives to the consensus host, and what the host offers in return.
+"""The interface between the consensus host and the replicated state machines that run on it.
 
-A command is a small header (bytes) and a payload (any buffer, possibly large and never joined to the header).
-Node ids are chunkserver ids (from 1); group ids are `wire.messages.group_id`.
+A command consists of a small header (bytes) and a payload (any buffer). The payload may be large and is never
+concatenated with the header. A member ID is the ID of a chunkserver or metaserver and starts at 1; 0 means "none".
+Group IDs are computed by `wire.messages.group_id`.
 """
 
 from __future__ import annotations
@@ -17,10 +18,12 @@ from curve_storage.errors import CurveError
 
 Buffer = bytes | bytearray | memoryview
 Ended = Callable[[Any, CurveError | None], None]
-"""Told what became of a command: its result and None, or None and the error."""
+"""Callback for the outcome of a command: called with (result, None) on success, or (None, error) on failure."""
 
 
 class Role(Enum):
+    """The Raft role of a member. A pre-candidate is running a pre-vote; a learner receives entries but cannot lead."""
+
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre_candidate"
     CANDIDATE = "candidate"
@@ -30,8 +33,14 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """voters: the (incoming) voting members; outgoing: the old voters while a joint change runs, else empty;
-    epoch: the configuration epoch, +1 with every completed change."""
+    """The configuration of a Raft group: its voters and learners.
+
+    Attributes:
+        voters: The voting members. During joint consensus, these are the new voters (C_new).
+        outgoing: The old voters (C_old) during joint consensus, otherwise empty.
+        learners: Members that receive entries but do not count towards a quorum.
+        epoch: The configuration epoch, which every completed membership change increments.
+    """
 
     voters: tuple[int, ...]
     outgoing: tuple[int, ...] = ()
@@ -40,39 +49,46 @@ class Membership:
 
     @property
     def members(self) -> frozenset[int]:
+        """The IDs of all voters, outgoing voters and learners."""
         return _members(self.voters, self.outgoing, self.learners)
 
 
 @lru_cache(maxsize=4096)
 def _members(*nodes: tuple[int, ...]) -> frozenset[int]:
-    """Kept: writes ask."""
+    """Return the union of the given member IDs. The result is cached because the write path needs it often."""
     return frozenset(node for part in nodes for node in part)
 
 
 @dataclass(slots=True)
 class GroupStatus:
+    """The state of one Raft group as seen by the local member."""
+
     group: int
     role: Role
     term: int
-    leader: int  # node id, 0 unknown
+    # The leader's member ID, or 0 if it is unknown.
+    leader: int
     commit: int
     applied: int
     first_index: int
     last_index: int
     membership: Membership
-    match: dict[int, int] = field(default_factory=dict)  # leader: node → replicated index
-    change: str = "none"  # none | running | done | failed
+    # Only on the leader: the highest replicated index of each member.
+    match: dict[int, int] = field(default_factory=dict)
+    # The state of the last membership change: "none", "running", "done" or "failed".
+    change: str = "none"
     change_error: str = ""
     corrupt: bool = False
     hibernating: bool = False
     halted: str = ""
-    """Why nothing is applied any more: an entry of a newer version is next."""
-    halted_since: float = 0.0  # monotonic seconds
+    """Why the replica has stopped applying entries (the next one needs a newer version); empty if it has not."""
+    # When the replica halted, in seconds on the monotonic clock.
+    halted_since: float = 0.0
 
 
 @dataclass(slots=True)
 class Piece:
-    """A bounded part (≤ 1 MiB) of one named file of a snapshot."""
+    """A part of one named file of a Raft snapshot, at most 1 MiB long."""
 
     name: str
     offset: int
@@ -81,8 +97,13 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointPace:
-    """When a state machine wants its checkpoints: after so many bytes of commands, or so many seconds with any. Until
-    then the shared log keeps them. slow: one takes so long that other groups must not wait for it."""
+    """When a state machine should be checkpointed. The WAL keeps its commands until then.
+
+    Attributes:
+        after_bytes: Checkpoint after this many bytes of commands have been applied.
+        after_seconds: Checkpoint after this many seconds, if any command has been applied.
+        slow: A checkpoint takes so long that other groups must not queue behind it.
+    """
 
     after_bytes: int
     after_seconds: float
@@ -90,12 +111,20 @@ class CheckpointPace:
 
 
 class SnapshotSource(Protocol):
-    """State at `index`, or later effects mixed in: the receiver replays from index + 1 and commands are idempotent."""
+    """The sending side of a Raft snapshot: the state at `index`, as a stream of pieces.
+
+    The pieces may include effects of later commands. This is safe because the receiver replays the log from `index + 1`
+    and commands are idempotent.
+    """
 
     index: int
 
     def leave_out(self, held: bytes) -> None:
-        """Before `pieces`: what the receiver's sink says in `held`; its machine may be of another version."""
+        """Omit the data that the receiver already has. Must be called before `pieces`.
+
+        Args:
+            held: The value of the receiver's `SnapshotSink.held`. The receiver may run a different version.
+        """
         ...
 
     def pieces(self) -> AsyncIterator[Piece]: ...
@@ -104,106 +133,139 @@ class SnapshotSource(Protocol):
 
 
 class SnapshotSink(Protocol):
+    """The receiving side of a Raft snapshot, which stages pieces until it is committed or aborted."""
+
     held: bytes
-    """For the source, in the state machine's own words: what is here and need not be sent again. Empty: send all."""
+    """The data that the receiver already has, in a format defined by the state machine. Empty means "send all"."""
 
     async def piece(self, piece: Piece) -> None: ...
 
     async def commit(self, index: int) -> None:
-        """Atomically replaces the state (fsync, rename, fsync of the parent): durable_index() is then `index`."""
+        """Atomically and durably replace the state, after which `durable_index` returns `index`."""
         ...
 
     def abort(self) -> None: ...
 
 
 class StateMachine(Protocol):
+    """The replicated state of one Raft group, to which the host applies committed commands."""
+
     def durable_index(self) -> int:
-        """The index up to which the state on disk is complete; the host replays the log from the next one."""
+        """Return the index up to which the state on disk is complete. The host replays the log from the next entry."""
         ...
 
     def apply(self, index: int, term: int, header: bytes, payload: memoryview) -> Any:
-        """Applies one committed command, synchronously, in order; its return value (or a CurveError it RETURNS, not
-        raises) is the result of the proposal. `payload` is valid until `settle`. Must be idempotent under
-        replay from any earlier checkpoint. NewerVersion: the command is not known to this version; nothing was changed,
-        and nothing is applied after it. Any other exception is fatal to the process. An empty header is no command
-        but an entry of the group's own (a no-op, a membership): the index advances, nothing else."""
+        """Apply one committed command and return the result of its proposal.
+
+        Commands are applied synchronously and in log order. Applying must be idempotent under replay from any earlier
+        checkpoint. To fail the proposal, return a `CurveError` instead of raising it. `payload` is valid until
+        `flush_applied` returns. An empty header marks an internal Raft entry (a no-op or a membership), which only
+        advances the index.
+
+        Raises:
+            NewerVersion: This version does not know the command. Nothing was changed, and no later entry is applied.
+            Corruption: The replica is damaged and is taken out of its group. Any other exception is fatal to the
+                process.
+        """
         ...
 
     def settle(self) -> None:
-        """Completes what `apply` has put off, so that results leave first. Nothing else happens to the process between
-        the two. Exceptions as there."""
+        """Finish the work that `apply` deferred so that results could be sent first.
+
+        Nothing else runs on the event loop between `apply` and this call. Exceptions are treated as in `apply`.
+        """
         ...
 
-    def on_role(self, leader: bool, term: int) -> None: ...
+    def on_role(self, leader: bool, term: int) -> None:
+        """Handle this member becoming, or ceasing to be, the leader."""
 
-    def on_membership(self, membership: Membership) -> None: ...
+    def on_membership(self, membership: Membership) -> None:
+        """Handle a change of the membership in effect, which may not be committed yet."""
 
     def pace(self) -> CheckpointPace | None:
-        """Asked often: cheap. None: as the host is configured."""
+        """Return when to checkpoint, or None for the host's default. This is called often and must be cheap."""
         ...
 
     async def checkpoint(self) -> int:
-        """Makes everything applied at the moment of the call durable; returns that index."""
+        """Make everything applied so far durable, and return the index of the last entry covered."""
         ...
 
-    async def snapshot(self) -> SnapshotSource: ...
+    async def snapshot(self) -> SnapshotSource:
+        """Start a Raft snapshot to be sent to another member."""
 
-    async def restore(self) -> SnapshotSink: ...
+    async def restore(self) -> SnapshotSink:
+        """Prepare to receive a Raft snapshot from the leader."""
 
 
 class Addresses(Protocol):
+    """Resolves member IDs to network addresses."""
+
     def address(self, node: int) -> str | None:
-        """host:port of the node's data port, or None when not known (yet)."""
+        """Return the member's data-plane address as host:port, or None if it is not known yet."""
         ...
 
 
 class ConsensusHost(Protocol):
-    """The multi-raft host of a process, as chunkservers use it (implemented by consensus.host.Host)."""
+    """The multi-Raft host of a process, as its servers use it. Implemented by `consensus.host.raft_host.RaftHost`."""
 
     node_id: int
     notice: Callable[[], int]
-    """Asked for each frame that leaves: 16 bits for the other processes; 0 is nothing to say."""
+    """Returns the notice for each outgoing frame: 16 bits of server status for the peers, or 0 for none."""
     notices: dict[int, int]
-    """What the others said last, by node; without those that have nothing to say or are not heard of any more."""
+    """The latest non-zero notice of each peer that is currently alive, by member ID."""
     last_notices: dict[int, int]
-    """What those had said last that are not heard of any more, for two minutes."""
+    """The last notice of each peer that has stopped sending frames. It is kept for two minutes."""
 
     async def start(self) -> None:
-        """Opens the log, replays hard states and entries; groups come to life with add_group."""
+        """Open the WAL and recover hard states and entries. Groups are started separately, with `add_group`."""
         ...
 
     async def stop(self) -> None: ...
 
     def known_groups(self) -> list[int]:
-        """Groups of which the log holds a membership (created before and not removed)."""
+        """Return the IDs of the groups in the WAL: those that were created and have not been removed."""
         ...
 
     def add_group(self, group: int, machine: StateMachine, membership: Membership | None = None) -> None:
-        """Starts a group: a new one with `membership`, or a known one (membership None or ignored). A node that is
-        to join an existing group starts it with a Membership without itself in voters (it waits as a learner)."""
+        """Start a group, either a new one with `membership` or one from the WAL, for which `membership` is ignored.
+
+        To join an existing group, pass a membership whose voters do not include this member. It then waits as a
+        learner.
+        """
         ...
 
     async def remove_group(self, group: int) -> None:
-        """Stops the group and forgets its log for good (a durable record). Idempotent."""
+        """Stop the group and durably discard its log. This is idempotent."""
         ...
 
     def propose(self, group: int, header: bytes, payload: Buffer = b"") -> asyncio.Future[Any]:
-        """The future yields what apply returned here. Fails with NotLeader(leader=…), Overloaded, NotFound, or Aborted
-        (leadership lost meanwhile: the outcome is unknown). The header is not empty. The payload must
-        stay unchanged for good: it is kept, without a copy, for members that lag."""
+        """Propose a command and return a future for the result of applying it on this member.
+
+        The header must not be empty. The payload must never be modified afterwards, because it is kept, without a copy,
+        for lagging followers.
+
+        The future fails with NotLeader (which names the leader, if known), Overloaded, NotFound, or Aborted. Aborted
+        means that leadership was lost and the outcome is unknown.
+        """
         ...
 
     def submit(self, group: int, header: bytes, payload: Buffer, ended: Ended) -> None:
-        """The same without a future: `ended` is called once, before the command has taken all its effects, and must not
-        raise. Raises what is wrong already."""
+        """Propose a command like `propose`, but report the outcome through a callback.
+
+        `on_complete` is called once, possibly before `StateMachine.flush_applied`, and must not raise. Errors that are
+        known immediately are raised instead of being passed to the callback.
+        """
         ...
 
     def lease_valid(self, group: int) -> bool:
-        """True when a read may be served now from applied state, without asking anyone."""
+        """Return whether the leader lease allows a read from applied state without contacting other members."""
         ...
 
     def read_barrier(self, group: int) -> Awaitable[None]:
-        """Done when reads that follow are linearizable (read-index); NotLeader or Aborted otherwise."""
+        """Wait until subsequent reads are linearizable (read index, dissertation §6.4).
+
+        Fails with NotLeader or Aborted.
+        """
         ...
 
     def status(self, group: int) -> GroupStatus: ...
@@ -211,12 +273,19 @@ class ConsensusHost(Protocol):
     def statuses(self) -> list[GroupStatus]: ...
 
     def news(self) -> list[GroupStatus]:
-        """Of the groups that something happened to since this was last asked."""
+        """Return the status of each group that has had any activity since the previous call."""
         ...
 
     def change_members(self, group: int, voters: tuple[int, ...]) -> None:
-        """Starts the change to these voters (learner first, then joint); progress in status().change. Raises NotLeader
-        or FailedPrecondition (one change at a time)."""
+        """Start changing the group to exactly these voters. `GroupStatus.change` reports the progress.
+
+        New members catch up as learners; then joint consensus replaces the voters.
+
+        Raises:
+            NotLeader: This member is not the leader.
+            FailedPrecondition: Another change is in progress.
+        """
         ...
 
-    def transfer_leader(self, group: int, to: int) -> None: ...
+    def transfer_leader(self, group: int, to: int) -> None:
+        """Start transferring leadership of the group to the voter `to`."""

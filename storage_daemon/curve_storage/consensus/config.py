@@ -1,4 +1,4 @@
-"""Tunables of the raft core, the shared log and the host. Times in seconds, sizes in bytes."""
+"""Tunables of the Raft core, the write-ahead log (WAL) and the host. Times are in seconds, sizes in bytes."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from curve_storage.errors import ConfigError
 from curve_storage.units import GiB, KiB, MiB
 
 LARGEST_SEGMENT: Final = 4 * GiB
-"""An entry's place in its segment is kept in four bytes."""
+"""Upper limit for a WAL segment in bytes, because an entry's offset is stored in 32 bits."""
 FEWEST_SEGMENTS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """One group member's timing and flow control.
+    """Timing and flow control of one Raft member.
 
-    A voter refuses votes for `lease` after it has heard the leader; a leader serves lease reads for
-    `lease * (1 - drift)` after a quorum has confirmed a message, counted from the moment it was sent. `drift` covers
-    clocks that run at different speeds. Elections start between `election_timeout` and
-    `election_timeout * (1 + election_spread)` without a leader.
+    A voter refuses to vote for `lease` seconds after it last received a message from the leader. The leader serves
+    lease reads for `lease * (1 - drift)` seconds from the moment it sent a message that a quorum has acknowledged;
+    `drift` allows for clocks that run at different rates (dissertation §6.4.1). A follower starts an election after a
+    random time between `election_timeout` and `election_timeout * (1 + election_spread)` without a leader.
     """
 
     heartbeat: float = 0.12
@@ -28,23 +28,23 @@ class RaftConfig:
     election_spread: float = 0.3
     lease: float = 0.6
     former_lease: float = 0.0
-    """What this process gave before its restart, with another setting: it may still run."""
+    """The lease duration that this process used before its restart. Such a lease may still be running."""
     drift: float = 0.1
     pause: float = 0.5
-    """A longer gap between two ticks means that the process stood still."""
+    """If two ticks are further apart than this, the process is assumed to have been paused."""
     hibernate_after: float = 10.0
-    """Idle time before a group falls asleep; 0 = never."""
+    """Idle time before a group hibernates; 0 disables hibernation."""
     max_append_bytes: int = MiB
     max_append_entries: int = 1024
     max_inflight_bytes: int = 8 * MiB
     max_inflight_messages: int = 256
     max_apply_bytes: int = 4 * MiB
     window_bytes: int = MiB
-    """Entries kept in memory for followers that lag, per group; older ones are read from the log."""
+    """Bytes of entries per group that are kept in memory for lagging followers. Older entries are read from the WAL."""
     learner_lag: int = 256
-    """A learner that lacks at most this many entries may become a voter."""
+    """A learner may be promoted to voter once it is at most this many entries behind the leader."""
     change_timeout: float = 60.0
-    """A membership change fails when a new member does not answer for this long: the next one can have another."""
+    """A membership change fails if a new member does not respond for this long, so that another member can be tried."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat * 2 < self.lease <= self.election_timeout:
@@ -56,7 +56,12 @@ class RaftConfig:
 
 
 def timing(election_timeout: float, former: float = 0.0) -> RaftConfig:
-    """The defaults scaled to another election timeout. former: that of before the restart."""
+    """Return the default Raft configuration, scaled to the given election timeout.
+
+    Args:
+        election_timeout: The election timeout in seconds.
+        former: The election timeout before this process restarted, or 0 if there was none.
+    """
     scale = election_timeout / 1.0
     return RaftConfig(
         heartbeat=0.12 * scale,
@@ -69,7 +74,13 @@ def timing(election_timeout: float, former: float = 0.0) -> RaftConfig:
 
 @dataclass(frozen=True, slots=True)
 class LogConfig:
-    """`max_size` bounds all segments together; `ready_segments` are kept pre-written beyond the live ones."""
+    """Size limits of the WAL.
+
+    Attributes:
+        segment_size: The size of each segment file.
+        max_size: The limit for all segment files together.
+        ready_segments: How many preallocated files are kept in addition to the live segments.
+    """
 
     segment_size: int = 64 * MiB
     max_size: int = GiB
@@ -86,21 +97,21 @@ class LogConfig:
 
 @dataclass(frozen=True, slots=True)
 class ConsensusConfig:
-    """Everything about one process' consensus host."""
+    """The complete configuration of the consensus host of one process."""
 
     raft: RaftConfig = RaftConfig()
     log: LogConfig = LogConfig()
     tick: float = 0.04
     max_queued_requests: int = 8192
-    """Proposals of all groups without a result; beyond it they are answered `overloaded`."""
+    """Limit for unfinished proposals of all groups together. Further proposals fail with Overloaded."""
     max_queued_bytes: int = 128 * MiB
     max_frame_bytes: int = 8 * MiB
     checkpoint_bytes: int = 256 * MiB
-    """A group is checkpointed after this many log bytes …"""
+    """A group is checkpointed after it has applied this many bytes of commands."""
     checkpoint_interval: float = 60.0
-    """… or after this time, when it has applied anything since."""
+    """A group is also checkpointed after this many seconds, if it has applied any command."""
     snapshot_piece: int = MiB
     snapshot_bytes_per_second: int = 200 * MiB
     snapshot_concurrency: int = 2
     snapshot_timeout: float = 20.0
-    """For one piece, retries included; a transfer without progress for this long starts anew."""
+    """Timeout for sending one snapshot piece, including retries. The transfer restarts when it expires."""

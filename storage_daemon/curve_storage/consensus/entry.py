@@ -1,6 +1,6 @@
-"""Log entries and hard state: what a group agrees on and what a member must remember.
+"""Raft log entries, the hard state, and the binary encoding of memberships.
 
-A membership travels as the header of a CONFIG entry, and in state records and snapshots.
+An encoded membership is the header of a CONFIG entry. It also appears in WAL state records and in Raft snapshots.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _MEMBERSHIP_VERSION: Final = 1
 
 
 class Entry:
-    """One log entry. `payload` is shared, never copied: whoever proposes must leave it unchanged for good."""
+    """One Raft log entry. `payload` is shared without copying, so the proposer must never modify it."""
 
     __slots__ = ("_crc", "header", "index", "kind", "payload", "size", "term")
 
@@ -39,7 +39,7 @@ class Entry:
 
     @property
     def crc(self) -> int:
-        """CRC32C of header + payload; computed once, by the proposer, and carried through network and disk."""
+        """The CRC32C of header and payload. The proposer computes it once, and it protects both network and disk."""
         if self._crc is None:
             self._crc = crc32c(self.payload, crc32c(self.header)) if self.payload else crc32c(self.header)
         return self._crc
@@ -49,7 +49,7 @@ class Entry:
 
 
 class HardState(NamedTuple):
-    """Must be durable before any message that reveals it."""
+    """A member's current term and vote, which must be durable before a message reveals them (dissertation §3.8)."""
 
     term: int
     vote: int
@@ -64,23 +64,33 @@ def pack_membership(membership: Membership) -> bytes:
 
 
 def check_known(kind: int, header: Buffer) -> None:
-    """What is not a command has a meaning for the group itself: whoever does not know it cannot take it into its log.
-    Raises NewerVersion."""
+    """Raise NewerVersion if this version does not understand the entry's kind or membership format.
+
+    Entries other than commands affect Raft itself as soon as they are appended, so a member must not store one that it
+    does not understand.
+    """
     if kind > CONFIG or (kind == CONFIG and header and header[0] > _MEMBERSHIP_VERSION):
         what = f"an entry of kind {kind}" if kind > CONFIG else f"a membership of format {header[0]}"
-        raise NewerVersion(f"{what} is not known to this version", todo="Run a newer version here")
+        raise NewerVersion(
+            f"{what} is not known to this version", todo="Upgrade this server to the version that its peers run"
+        )
 
 
 def unpack_membership(data: Buffer) -> Membership:
-    """Raises Corruption for anything that pack_membership did not write, NewerVersion for a later format."""
+    """Decode a membership that `pack_membership` encoded.
+
+    Raises:
+        Corruption: The data is malformed.
+        NewerVersion: The data has a later format version.
+    """
     check_known(CONFIG, data)
     try:
         if data[0] != _MEMBERSHIP_VERSION:
-            raise Corruption(f"a membership does not begin with {data[0]}")
+            raise Corruption(f"cannot decode a Raft membership: invalid format version {data[0]}")
         epoch, voters, outgoing, learners = _MEMBERSHIP.unpack_from(data, 1)
         nodes = Struct(f"<{voters + outgoing + learners}Q").unpack(memoryview(data)[1 + _MEMBERSHIP.size :])
     except (error, IndexError) as failure:
-        raise Corruption(f"not a membership: {failure}") from failure
+        raise Corruption(f"cannot decode a Raft membership: {failure}") from failure
     return Membership(
         voters=nodes[:voters],
         outgoing=nodes[voters : voters + outgoing],

@@ -1,4 +1,4 @@
-"""Checkpoints: they release log segments, and the groups that hold the log back come first."""
+"""Schedule state machine checkpoints, which allow write-ahead log (WAL) segments to be reclaimed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ log = logs.get("consensus.checkpoints")
 
 
 class Checkpointer:
-    """One checkpoint at a time per process, beside it one of the slow ones: they compete for the same disk."""
+    """Runs the checkpoints of all groups, starting with those that need the oldest WAL segments.
+
+    Checkpoints compete for the same disk, so at most one ordinary and one slow checkpoint run at a time.
+    """
 
     def __init__(self, host: HostParts, segments: SegmentSupply) -> None:
         self._host = host
@@ -27,10 +30,11 @@ class Checkpointer:
         self._slow: asyncio.Task[None] | None = None
         self._slow_group: Group | None = None
         self._complained = -1
+        """The group last logged as blocking a full WAL (0 if there was none), or -1 while the WAL has space."""
         self._pace = CheckpointPace(host.config.checkpoint_bytes, host.config.checkpoint_interval)
 
     def tick(self, now: float) -> None:
-        """Starts what is due; cheap otherwise."""
+        """Start the checkpoints that are due. This is cheap if there are none."""
         if self._task is None or self._task.done():
             due = self._due(now)
             if due or self._host.engine.log.stalled:
@@ -55,7 +59,7 @@ class Checkpointer:
         return (group.machine.pace() or self._pace).slow
 
     def _waits(self, group: Group) -> bool:
-        """For another slow one."""
+        """Return whether the group's checkpoint is slow and must wait for the slow one in progress."""
         return self._slow is not None and not self._slow.done() and self._is_slow(group)
 
     async def _run(self, due: list[Group]) -> None:
@@ -70,11 +74,13 @@ class Checkpointer:
         if self._relocation.due:
             await self._relocation.run()
             freed = self.release() or freed
-        # What a batch brings may be applied when it is durable, and a checkpoint then frees the log.
+        # A batch in flight also counts: once it is durable its entries may be applied, and a checkpoint can then free
+        # space.
         room_comes = freed or self._segments.recycling or self._host.syncing or shared.pool.free or shared.relocating
         room_comes = room_comes or self._slow_one_frees()
         if shared.stalled and not room_comes and shared.pool.files >= shared.pool.limit:
-            # What fills the log is not committed yet: it must move, or a vote or a truncation get in to settle it.
+            # The WAL is full of uncommitted entries. Exceed the limit, so that they can be relocated, or so that a vote
+            # or a truncation that resolves them can be written.
             await self._relocation.run(beyond_limit=True)
 
     async def _run_slow(self, group: Group) -> None:
@@ -82,13 +88,14 @@ class Checkpointer:
         self.release()
 
     def _slow_one_frees(self) -> bool:
-        """Whether a slow checkpoint is under way, and entries may leave the log with it."""
+        """Return whether a slow checkpoint is running that will allow entries to be discarded."""
         group = self._slow_group
         if group is None or group.raft is None or self._slow is None or self._slow.done():
             return False
         return group.log.releasable(group.raft.log.applied) > group.log.releasable()
 
     async def checkpoint(self, group: Group) -> None:
+        """Checkpoint the group's state machine. Any failure other than a read-only store is fatal to the host."""
         host = self._host
         engine = host.engine
         if group.checkpointing or group.installing or group.raft is None:
@@ -99,7 +106,7 @@ class Checkpointer:
         try:
             index = await host.disk_wait.for_room(group.machine.checkpoint())
         except StoreReadOnly as error:
-            log.warning("no checkpoint while the store is read-only", group=group.id, error=str(error))
+            log.warning("skipping a checkpoint because the store is read-only", group=group.id, error=str(error))
             group.applied_bytes = 1
             return
         except CurveError as error:
@@ -114,10 +121,11 @@ class Checkpointer:
         host.metrics.checkpoints.observe(time.perf_counter() - started)
         raft = group.raft
         if raft is not None and engine.groups.get(group.id) is group:
-            # No-ops and memberships after the last command need no state machine.
+            # The index also covers no-op and membership entries, which do not change the state machine.
             engine.checkpointed(group, index)
 
     def release(self) -> bool:
+        """Start recycling the WAL segments that are no longer needed, and return whether there were any."""
         files = self._host.engine.collect()
         if files:
             self._segments.recycle(files)
@@ -129,7 +137,7 @@ class Checkpointer:
         stalled = engine.log.stalled
         if not stalled:
             if self._complained >= 0:
-                log.info("the log has room again")
+                log.info("the write-ahead log has free space again; writes resume")
                 metrics.stalled.set(0)
                 metrics.blocking_group.set(0)
                 self._complained = -1
@@ -141,7 +149,7 @@ class Checkpointer:
         if culprit != self._complained:
             self._complained = culprit
             log.warning(
-                "the log is full: writes wait for a checkpoint",
+                "the write-ahead log is full; writes are blocked until a checkpoint frees space",
                 group=culprit,
                 blockers=len(blockers),
                 segments=len(engine.log.segments),

@@ -1,10 +1,12 @@
-"""RAFT_BATCH frames: messages of several groups between two processes, heartbeats included, in few frames.
+"""Encode and decode RAFT_BATCH frames, which carry the Raft messages of many groups between two processes.
 
-Meta (little-endian): version, the source's notice (`ConsensusHost.notice`), count, source and destination node,
-incarnation of the source's process; then each message (64 bytes), followed by its entries (24 bytes and the command
-header each). The frame's payload is the entries' payloads one after the other: they are sent from, and stay in, the
-buffers they came in, but for small parts of large frames: members keep entries for a while, and each would hold a whole
-frame.
+The frame's metadata is little-endian. It starts with the format version, the sender's notice (`ConsensusHost.notice`),
+the number of messages, the source and destination member IDs, and the sender's incarnation. Each message (64 bytes) is
+followed by its entries (24 bytes plus the command header each).
+
+The frame's payload is the concatenation of the entries' payloads, which are sent and received without copying. Small
+entries in large frames are the exception: members keep entries in memory for a while, and each would keep the whole
+frame alive.
 """
 
 from __future__ import annotations
@@ -34,20 +36,29 @@ _SMALL_ENTRY: Final = 16 * KiB
 
 log: Final = logs.get("consensus.codec")
 _told: Final[set[int]] = set()
+"""The groups for which an entry of a newer version has already been logged."""
 
 
 def _known(group: int, kind: int, header: bytes) -> bool:
+    """Return whether this version understands the entry. If not, log an error once per group."""
     try:
         check_known(kind, header)
     except NewerVersion as error:
         if group not in _told:
             _told.add(group)
-            log.error("the replica takes no further entries", group=group, what=error.what, todo=error.todo)
+            log.error(
+                "received a Raft entry that needs a newer version; the replica accepts no further entries",
+                group=group,
+                what=error.what,
+                todo=error.todo,
+            )
         return False
     return True
 
 
 class BatchHead(NamedTuple):
+    """The header of a RAFT_BATCH frame, which identifies the sending process and the receiving member."""
+
     source: int
     destination: int
     incarnation: int
@@ -55,7 +66,11 @@ class BatchHead(NamedTuple):
 
 
 def encode(head: BatchHead, messages: list[Message], max_payload: int) -> Iterator[tuple[bytes, list[Buffer]]]:
-    """(meta, payload buffers) of one frame after the other; none is over max_payload unless a single message is."""
+    """Pack messages into frames and yield the metadata and payload buffers of each.
+
+    A frame's payload exceeds `max_payload` bytes only if a single message does. Without messages, one empty frame is
+    yielded.
+    """
     parts: list[bytes] = []
     payload: list[Buffer] = []
     meta_size = payload_size = count = 0
@@ -91,20 +106,28 @@ def _head(head: BatchHead, count: int) -> bytes:
 
 
 def decode_head(meta: Buffer) -> BatchHead:
-    """Raises InvalidArgument."""
+    """Decode only the header of a frame. Raises InvalidArgument if it is malformed or has an unknown version."""
     try:
         version, notice, _, source, destination, incarnation = _BATCH.unpack_from(meta)
     except StructError as error:
         raise InvalidArgument(f"malformed raft batch: {error}") from error
     if version != _VERSION:
-        raise InvalidArgument(f"raft batch of version {version}", todo="Upgrade this daemon")
+        raise InvalidArgument(
+            f"received a Raft batch in unsupported format version {version}", todo="Upgrade this daemon"
+        )
     return BatchHead(source, destination, incarnation, notice)
 
 
 def decode(meta: Buffer, payload: memoryview) -> list[Message]:
-    """The messages of one frame; their entries refer to `payload`, or have a copy of a small part of it. Raises
-    InvalidArgument for a malformed frame, Corruption when the data of an entry do not match their checksum. Entries are
-    taken up to the first that only a newer version knows: see `check_known`."""
+    """Decode the messages of one frame.
+
+    Entry payloads are views of `payload`, or copies if they are a small part of it. An entry that needs a newer version
+    is dropped, together with the later entries of its message (see `check_known`).
+
+    Raises:
+        InvalidArgument: The frame is malformed.
+        Corruption: An entry does not match its checksum.
+    """
     messages: list[Message] = []
     length = len(payload)
     copied = max(_SMALL_ENTRY, length >> 3) if length > _LARGE_FRAME else 0
@@ -131,10 +154,11 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
                     body = payload[taken : taken + size]
                     taken += size
                     if len(header) != header_size or len(body) != size:
-                        raise InvalidArgument("raft batch cut short")
+                        raise InvalidArgument("malformed Raft batch: an entry is truncated")
                     if crc32c(body, crc32c(header)) != crc:
                         raise Corruption(
-                            f"entry {number} of group {group} was damaged on the way from node {source}",
+                            f"entry {number} of Raft group {group} from member {source} was damaged in transit "
+                            "(checksum mismatch)",
                             todo="Check the network and the memory of both machines",
                         )
                     if entry_kind and known:
@@ -143,10 +167,11 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
                         data: Buffer = bytes(body) if size < copied else body
                         found.append(Entry(number, entry_term, entry_kind, header, data, crc))
                 message.entries = found
-            if kind in NAMES:  # else of a newer version, which can do without an answer
+            # Unknown message kinds come from a newer version, which must not depend on a reply.
+            if kind in NAMES:
                 messages.append(message)
         if offset != len(view) or taken != len(payload):
-            raise InvalidArgument("raft batch with bytes left over")
+            raise InvalidArgument("malformed Raft batch: unexpected bytes after the last message")
     except StructError as error:
         raise InvalidArgument(f"malformed raft batch: {error}") from error
     return messages

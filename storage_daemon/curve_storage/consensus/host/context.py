@@ -1,4 +1,4 @@
-"""What the parts of the host share: the engine, the loop's turn, and what waits for results."""
+"""Types that the components of the Raft host share: their view of the host, and pending requests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from curve_storage.wire.channel import Channel
 
 
 class Waiting:
-    """A proposal (`size` > 0 bytes count against the bounds) or a read (0)."""
+    """A pending proposal or read. `size` is the bytes that count against the queue limits, and is 0 for a read."""
 
     __slots__ = ("_ended", "_group", "size")
 
@@ -34,7 +34,7 @@ class Waiting:
 
 
 def settle_future(future: asyncio.Future[Any]) -> Ended:
-    """Gives the future what `ended` is told."""
+    """Return a completion callback that resolves `future`, unless it is already done."""
 
     def ended(result: Any, error: CurveError | None) -> None:
         if future.done():
@@ -48,7 +48,7 @@ def settle_future(future: asyncio.Future[Any]) -> Ended:
 
 
 class HostParts(Protocol):
-    """The host as its own parts (snapshots, checkpoints) see it."""
+    """The part of the Raft host that its components, such as the checkpointer and snapshot sender, may use."""
 
     node_id: int
     engine: Engine
@@ -57,11 +57,11 @@ class HostParts(Protocol):
     metrics: HostMetrics
     disk_wait: DiskWait
     syncing: bool
-    """A batch is on its way to the disk."""
+    """Whether a write-ahead log batch is being written."""
     level: FeatureLevel
 
     def schedule(self) -> None:
-        """Asks for a flush in this turn of the loop."""
+        """Request a flush of the engine as soon as the event loop is free."""
         ...
 
     def channel(self, node: int) -> Channel | None: ...
@@ -71,5 +71,5 @@ class HostParts(Protocol):
     def spawn(self, work: Any, name: str) -> asyncio.Task[None]: ...
 
     async def in_background(self, action: Callable[[], Any]) -> Any:
-        """Runs file work in the maintenance thread."""
+        """Run blocking file I/O in the maintenance thread and return its result."""
         ...

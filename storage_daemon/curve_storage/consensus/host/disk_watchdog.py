@@ -1,4 +1,7 @@
-"""How long a process has waited for its disk. One that hangs tells no error, and the process goes on talking."""
+"""Measure how long the process has been waiting for its disk.
+
+A hung disk returns no error, and the process keeps responding on the network, so only the wait reveals the fault.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,12 @@ from typing import Any
 
 
 class DiskWait:
-    """monotonic: seconds. stalled: whether the log is full."""
+    """Tracks the disk operations in progress and reports the age of the oldest one.
+
+    Args:
+        monotonic: Returns the monotonic time in seconds.
+        stalled: Returns whether the write-ahead log (WAL) is full.
+    """
 
     def __init__(self, monotonic: Callable[[], float], stalled: Callable[[], bool]) -> None:
         self._monotonic = monotonic
@@ -15,8 +23,9 @@ class DiskWait:
         self._batch = False
         self._batch_began = 0.0
         self._writes: list[float] = []
+        """Start times of the small writes in progress, oldest first."""
         self._for_room: list[float] = []
-        """Both: when what is under way began, the oldest first."""
+        """Start times of the maintenance operations in progress, oldest first."""
 
     def batch_begins(self) -> None:
         self._batch, self._batch_began = True, self._monotonic()
@@ -25,11 +34,11 @@ class DiskWait:
         self._batch = False
 
     async def write(self, work: Awaitable[Any]) -> Any:
-        """A small one outside the log: it shows a hang also beside a log at rest."""
+        """Await a small write outside the WAL. Such writes reveal a hung disk even while the WAL is idle."""
         return await self._timed(self._writes, work)
 
     async def for_room(self, work: Awaitable[Any]) -> Any:
-        """Work that may take long, and counts only while a full log waits for it."""
+        """Await work that may legitimately be slow. It counts as a wait only while the WAL is full."""
         return await self._timed(self._for_room, work)
 
     async def _timed(self, began: list[float], work: Awaitable[Any]) -> Any:
@@ -41,7 +50,7 @@ class DiskWait:
             began.remove(now)
 
     def seconds(self, now: float) -> float:
-        """Of the oldest wait that has not ended. Attempts that fail for lack of space count each by itself."""
+        """Return the age of the oldest unfinished wait. Attempts that fail for lack of space are timed separately."""
         since = self._writes[0] if self._writes else now
         if self._batch:
             since = min(since, self._batch_began)

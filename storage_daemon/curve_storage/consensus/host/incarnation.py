@@ -1,8 +1,10 @@
-"""A number that grows with every start of this node, durable before the process speaks: peers that see a new one know
-for certain that the old process, and any lease it held, is gone.
+"""The incarnation number, which increases every time a server starts.
 
-The file holds the number and the CRC32C of its digits. A damaged one is replaced by the microseconds since 1970: no
-count of starts comes near, so the number still grows.
+It is made durable before the process sends anything. A peer that sees a higher number therefore knows that the old
+process is gone, along with any lease that it held.
+
+The file holds the number and the CRC32C of its digits. If the file is damaged, counting continues from the current Unix
+time in microseconds, which is larger than any possible number of restarts.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ def encode(number: int) -> bytes:
 
 
 def decode(data: bytes) -> int:
-    """Raises ValueError."""
+    """Parse the content of an incarnation file. Raises ValueError if it is damaged."""
     number = int(data.split()[0]) if data.strip() else -1
     if number < 0 or encode(number) != data:
         raise ValueError("the checksum does not match")
@@ -35,14 +37,23 @@ def decode(data: bytes) -> int:
 
 
 def next_incarnation(path: Path, wall: Callable[[], float] = time.time) -> int:
-    """wall: seconds since 1970. Raises DiskFailed."""
+    """Durably increment the incarnation number stored at `path`, and return the new value.
+
+    `wall` returns the Unix time in seconds. Raises DiskFailed if the file cannot be read or written.
+    """
     try:
         present = decode(path.read_bytes()) if path.exists() else 0
     except ValueError as error:
         present = int(wall() * 1_000_000)
-        log.warning("incarnation file damaged, a larger number is taken", path=str(path), error=str(error))
+        log.warning(
+            "the incarnation file is damaged; continuing with a number derived from the current time",
+            path=str(path),
+            error=str(error),
+        )
     except OSError as error:
-        raise DiskFailed(f"cannot read: {error.strerror}", where=str(path), todo="Check the disk") from error
+        raise DiskFailed(
+            f"cannot read the incarnation file: {error.strerror}", where=str(path), todo="Check the disk"
+        ) from error
     data = encode(present + 1)
     try:
         try:
@@ -50,11 +61,14 @@ def next_incarnation(path: Path, wall: Callable[[], float] = time.time) -> int:
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not path.exists():
                 raise
-            # A full disk must not keep the node down. What a crash leaves of this counts as damaged, see above.
+            # A full disk must not prevent startup, so overwrite the file in place. If a crash tears this write, the
+            # next start treats the file as damaged.
             with path.open("r+b") as file:
                 _write(file, data)
     except OSError as error:
-        raise DiskFailed(f"cannot write: {error.strerror}", where=str(path), todo="Check the disk") from error
+        raise DiskFailed(
+            f"cannot write the incarnation file: {error.strerror}", where=str(path), todo="Check the disk"
+        ) from error
     return present + 1
 
 

@@ -1,4 +1,4 @@
-"""Metrics of the consensus host, in the process' registry."""
+"""Prometheus metrics of the consensus host."""
 
 from __future__ import annotations
 
@@ -7,41 +7,61 @@ from curve_storage.consensus.multiraft.engine import Engine
 from curve_storage.telemetry import metrics
 from curve_storage.telemetry.latencies import latency
 
-_syncs = latency("curve_raft_log_sync_seconds", "Write and sync of one log batch")
+_syncs = latency("curve_raft_log_sync_seconds", "Time to write and sync one batch of the Raft write-ahead log")
 
 
 class HostMetrics:
-    """Shared by all hosts of a process (there is one, but for tests)."""
+    """The host's metrics. They are process-wide, so tests that run several hosts in one process share them."""
 
     def __init__(self) -> None:
         self.syncs = _syncs
-        self.log_bytes = metrics.counter("curve_raft_log_written_bytes", "Bytes written to the log")
-        self.segments = metrics.gauge("curve_raft_log_segments", "Live log segments")
-        self.ready_segments = metrics.gauge("curve_raft_log_ready_segments", "Pre-written segments in the pool")
-        self.stalled = metrics.gauge("curve_raft_log_stalled", "1 while writes wait for room in the log")
-        self.blocking_group = metrics.gauge(
-            "curve_raft_log_blocking_group", "Group whose checkpoint keeps the oldest segment while writes wait, else 0"
+        self.log_bytes = metrics.counter("curve_raft_log_written_bytes", "Bytes written to the Raft write-ahead log")
+        self.segments = metrics.gauge("curve_raft_log_segments", "Write-ahead log segments in use")
+        self.ready_segments = metrics.gauge(
+            "curve_raft_log_ready_segments", "Preallocated write-ahead log segments that are ready for use"
         )
-        self.groups = metrics.gauge("curve_raft_groups", "Groups on this node")
-        self.leaders = metrics.gauge("curve_raft_leaders", "Groups that this node leads")
-        self.corrupt = metrics.gauge("curve_raft_corrupt_groups", "Groups whose replica here is damaged")
-        self.hibernating = metrics.gauge("curve_raft_hibernating_groups", "Groups asleep on this node")
-        self.proposals = metrics.counter("curve_raft_proposals", "Commands proposed on this node")
-        self.overloaded = metrics.counter("curve_raft_overloaded", "Commands refused because too much was queued")
-        self.applied = metrics.counter("curve_raft_applied_entries", "Entries applied")
-        self.inflight = metrics.gauge("curve_raft_inflight_bytes", "Bytes of commands without a result yet")
-        self.leaderships = metrics.counter("curve_raft_leaderships", "Leaderships won by groups on this node")
-        self.frames = metrics.counter("curve_raft_frames", "Frames sent to peers", ["result"])
-        self.checkpoints = metrics.histogram("curve_raft_checkpoint_seconds", "Checkpoints of state machines")
-        self.snapshot_bytes = metrics.counter("curve_raft_snapshot_bytes", "Snapshot bytes", ["direction"])
-        self.snapshots = metrics.counter("curve_raft_snapshots", "Snapshot transfers", ["direction", "result"])
-        # Counted here in the data path, and given to the registry a few times a second: that is ten times cheaper.
+        self.stalled = metrics.gauge(
+            "curve_raft_log_stalled", "1 while writes are blocked because the write-ahead log is full"
+        )
+        self.blocking_group = metrics.gauge(
+            "curve_raft_log_blocking_group",
+            "ID of the Raft group that needs the oldest segment while the write-ahead log is full, otherwise 0",
+        )
+        self.groups = metrics.gauge("curve_raft_groups", "Raft groups with a replica on this server")
+        self.leaders = metrics.gauge("curve_raft_leaders", "Raft groups that this server leads")
+        self.corrupt = metrics.gauge("curve_raft_corrupt_groups", "Raft groups whose replica on this server is damaged")
+        self.hibernating = metrics.gauge(
+            "curve_raft_hibernating_groups", "Idle Raft groups on this server that have suspended their heartbeats"
+        )
+        self.proposals = metrics.counter("curve_raft_proposals", "Raft commands proposed on this server")
+        self.overloaded = metrics.counter(
+            "curve_raft_overloaded",
+            "Raft commands rejected because too many were pending or the write-ahead log was full",
+        )
+        self.applied = metrics.counter("curve_raft_applied_entries", "Raft log entries applied to state machines")
+        self.inflight = metrics.gauge(
+            "curve_raft_inflight_bytes", "Bytes of proposed Raft commands that have not completed yet"
+        )
+        self.leaderships = metrics.counter("curve_raft_leaderships", "Raft elections won by replicas on this server")
+        self.frames = metrics.counter(
+            "curve_raft_frames", "Frames of Raft messages to peers, by result (sent or unsent)", ["result"]
+        )
+        self.checkpoints = metrics.histogram("curve_raft_checkpoint_seconds", "Duration of state machine checkpoints")
+        self.snapshot_bytes = metrics.counter(
+            "curve_raft_snapshot_bytes", "Bytes of Raft snapshots sent or received", ["direction"]
+        )
+        self.snapshots = metrics.counter(
+            "curve_raft_snapshots", "Raft snapshot transfers, by direction and result", ["direction", "result"]
+        )
+        # The data path increments these plain integers, and `publish` adds them to the registry a few times per second.
+        # That is much cheaper than updating the registry for each event.
         self.counted_proposals = 0
         self.counted_sent = 0
         self.counted_unsent = 0
         self.counted_log_bytes = 0
 
     def publish(self, engine: Engine) -> None:
+        """Update the gauges from the engine's state, and move the locally accumulated counts to the registry."""
         self.segments.set(len(engine.log.segments))
         self.ready_segments.set(engine.log.pool.free)
         self.groups.set(len(engine.groups))

@@ -6,8 +6,11 @@ from curve_storage.consensus.host.context import HostParts
 
 
 def pause(host: HostParts, group: int, paused: bool) -> None:
-    """Whoever pauses a group ends it soon: its log cannot be released meanwhile, and the clients of a leader wait. A
-    group that is not here any more is fine."""
+    """Pause or resume applying a group's committed entries, while its log keeps being replicated.
+
+    Keep a pause short: the group's write-ahead log segments cannot be reclaimed, and a leader's clients wait. A group
+    that has been removed is ignored.
+    """
     found = host.engine.groups.get(group)
     if found is not None and found.raft is not None:
         found.raft.output.paused = paused

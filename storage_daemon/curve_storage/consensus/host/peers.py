@@ -1,8 +1,8 @@
-"""What this process knows of the processes it shares groups with.
+"""Track the liveness of the processes with which this one shares Raft groups.
 
-Every frame counts as a sign of life of the whole process; when there is nothing to say for a `PULSE`, an empty frame
-says that. Sleeping groups rely on this alone: when their leader's process has been silent for `SILENCE`, they are woken
-with the moment it was last heard, and their elections begin as early as if they had watched all the time.
+Every frame proves that the sending process is alive, and an empty keepalive frame is sent when there is no other
+traffic. Hibernating groups rely on this instead of heartbeats. When their leader's process times out, they are woken
+with the time of its last frame, so their elections start as early as if they had never hibernated.
 """
 
 from __future__ import annotations
@@ -15,15 +15,31 @@ from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.multiraft.engine import Engine
 
 PULSE: Final = 0.45
+"""The keepalive interval, as a fraction of the election timeout.
+
+An idle host ticks its groups when it sends keepalives, so this must be shorter than `RaftConfig.pause`.
+"""
 SILENCE: Final = 0.85
-"""Both as parts of the election timeout. An idle host looks at its groups with its pulses: they come more often than
-`RaftConfig.pause`. A silence that ends before an election is due costs nothing but the waking."""
+"""The time without frames after which a peer times out, as a fraction of the election timeout.
+
+If frames resume before an election is due, the only cost is that the groups were woken.
+"""
 REMEMBERED: Final = 120.0
-"""Seconds for which the last notice of a silent process counts: most restarts take less."""
+"""Seconds for which the last notice of an unresponsive peer stays valid. Most restarts take less time."""
 
 
 @dataclass(slots=True)
 class Peer:
+    """The liveness state of one peer process.
+
+    Attributes:
+        last_seen: When its last frame arrived, in monotonic seconds.
+        sent: When a frame was last sent to it.
+        timed_out: No frame has arrived within the peer timeout.
+        connected: A connection to it was established and has not been declared lost.
+        lost_ticks: For how many consecutive ticks that connection has been down.
+    """
+
     node: int
     heard: float
     sent: float = 0.0
@@ -34,10 +50,12 @@ class Peer:
 
 
 class Peers:
+    """Detects peers that have restarted, timed out or disconnected, and reports them to the engine."""
+
     def __init__(
         self, config: RaftConfig, engine: Engine, notices: dict[int, int], last_notices: dict[int, int]
     ) -> None:
-        """Both kept up to date, see `ConsensusHost`."""
+        """Keep `notices` and `last_notices` up to date in place; see `ConsensusHost` for their meaning."""
         self._config = config
         self._engine = engine
         self._notices = notices
@@ -47,7 +65,7 @@ class Peers:
         self._silence = SILENCE * config.election_timeout
 
     def retain(self, nodes: Iterable[int], now: float) -> list[Peer]:
-        """Keeps exactly these peers; returns the ones that went."""
+        """Track exactly the given members, and return the peers that were dropped."""
         wanted = set(nodes)
         gone = [peer for node, peer in self.known.items() if node not in wanted]
         for peer in gone:
@@ -60,7 +78,7 @@ class Peers:
         return gone
 
     def received(self, node: int, incarnation: int, now: float, notice: int = 0) -> bool:
-        """A frame of this process arrived; False when it comes from a process that has been replaced since."""
+        """Record a frame from a peer. Returns False if it comes from an earlier incarnation and must be dropped."""
         peer = self.known.get(node)
         if peer is None:
             peer = self.known[node] = Peer(node, now)
@@ -91,7 +109,7 @@ class Peers:
                 self._engine.peer_silent(peer.node, peer.heard, now)
 
     def due(self, now: float) -> float:
-        """When to look again: for a sign of life that has to be sent, or one that does not come."""
+        """Return when the next keepalive must be sent or the next peer would time out."""
         soonest = now + self._pulse
         for peer in self.known.values():
             if peer.lost_ticks and peer.connected:
@@ -102,11 +120,14 @@ class Peers:
         return soonest
 
     def wants_pulse(self, peer: Peer, now: float) -> bool:
-        """Also when it is nearly due: one waking of this process serves all peers."""
+        """Return whether half of the keepalive interval has passed, so that one wakeup can serve all peers."""
         return now - peer.sent >= self._pulse / 2
 
     def link(self, peer: Peer, connected: bool, now: float) -> None:
-        """A connection that worked and is gone hints that the process is; it only makes elections start earlier."""
+        """Record the state of the connection to a peer, and suspect the peer if it has been down for two ticks.
+
+        A suspicion only makes elections start earlier.
+        """
         if connected:
             peer.connected = True
             peer.lost_ticks = 0

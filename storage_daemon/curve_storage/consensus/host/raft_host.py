@@ -1,8 +1,10 @@
-"""The multi-raft host of a process: the engine, driven by one event loop, over wire and the shared log.
+"""The multi-Raft host: runs the engine on an event loop, over the data-plane protocol and the write-ahead log.
 
-Per turn of the loop: proposals and frames that arrived → one flush of the engine → one frame per peer → one log batch
-(while one is being synced, the next collects), so that all members write at the same time. Nothing polls: the only
-timer is the tick, set for the moment when an election, a heartbeat or a sign of life is due.
+In each iteration of the event loop, the host takes the proposals and frames that have arrived, flushes the engine once,
+sends one frame to each peer, and submits one write-ahead log (WAL) batch. The next batch accumulates while one is being
+synced. Frames are sent before the local write, so that all members write in parallel (dissertation §10.2.1).
+
+Nothing polls. The only timer is set for the next election, heartbeat, keepalive or maintenance run.
 """
 
 from __future__ import annotations
@@ -56,21 +58,27 @@ log: Final = logs.get("consensus.host")
 _RAFT_BATCH: Final = int(MessageType.RAFT_BATCH)
 _EXIT_DISK_FAILED: Final = 70
 _LOOK: Final = 1.0
+"""Seconds between maintenance runs, which start checkpoints, prepare WAL segments and publish metrics."""
 _LOOK_BUSY: Final = 0.25
-"""Seconds between looks at checkpoints, free segments and figures; the shorter while the log grows or is full."""
+"""Seconds between maintenance runs while the WAL is being written."""
 
 
 def end_process(error: CurveError) -> None:
-    """A disk that failed a sync, or a state machine that failed, must not be used one moment longer."""
-    log.error("fatal: this process ends", error=str(error), code=error.code)
+    """Exit immediately, without cleanup: a failed disk or state machine must not be used any further."""
+    log.error("exiting after a fatal error", error=str(error), code=error.code)
     os._exit(_EXIT_DISK_FAILED)
 
 
 class Host:
-    """Implements consensus.api.ConsensusHost. It registers its handlers: snapshots are taken from `start` on.
+    """The implementation of `consensus.api.ConsensusHost`.
 
-    directory: the log's own. on_fatal: after a failed sync or apply; by default the process ends. log_sync: writes it.
-    level: what the log may hold, besides what every version reads.
+    It registers its handlers with the data-plane server. Raft snapshots are accepted only after `start`.
+
+    Args:
+        directory: The directory reserved for the WAL.
+        on_fatal: Called after a sync or a state machine has failed. By default, the process exits.
+        log_sync: Creates the writer of WAL batches.
+        level: The cluster's feature level, which decides whether newer WAL record types may be written.
     """
 
     def __init__(
@@ -126,10 +134,13 @@ class Host:
         server.after_frames = self._turn
         server.handle(_RAFT_BATCH, self._on_batch, scope="cluster")
 
-    # --- life ------------------------------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Opens the log. Raises DiskFailed, Corruption. Damaged groups are named in the log and in their status."""
+        """Open the WAL and start the timer. Damaged groups are logged and reported in their status.
+
+        Raises DiskFailed or Corruption if the WAL cannot be opened.
+        """
         self._loop = asyncio.get_running_loop()
 
         def open_log() -> SharedLog:
@@ -142,14 +153,15 @@ class Host:
 
         shared = await self.in_background(open_log)
         for place in shared.damage:
-            log.error("the log is damaged", what=place)
+            log.error("found a damaged record in the write-ahead log", what=place)
         for number, group in shared.groups.items():
             if group.corrupt:
                 log.error(
-                    "replica is damaged and takes no part",
+                    "replica is damaged and will not take part in its Raft group",
                     group=number,
                     reason=group.corrupt,
-                    todo="It is rebuilt from its peers: remove it here and add this node again",
+                    todo="Rebuild the replica from its peers: remove it from this server, then add the server to "
+                    "the group again",
                 )
         self.engine = Engine(self.node_id, shared, self.config.raft, self._rng, self)
         self._peers = Peers(self.config.raft, self.engine, self.notices, self.last_notices)
@@ -159,7 +171,7 @@ class Host:
         self._ticker.start()
 
     async def stop(self) -> None:
-        """Hands leaderships over, makes everything durable, and fails what still waits with Unavailable."""
+        """Resign all leaderships, fail pending requests with Unavailable, finish writing the WAL and close it."""
         if not self._running:
             self._maintenance.shutdown(wait=True)
             return
@@ -184,12 +196,12 @@ class Host:
         self.engine.log.close()
 
     def fatal(self, error: CurveError) -> None:
-        """Nothing more is written, acknowledged or answered."""
+        """Stop after an unrecoverable error. Nothing is written, acknowledged or served afterwards."""
         if self.fatal_error is not None:
             return
         self.fatal_error = error
         self._running = False
-        log.error("consensus stops", error=str(error))
+        log.error("stopping all Raft groups after a fatal error", error=str(error))
         self.engine.close(error)
         self._on_fatal(error)
 
@@ -202,17 +214,22 @@ class Host:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("background work failed", task=task.get_name(), error=f"{type(error).__name__}: {error}")
+            log.error(
+                "a background task of the Raft host failed",
+                task=task.get_name(),
+                error=f"{type(error).__name__}: {error}",
+            )
 
     async def in_background(self, action: Callable[[], Any]) -> Any:
         return await self.disk_wait.for_room(asyncio.get_running_loop().run_in_executor(self._maintenance, action))
 
-    # --- the turn ----------------------------------------------------------------------------------------------------
+    # --- flushing ----------------------------------------------------------------------------------------------------
 
     def schedule(self) -> None:
         if not self._flush_due:
             self._flush_due = True
-            if not self._server.receiving:  # else the server calls after the last frame
+            # While the server is dispatching frames, it triggers the flush itself after the last one.
+            if not self._server.receiving:
                 self._loop.call_soon(self._turn)
 
     def _turn(self) -> None:
@@ -237,10 +254,10 @@ class Host:
             return
         except Exception as error:
             log.exception("the consensus engine failed")
-            self.fatal(Internal(f"{type(error).__name__}: {error}", where=f"node {self.node_id}"))
+            self.fatal(Internal(f"{type(error).__name__}: {error}", where=f"member {self.node_id}"))
 
     def _depart(self) -> None:
-        """Messages first: then all members write at the same time."""
+        """Send the outgoing messages, then submit a WAL batch. In this order, all members write in parallel."""
         engine = self.engine
         if engine.outgoing:
             now = self.clock.monotonic()
@@ -282,11 +299,13 @@ class Host:
         return self._pool.channel(address) if address else None
 
     def _post(self, node: int, messages: list[Any], now: float) -> None:
+        """Send messages to a peer on a best-effort basis. An empty list sends a keepalive frame."""
         peer = self._peers.known.get(node)
         channel = self.channel(node)
         if channel is None:
             return
-        hung = self.disk_wait.seconds(now) > REMEMBERED  # it must not hold the others up
+        # Stop sending the notice if the disk has hung for a long time, so that it cannot block the peers.
+        hung = self.disk_wait.seconds(now) > REMEMBERED
         head = BatchHead(self.node_id, node, self._incarnation, 0 if hung else self.notice())
         for meta, payload in encode(head, messages, self.config.max_frame_bytes):
             if channel.post(_RAFT_BATCH, meta, payload):
@@ -295,14 +314,19 @@ class Host:
                     peer.sent = now
             else:
                 self.metrics.counted_unsent += 1
-        channel.flush()  # the loop may be about to wait for the disk
+        # Flush now, because the event loop may be about to block on the WAL write.
+        channel.flush()
 
     def _on_batch(self, request: Request) -> None:
         if not self._running:
             return
         head = decode_head(request.meta)
         if head.destination != self.node_id:
-            log.warning("a frame for another node", sender=head.source, destination=head.destination)
+            log.warning(
+                "dropping a Raft frame addressed to another member; the sender has a stale address",
+                sender=head.source,
+                destination=head.destination,
+            )
             return
         now = self.clock.monotonic()
         if not self._peers.received(head.source, head.incarnation, now, head.notice):
@@ -310,12 +334,12 @@ class Host:
         try:
             messages = decode(request.meta, request.payload)
         except Corruption as error:
-            log.warning("frame dropped", error=str(error))
+            log.warning("dropping a corrupt Raft frame", error=str(error))
             return
         peer = self._peers.known[head.source]
         if not messages and not peer.lost_ticks and self._peers.wants_pulse(peer, now):
-            # A pulse is answered by the own ones: that spares this process a waking. Not while the connection to that
-            # peer is made anew: two looks without one hint that it is gone.
+            # Send our own keepalives now, which saves this process a separate wakeup. Skip this while reconnecting to
+            # the peer, because two ticks without a connection would mark it as suspected.
             self._ticker.look()
         step = self.engine.step
         for message in messages:
@@ -341,7 +365,7 @@ class Host:
         self._flush()
         if not self._running:
             return
-        # Only after the flush: what it sent is a sign of life, too.
+        # Decide on keepalives after the flush, because any frame that it sent also counts as one.
         for peer in list(peers.known.values()):
             if peers.wants_pulse(peer, now):
                 self._post(peer.node, [], now)
@@ -355,7 +379,8 @@ class Host:
         return self._looked + (_LOOK_BUSY if self.metrics.counted_log_bytes else idle)
 
     def _due(self, now: float) -> float:
-        return min(self.engine.due, self._peers.due(now), self._look_at(2 * _LOOK))  # idle: with a pulse before that
+        # When idle, allow a longer interval: a keepalive wakes the process earlier anyway.
+        return min(self.engine.due, self._peers.due(now), self._look_at(2 * _LOOK))
 
     def _slow_tick(self, now: float) -> None:
         engine = self.engine
@@ -370,7 +395,7 @@ class Host:
         self.metrics.inflight.set(self._inflight_bytes)
         self.metrics.publish(engine)
 
-    # --- Waiter ------------------------------------------------------------------------------------------------------
+    # --- EngineListener ----------------------------------------------------------------------------------------------
 
     def done(self, token: Waiting, result: Any, error: CurveError | None = None) -> None:
         if token.size:
@@ -395,7 +420,9 @@ class Host:
     def add_group(self, group: int, machine: StateMachine, membership: Membership | None = None) -> None:
         found = self.engine.add_group(group, machine, membership, self.clock.monotonic())
         if found.raft is None:
-            log.error("replica is damaged and takes no part", group=group, reason=found.log.corrupt)
+            log.error(
+                "replica is damaged and will not take part in its Raft group", group=group, reason=found.log.corrupt
+            )
         self._peers_changed = True
         machine.on_membership(found.membership)
         self.schedule()
@@ -429,16 +456,21 @@ class Host:
             raise self._down()
         found = engine.group(group)
         if not header:
-            raise InvalidArgument("a command needs a header: an empty one marks the group's own entries")
+            raise InvalidArgument(
+                "cannot propose a command with an empty header, which is reserved for internal Raft entries"
+            )
         if (
             self._inflight_requests >= self.config.max_queued_requests
             or self._inflight_bytes + size > self.config.max_queued_bytes
-            or (engine.log.stalled and found.waiting_bytes > 0)  # one gets in: by it a hung disk is noticed
+            # While the WAL is full, admit one proposal per group, so that its leader can detect a hung disk.
+            or (engine.log.stalled and found.waiting_bytes > 0)
             or found.waiting_bytes > engine.log.max_entry
         ):
             raise self._overloaded()
         if size > engine.log.max_entry:
-            raise ResourceExhausted(f"a command of {size} bytes is too large", where=f"group {group}")
+            raise ResourceExhausted(
+                f"a command of {size} bytes is too large for the write-ahead log", where=f"group {group}"
+            )
         engine.propose(found, header, payload, Waiting(ended, size, found))
         self._inflight_requests += 1
         self._inflight_bytes += size
@@ -448,16 +480,16 @@ class Host:
 
     def _down(self) -> CurveError:
         error = self.fatal_error
-        what = f"this node has failed: {error.what}" if error else "this node is shutting down"
-        return Unavailable(what, where=f"node {self.node_id}", todo="Ask another replica")
+        what = f"this server has failed: {error.what}" if error else "this server is shutting down"
+        return Unavailable(what, where=f"member {self.node_id}", todo="Send the request to another replica")
 
     def _overloaded(self) -> CurveError:
         self.metrics.overloaded.inc()
-        what = f"{self._inflight_requests} commands with {self._inflight_bytes} bytes wait for a result"
+        what = f"too many pending Raft proposals: {self._inflight_requests} commands with {self._inflight_bytes} bytes"
         if self.engine.log.stalled:
             _, blockers = self.engine.log.needed()
-            what = "the log is full" + (f": group {blockers[0]} is being checkpointed" if blockers else "")
-        return Overloaded(what, where=f"node {self.node_id}", todo="Retry in a moment")
+            what = "the write-ahead log is full" + (f": group {blockers[0]} is being checkpointed" if blockers else "")
+        return Overloaded(what, where=f"member {self.node_id}", todo="Retry in a moment")
 
     def lease_valid(self, group: int) -> bool:
         found = self.engine.groups.get(group)

@@ -1,4 +1,4 @@
-"""Segment files of the shared log: written out ahead of their use, and made ready again after it, beside the loop."""
+"""Preallocate and recycle write-ahead log segment files in the maintenance thread."""
 
 from __future__ import annotations
 
@@ -12,20 +12,22 @@ from curve_storage.telemetry import logs
 
 log = logs.get("consensus.segments")
 _RETRY = 1.0
-"""Seconds. Each attempt takes for a moment what room is left, which checkpoints need."""
+"""Seconds to wait after a failed preallocation. Each attempt briefly uses the free space that checkpoints need."""
 
 
 class SegmentSupply:
+    """Keeps the segment pool supplied with files, without blocking the event loop."""
+
     def __init__(self, host: HostParts) -> None:
         self._host = host
         self._preparing = False
         self._used: deque[DiskFile] = deque()
-        """Oldest first: in any other order a crash would leave a gap between live segments."""
+        """Files to be recycled, oldest first. In any other order, a crash could leave a gap between live segments."""
         self.recycling = False
-        """Files that were released are on their way back."""
+        """Whether released files are being recycled and will soon be free."""
 
     def prepare(self) -> None:
-        """Begins one more file, unless one is being written."""
+        """Start preallocating one segment file, unless one is already being written."""
         if not self._preparing:
             self._preparing = True
             self._host.spawn(self._prepare(), "prepare-segment")
@@ -35,13 +37,14 @@ class SegmentSupply:
         try:
             await host.in_background(host.engine.log.pool.prepare)
         except CurveError as error:
-            log.warning("cannot prepare a log segment", error=str(error))
+            log.warning("failed to preallocate a write-ahead log segment; will retry", error=str(error))
             await asyncio.sleep(_RETRY)
         finally:
             self._preparing = False
         host.schedule()
 
     def recycle(self, files: list[DiskFile]) -> None:
+        """Queue released segment files to be erased and returned to the pool."""
         self._used += files
         if not self.recycling:
             self.recycling = True

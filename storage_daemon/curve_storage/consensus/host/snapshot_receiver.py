@@ -1,8 +1,8 @@
-"""Receiving snapshots: pieces go to the state machine's sink in order; the installation is atomic.
+"""Receive Raft snapshots: pass their pieces to the state machine in order, then install them atomically.
 
-Order of an installation: the log notes what is coming (durable), the state machine replaces its state (durable), the
-log notes that its entries are void (durable), the core goes on from there. A crash at any point leaves either the
-old replica or the new one.
+An installation has three durable steps. The write-ahead log (WAL) records the pending snapshot, the state machine
+replaces its state, and the WAL records that the group's entries are discarded. The Raft core then continues from the
+snapshot. A crash at any point leaves either the old replica or the new one.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ log = logs.get("consensus.snapshots")
 
 @dataclass(slots=True)
 class _Incoming:
+    """The state of one snapshot that is being received."""
+
     begin: Begin
     group: Group
     membership: Membership
@@ -35,16 +37,18 @@ class _Incoming:
     touched: float = 0.0
     committing: bool = False
     removed: bool = False
-    """The replica was, during the commit."""
+    """Whether the replica was removed while the snapshot was being committed."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class SnapshotReceiver:
+    """Handles the SNAPSHOT_BEGIN, SNAPSHOT_PIECE and SNAPSHOT_COMMIT requests of all groups."""
+
     def __init__(self, host: HostParts) -> None:
         self._host = host
         self._incoming: dict[int, _Incoming] = {}
         self._installed: dict[int, tuple[int, int]] = {}
-        """Group → id and index of the last transfer installed, for repeated commits."""
+        """The (transfer ID, index) of each group's last installed snapshot, used to reply to a repeated commit."""
 
     def register(self, server: Server) -> None:
         server.handle(MessageType.SNAPSHOT_BEGIN, self._on_begin, scope="cluster")
@@ -69,11 +73,11 @@ class SnapshotReceiver:
         except CurveError as error:
             request.fail(error)
         except asyncio.CancelledError:
-            request.fail(Aborted("this node is shutting down", where=f"node {self._host.node_id}"))
+            request.fail(Aborted("this server is shutting down", where=f"member {self._host.node_id}"))
             raise
         except Exception as error:
-            log.exception("snapshot not received")
-            request.fail(Internal(f"{type(error).__name__}: {error}", where=f"node {self._host.node_id}"))
+            log.exception("failed to receive a Raft snapshot")
+            request.fail(Internal(f"{type(error).__name__}: {error}", where=f"member {self._host.node_id}"))
         else:
             request.reply(msgspec.msgpack.encode(reply))
 
@@ -81,14 +85,19 @@ class SnapshotReceiver:
         host = self._host
         if begin.destination != host.node_id:
             raise FailedPrecondition(
-                f"this is node {host.node_id}, not {begin.destination}", todo="Ask for its address"
+                f"a Raft snapshot for member {begin.destination} was sent to member {host.node_id}",
+                todo="Fetch the member's current address from the MDS",
             )
         group = host.engine.group(begin.group)
         raft = host.engine.raft_of(begin.group)
         if not raft.lacks(begin.index, begin.term):
             return BeginReply(needed=False, commit=raft.log.has_instead(begin.index))
         if raft.role is Role.LEADER:
-            raise Aborted("this replica leads an earlier term", where=f"group {begin.group}", todo="Retry later")
+            raise Aborted(
+                "cannot receive a Raft snapshot: this replica is still the leader of an earlier term",
+                where=f"group {begin.group}",
+                todo="Retry later",
+            )
         running = self._incoming.get(begin.group)
         if running is not None:
             if running.begin.id == begin.id:
@@ -105,18 +114,22 @@ class SnapshotReceiver:
     async def _piece(self, head: PieceHead, data: memoryview) -> None:
         incoming = self._find(head.group, head.id)
         async with incoming.lock:
-            self._find(head.group, head.id)  # it may have been dropped meanwhile, for another one
+            # Check again, because another transfer may have replaced this one while waiting for the lock.
+            self._find(head.group, head.id)
             if head.number < incoming.next:
-                return  # repeated: it has arrived
+                # This is a retry of a piece that has already been stored.
+                return
             if head.number > incoming.next:
                 raise FailedPrecondition(
-                    f"piece {head.number} came, {incoming.next} is next", where=f"group {head.group}"
+                    f"received snapshot piece {head.number}, but expected piece {incoming.next}",
+                    where=f"group {head.group}",
                 )
             try:
                 await incoming.sink.piece(Piece(head.name, head.offset, data))
             except ResourceExhausted:
                 if len(self._incoming) > 1:
-                    self.drop(head.group)  # or each would hold the space that the others wait for
+                    # Free this transfer's space. Otherwise each transfer could hold the space that the others need.
+                    self.drop(head.group)
                 raise
             incoming.next += 1
             incoming.touched = self._host.clock.monotonic()
@@ -125,7 +138,9 @@ class SnapshotReceiver:
     def _find(self, group: int, identity: int) -> _Incoming:
         incoming = self._incoming.get(group)
         if incoming is None or incoming.begin.id != identity:
-            raise NotFound("this snapshot transfer is not known", where=f"group {group}", todo="Begin anew")
+            raise NotFound(
+                "the receiver does not know this snapshot transfer", where=f"group {group}", todo="Restart the transfer"
+            )
         return incoming
 
     async def _commit(self, commit: Commit) -> Committed:
@@ -141,7 +156,8 @@ class SnapshotReceiver:
             self._find(commit.group, commit.id)
             if commit.pieces != incoming.next - 1:
                 raise FailedPrecondition(
-                    f"{incoming.next - 1} of {commit.pieces} pieces have arrived", where=f"group {commit.group}"
+                    f"cannot commit the snapshot: only {incoming.next - 1} of {commit.pieces} pieces have arrived",
+                    where=f"group {commit.group}",
                 )
             incoming.committing = True
             try:
@@ -156,11 +172,11 @@ class SnapshotReceiver:
         return Committed(index)
 
     async def _install(self, incoming: _Incoming) -> int:
-        """The state machine and the log are switched together; the index reached."""
+        """Switch the state machine and the log to the snapshot, and return the index that the replica has reached."""
         host = self._host
         engine, group, begin = host.engine, incoming.group, incoming.begin
-        # In a full log the beginning would wait behind all other writes, and meanwhile the group, which may be the one
-        # that holds the log back, could have no checkpoint.
+        # In a full WAL, the first record would queue behind all other writes. The group could not be checkpointed
+        # during that time, although it may be the one that keeps the WAL full.
         while group.checkpointing or engine.log.stalled:
             await asyncio.sleep(0.01)
         loop = asyncio.get_running_loop()
@@ -168,7 +184,7 @@ class SnapshotReceiver:
         if not engine.begin_install(group, begin.index, begin.term, incoming.membership, lambda: _settle(begun)):
             incoming.sink.abort()
             if group.raft is None:
-                raise Aborted("the replica is damaged", where=f"group {group.id}")
+                raise Aborted("cannot install the snapshot: the replica is damaged", where=f"group {group.id}")
             return group.raft.durable_commit
         host.schedule()
         try:
@@ -180,7 +196,9 @@ class SnapshotReceiver:
                 if error.code == "disk_failed":
                     host.fatal(error)
                 else:
-                    incoming.sink.abort()  # perhaps no other copy comes, and the space is short
+                    # Free the staged data now, because space may be short and no further snapshot may come to replace
+                    # it.
+                    incoming.sink.abort()
             raise
         finished: asyncio.Future[None] = loop.create_future()
         engine.finish_install(
@@ -191,7 +209,9 @@ class SnapshotReceiver:
         return begin.index
 
     def drop(self, group: int) -> None:
-        self._installed.pop(group, None)  # the replica may be removed, and the next one has nothing of that
+        # The replica may be about to be removed, and a new one would not have that snapshot.
+        """Abort the group's incoming transfer, unless it is already being committed."""
+        self._installed.pop(group, None)
         incoming = self._incoming.get(group)
         if incoming is not None and incoming.committing:
             incoming.removed = True
@@ -201,7 +221,7 @@ class SnapshotReceiver:
             self._host.metrics.snapshots.labels("received", "failed").inc()
 
     def expire(self, now: float) -> None:
-        """Transfers whose sender has been gone for long."""
+        """Abort the transfers whose sender has been inactive for twice the snapshot timeout."""
         limit = 2 * self._host.config.snapshot_timeout
         for group, incoming in list(self._incoming.items()):
             if now - incoming.touched > limit and not incoming.lock.locked():

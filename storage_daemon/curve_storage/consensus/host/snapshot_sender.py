@@ -1,11 +1,11 @@
-"""Sending snapshots to members whose missing entries have left the log.
+"""Send Raft snapshots to members whose missing entries have been discarded from the log (dissertation §5.1).
 
-A transfer is a sequence of numbered pieces, one on the way at a time (that is the back-pressure), all transfers of a
-process under one rate limit. When the connection breaks, the same source goes on with the piece that the receiver asks
-for. The log keeps the entries after the snapshot until the receiver has caught up, or a bound is passed.
+A transfer is a sequence of numbered pieces. Only one is in flight at a time, which provides back-pressure, and all
+transfers of a process share one rate limit. After a broken connection, the transfer resumes with the unacknowledged
+piece. The log keeps the entries after the snapshot until the receiver has caught up or a time or size limit is reached.
 
-Where more is written than the limit lets through, each copy would be followed by another one for ever. So from the
-third copy in a row on, each may go twice as fast as the one before.
+If clients write faster than the rate limit, a member would need one snapshot after another indefinitely. So from the
+third consecutive snapshot on, each may go twice as fast as the previous one.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from curve_storage.wire.messages import MessageType
 
 log = logs.get("consensus.snapshots")
 _KEEP_FOR = 60.0
+"""Seconds for which the log keeps the entries after a snapshot once its transfer has ended."""
 _COMMIT_TIMEOUT = 120.0
 _RETRY_AFTER = 0.1
 _RETRY_AT_MOST = 5.0
@@ -36,8 +37,7 @@ _DOUBLINGS = 10
 
 
 class Begin(msgspec.Struct, frozen=True):
-    """`id` names the transfer; the receiver answers with the number of the piece it needs next, and with what it has
-    already (`SnapshotSink.held`)."""
+    """The request that starts or resumes the snapshot transfer identified by `id`."""
 
     group: int
     source: int
@@ -49,6 +49,15 @@ class Begin(msgspec.Struct, frozen=True):
 
 
 class BeginReply(msgspec.Struct, frozen=True):
+    """The receiver's reply to `SnapshotBegin`.
+
+    Attributes:
+        needed: Whether the receiver needs the snapshot.
+        next: The number of the piece that it expects next.
+        commit: If the snapshot is not needed, the index up to which the receiver durably has the leader's entries.
+        held: The data that the receiver already has (see `SnapshotSink.held`).
+    """
+
     needed: bool
     next: int = 0
     commit: int = 0
@@ -56,6 +65,8 @@ class BeginReply(msgspec.Struct, frozen=True):
 
 
 class PieceHead(msgspec.Struct, frozen=True):
+    """The metadata of one snapshot piece. Pieces are numbered from 1."""
+
     group: int
     id: int
     number: int
@@ -64,23 +75,29 @@ class PieceHead(msgspec.Struct, frozen=True):
 
 
 class Commit(msgspec.Struct, frozen=True):
+    """The request to install a snapshot after all of its `pieces` have been sent."""
+
     group: int
     id: int
     pieces: int
 
 
 class Committed(msgspec.Struct, frozen=True):
+    """The reply to `SnapshotCommit`, with the index that the receiver has reached."""
+
     index: int
 
 
 class SnapshotSender:
+    """Runs the outgoing snapshot transfers of all groups, limited in concurrency and rate."""
+
     def __init__(self, host: HostParts) -> None:
         self._host = host
         self._running: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._slots: asyncio.Semaphore | None = None
         self._failures: dict[tuple[int, int], int] = {}
         self._in_a_row: dict[tuple[int, int], int] = {}
-        """Copies that a member has installed without catching up."""
+        """For each (group, member), how many snapshots the member has installed without catching up."""
         self._free_at = 0.0
         self._pins: dict[tuple[int, int], tuple[int, float]] = {}
 
@@ -109,7 +126,7 @@ class SnapshotSender:
             self._failures.pop((group.id, node), None)
         except CurveError as error:
             host.metrics.snapshots.labels("sent", "failed").inc()
-            log.warning("snapshot not sent", group=group.id, node=node, error=str(error))
+            log.warning("failed to send a Raft snapshot; will retry", group=group.id, node=node, error=str(error))
             failures = self._failures[(group.id, node)] = self._failures.get((group.id, node), 0) + 1
             await asyncio.sleep(min(_RETRY_AFTER * 2 ** min(failures, 10), _RETRY_AT_MOST) * (0.5 + random.random()))
         finally:
@@ -122,8 +139,11 @@ class SnapshotSender:
 
     @asynccontextmanager
     async def _turn(self, replication: Replication, node: int, *, again: bool) -> AsyncIterator[None]:
-        """One of the slots. The wait is not held against a learner: other copies may take hours. again: the last
-        copy has failed. If this one does too, its pieces were no progress: too small a disk takes some for ever.
+        """Hold one of the limited transfer slots.
+
+        Time spent queueing does not count against a learner's progress timeout, because other transfers may take hours.
+        If `is_retry` is set and this transfer fails too, its pieces do not count as progress: a disk that is too small
+        would accept some pieces on every attempt.
         """
         if self._slots is None:
             self._slots = asyncio.Semaphore(self._host.config.snapshot_concurrency)
@@ -147,8 +167,10 @@ class SnapshotSender:
             self._slots.release()
 
     async def _answers(self, group: Group, node: int) -> bool:
-        """Waits while the member is silent: attempts at a dead one would take all slots from those that replace it.
-        False: it is no member any more, or this one does not lead."""
+        """Wait until the member responds, so that transfers to a dead member do not occupy all slots.
+
+        Returns False if it is no longer a member, or if this replica is no longer the leader.
+        """
         timeout = self._host.config.raft.election_timeout
         while group.raft is not None and (progress := group.raft.progress.get(node)) is not None:
             if self._host.clock.monotonic() - progress.active < timeout:
@@ -157,17 +179,19 @@ class SnapshotSender:
         return False
 
     async def _transfer(self, group: Group, node: int) -> int:
-        """The index that the receiver has reached. Raises CurveError."""
+        """Send one snapshot and return the index that the receiver has reached. Raises CurveError."""
         host = self._host
         while group.installing:
-            raise Aborted("this replica is itself being restored", where=f"group {group.id}")
+            raise Aborted("cannot send a snapshot while this replica is installing one", where=f"group {group.id}")
         source = await group.machine.snapshot()
         try:
             raft = group.raft
             term = raft.log.term(source.index) if raft is not None else None
             if raft is None or term is None:
                 raise Aborted(
-                    "the log no longer reaches the snapshot", where=f"group {group.id}", todo="It is repeated"
+                    "the log has been compacted past the snapshot's index",
+                    where=f"group {group.id}",
+                    todo="The transfer is retried automatically",
                 )
             membership = raft.membership_at(source.index)
             self._pin(group, node, source.index)
@@ -176,10 +200,15 @@ class SnapshotSender:
             )
             log.info("sending a snapshot", group=group.id, node=node, index=source.index)
             if (haste := self._haste(group.id, node)) > 1:
-                log.warning("writes outrun the copies: this one exceeds their rate", group=group.id, times=haste)
+                log.warning(
+                    "writes are outpacing Raft snapshots; sending this one faster than the configured rate limit",
+                    group=group.id,
+                    times=haste,
+                )
             reply = await self._begin(begin, node)
             if not reply.needed:
-                await asyncio.sleep(_RETRY_AFTER)  # its disk may still be at work
+                # The receiver's disk may still be writing the entries, so do not offer the snapshot again immediately.
+                await asyncio.sleep(_RETRY_AFTER)
                 return reply.commit
             if reply.held:
                 source.leave_out(reply.held)
@@ -224,8 +253,10 @@ class SnapshotSender:
         held: bytes = b"",
         patience: float = 0.0,
     ) -> Any:
-        """Repeats while the connection is being made anew; pieces and commits are safe to repeat. held: what the
-        receiver said that it has, when a piece was made for that."""
+        """Send a request, retrying across reconnects. Pieces and commits are idempotent.
+
+        For a piece, `held` is the receiver's `SnapshotSink.held` from which the piece was computed.
+        """
         host = self._host
         deadline = host.clock.monotonic() + (patience or host.config.snapshot_timeout)
         while True:
@@ -233,29 +264,35 @@ class SnapshotSender:
             channel = host.channel(node)
             try:
                 if channel is None:
-                    raise Unavailable(f"the address of node {node} is not known")
+                    raise Unavailable(f"the address of member {node} is not known")
                 return await channel.call(kind, meta, payload, timeout=max(remaining, 0.1))
             except CurveError as error:
                 if not error.retryable or remaining < 2 * _RETRY_AFTER:
                     raise
             await asyncio.sleep(_RETRY_AFTER)
             if begin is not None:
-                # The receiver may have been replaced: then it does not know this transfer.
+                # The receiver may have restarted, in which case it no longer knows this transfer.
                 reply = await self._begin_again(begin, node)
                 if kind == MessageType.SNAPSHOT_COMMIT:
                     continue
                 while reply is None:
                     if host.clock.monotonic() > deadline:
-                        raise Unavailable("the receiver does not answer", where=f"node {node}")
+                        raise Unavailable("the receiver of the snapshot is not responding", where=f"member {node}")
                     await asyncio.sleep(_RETRY_AFTER)
                     reply = await self._begin_again(begin, node)
                 if not reply.needed:
-                    raise Aborted("the receiver no longer needs this snapshot", where=f"node {node}")
-                if reply.held != held:  # it would take the first piece, and keep chunks that are older now, or gone
-                    raise Aborted("the receiver has restarted", where=f"node {node}", todo="It is repeated")
+                    raise Aborted("the receiver no longer needs this snapshot", where=f"member {node}")
+                # The receiver's data has changed. It would accept the first piece, but keep chunks that are now stale
+                # or deleted.
+                if reply.held != held:
+                    raise Aborted(
+                        "the receiver has restarted",
+                        where=f"member {node}",
+                        todo="The transfer is retried automatically",
+                    )
 
     async def _begin_again(self, begin: Begin, node: int) -> BeginReply | None:
-        """None: it may answer later."""
+        """Send the begin request again and return the reply, or None after a retryable error."""
         channel = self._host.channel(node)
         if channel is None:
             return None
@@ -268,11 +305,11 @@ class SnapshotSender:
         return msgspec.msgpack.decode(reply.meta, type=BeginReply)
 
     def _haste(self, group: int, node: int) -> int:
-        """How many times the rate limit the present copy for a member may have."""
+        """Return the factor by which the current snapshot for this member may exceed the rate limit."""
         return 1 << min(max(self._in_a_row.get((group, node), 0) - 1, 0), _DOUBLINGS)
 
     async def _throttle(self, size: float) -> None:
-        """One token bucket for all transfers: each reserves its time slot."""
+        """Wait until `size` bytes may be sent under the rate limit that all transfers share."""
         rate = self._host.config.snapshot_bytes_per_second
         now = self._host.clock.monotonic()
         start = max(self._free_at, now)
@@ -280,14 +317,14 @@ class SnapshotSender:
         if start - now > 0.005:
             await asyncio.sleep(start - now)
 
-    # --- keeping entries ------------------------------------------------------------------------------------------
+    # --- pinning entries ------------------------------------------------------------------------------------------
 
     def _pin(self, group: Group, node: int, index: int) -> None:
         self._pins[(group.id, node)] = (index, self._host.clock.monotonic() + _KEEP_FOR)
         self._apply_pins(group.id)
 
     def unpin(self, now: float) -> None:
-        """Forgets the pins of receivers that have caught up, are no members, or took too long after their transfer."""
+        """Stop keeping entries for receivers that have caught up, have left the group, or are taking too long."""
         if not self._pins:
             return
         for (number, node), (index, until) in list(self._pins.items()):
@@ -304,7 +341,10 @@ class SnapshotSender:
                 self._apply_pins(number)
 
     def _apply_pins(self, number: int) -> None:
-        """Not those that were given up for want of room: what they kept has left the log, and the rest helps nobody."""
+        """Pin the group's log at the oldest snapshot index that is still in the log.
+
+        A pin that was dropped for lack of space is not restored: its first entries are gone, so the rest is useless.
+        """
         group = self._host.engine.groups.get(number)
         if group is not None:
             base = group.log.base_index

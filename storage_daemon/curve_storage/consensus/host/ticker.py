@@ -1,4 +1,4 @@
-"""The host's sense of time: it looks when something is due, and not more often than once per tick."""
+"""The host's single timer, which fires when something is due but at most once per tick interval."""
 
 from __future__ import annotations
 
@@ -9,14 +9,18 @@ from curve_storage.clock import Clock
 
 _NEVER = float("inf")
 _TIMER_ERROR = 0.002
-"""Seconds by which a timer of the event loop may be early."""
+"""Seconds by which an event loop timer may fire early."""
 
 
 class Ticker:
-    """shortest: seconds between two looks, at least. due(now): the next moment at which `look(now)` is needed.
+    """Calls `on_tick` at the next deadline, with a minimum interval between calls.
 
-    at: when it looks next. Set it anew with `set` where something has become due earlier; that never puts a look off,
-    so under load it may be called all the time."""
+    Args:
+        clock: The source of monotonic time.
+        min_interval: The minimum number of seconds between two timer-driven calls.
+        due: Given the current time, returns when `on_tick` is next needed.
+        on_tick: Called with the current time.
+    """
 
     def __init__(
         self, clock: Clock, shortest: float, due: Callable[[float], float], look: Callable[[float], None]
@@ -30,7 +34,7 @@ class Ticker:
         self._stopped = False
 
     def start(self) -> None:
-        """Looks at once. Called on the running event loop."""
+        """Run the first tick immediately. Must be called on the running event loop."""
         self._loop = asyncio.get_running_loop()
         self._fire()
 
@@ -40,6 +44,7 @@ class Ticker:
             self._timer.cancel()
 
     def set(self, now: float) -> None:
+        """Move the timer forward if something is now due earlier. The timer is never postponed."""
         at = max(now + self._shortest, self._due(now) + _TIMER_ERROR)
         if at < self.at and not self._stopped:
             self.at = at
@@ -48,7 +53,7 @@ class Ticker:
             self._timer = self._loop.call_later(at - now, self._fire)
 
     def look(self) -> None:
-        """Now, instead of at `at`."""
+        """Run a tick immediately instead of waiting for the timer."""
         if self._timer is not None:
             self._timer.cancel()
         self._fire()
@@ -57,7 +62,8 @@ class Ticker:
         if self._stopped:
             return
         now = self._clock.monotonic()
-        self.at = now  # nothing sets the next look before this one has shown what is due
+        # This prevents `reschedule` from arming the timer until the tick has determined what is due next.
+        self.at = now
         try:
             self._look(now)
         finally:

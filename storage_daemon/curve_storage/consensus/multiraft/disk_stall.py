@@ -1,7 +1,8 @@
-"""A disk that hangs concerns every group of its process: they share its log.
+"""Move leaderships away from a process whose disk is slow or hung.
 
-The first leader that its disk holds up (raft_pace) speaks for all: every leadership goes to members on other disks
-where there are enough of them, and none is taken back until the disk has kept up for a while.
+All groups of a process share the write-ahead log, so the first leader that detects a slow disk (see `raft.slow_disk`)
+speaks for all of them. Each leader resigns if the other members form a quorum, and no member campaigns until the disk
+has kept up for a probation period.
 """
 
 from __future__ import annotations
@@ -15,17 +16,20 @@ from curve_storage.consensus.wal.appender import Batch
 from curve_storage.telemetry import logs
 
 _SLOW: Final = 0.5
+"""A WAL write that takes longer than this many election timeouts restarts the probation period."""
 _PROBATION: Final = 5.0
-"""Both in election timeouts: a write longer than the first begins the second anew."""
+"""Election timeouts without a slow write after which the disk counts as healthy again."""
 
 log: Final = logs.get("consensus.disk")
 
 
 class Stall:
+    """Tracks whether the shared disk is stalled, and propagates that to all Raft cores."""
+
     def __init__(self, config: RaftConfig) -> None:
         self.hangs = False
         self.writing: Batch | None = None
-        """What is on its way to the disk."""
+        """The WAL batch that is being written, if any."""
         self._slow = _SLOW * config.election_timeout
         self._probation = _PROBATION * config.election_timeout
         self._slow_at = 0.0
@@ -33,25 +37,25 @@ class Stall:
         self._since = 0.0
 
     def begin(self, groups: Collection[Group], now: float) -> float:
-        """Returns when the groups are to be ticked: now."""
+        """Mark the disk as stalled in all groups. Returns the next tick deadline, which is `now`."""
         self.hangs = True
         self._slow_at = self._since = now
         log.warning(
-            "the disk does not keep up with those of the other members: leaderships are given away",
-            todo="Look for a disk that hangs or fails: dmesg, curve_raft_log_sync_seconds",
+            "the local disk is much slower than those of the other Raft members; giving up leaderships",
+            todo="Check for a hung or failing disk: see dmesg and the metric curve_raft_log_sync_seconds",
         )
         self._tell(groups, now)
         return now
 
     def watch(self, groups: Collection[Group], now: float) -> None:
-        """While the disk `hangs`."""
+        """End the stall once the probation period has passed without a slow write."""
         if self.writing is not self._seen:
             self._seen, self._since = self.writing, now
         elif self.writing is not None and now - self._since > self._slow:
             self._slow_at = now
         if now - self._slow_at > self._probation:
             self.hangs = False
-            log.info("the disk keeps up again")
+            log.info("the local disk has recovered; replicas on it may become Raft leaders again")
             self._tell(groups, now)
 
     def _tell(self, groups: Collection[Group], now: float) -> None:

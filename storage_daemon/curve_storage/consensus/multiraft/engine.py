@@ -1,8 +1,10 @@
-"""All groups of a process and their shared log, without I/O: what the host carries out and simulations drive.
+"""The multi-Raft engine: drives all groups of a process over their shared write-ahead log (WAL).
 
-One `flush` per turn: proposals queued since the last one go into the cores, their output is sorted into one log batch
-and one list of messages per peer, committed entries are applied and proposals and reads completed. Waiters are
-opaque tokens that come back through the `Waiter` methods exactly once.
+The host, or a simulation, calls `flush` once per iteration of the event loop. It feeds queued proposals to the Raft
+cores, sorts their output into one WAL batch and one message list per peer, applies committed entries, and completes
+proposals and reads. The caller then sends the messages and writes the batch.
+
+Each proposal or read carries an opaque token, which is passed back to the `EngineListener` exactly once.
 """
 
 from __future__ import annotations
@@ -29,15 +31,19 @@ from curve_storage.errors import Aborted, AlreadyExists, Corruption, CurveError,
 _NOTHING: Final = memoryview(b"")
 _NEVER_TICKED: Final = float("-inf")
 _LOOK_AGAIN: Final = 3600.0
+"""Seconds until the next scan of all groups if none of them has an earlier deadline."""
 _ENTRIES: Final = (APPEND, HIBERNATE)
 
 
 class Engine:
+    """Connects the Raft cores of one process to the shared WAL and to their state machines."""
+
     def __init__(self, node: int, log: SharedLog, config: RaftConfig, rng: random.Random, waiter: Waiter) -> None:
         self.node = node
         self.log = log
         self.groups: dict[int, Group] = {}
         self.outgoing: dict[int, list[Message]] = {}
+        """Messages to be sent, by destination member. The caller takes them after `flush`."""
         self._config = config
         self._rng = rng
         self._waiter = waiter
@@ -45,29 +51,42 @@ class Engine:
         self._ticked = _NEVER_TICKED
         self._stall = Stall(config)
         self.due = 0.0
-        """No group has anything to do by itself before this moment."""
+        """The earliest timer deadline of any group. `tick` has nothing to do before this time."""
         self.touched: set[int] = set()
-        """Groups that something happened to since the owner last emptied this."""
+        """The IDs of the groups that have had activity since the caller last cleared this set."""
         self.queued_requests = self.queued_bytes = 0
         self.applied_entries = self.leaderships = 0
 
     # --- groups ----------------------------------------------------------------------------------------------------
 
     def add_group(self, group: int, machine: StateMachine, membership: Membership | None, now: float) -> Group:
-        """Starts a known group from its log, or a new one. Raises AlreadyExists, NotFound."""
+        """Start a group from its WAL state, or create it with `membership` if the WAL does not have it.
+
+        A replica whose state machine and log do not fit together is marked corrupt and gets no Raft core.
+
+        Raises:
+            AlreadyExists: The group is already running.
+            NotFound: The WAL does not have the group and no membership was given.
+        """
         if group in self.groups:
-            raise AlreadyExists(f"group {group} runs already", where=f"node {self.node}")
+            raise AlreadyExists(f"Raft group {group} is already running", where=f"member {self.node}")
         log = self.log.groups.get(group)
         halt = machine.halt(log, now) if log is not None and isinstance(machine, Sealed) else None
         durable = machine.durable_index()
         if log is None:
             if membership is None:
-                raise NotFound(f"group {group} is not in the log", where=f"node {self.node}", todo="Give a membership")
+                raise NotFound(
+                    f"cannot start Raft group {group}: the write-ahead log has no record of it",
+                    where=f"member {self.node}",
+                    todo="Pass a membership to create the group",
+                )
             log = self.log.create_group(group, membership)
             restored = log.restored(0)
             restored.configs = [(0, membership)]
             if durable:
-                log.corrupt = f"its state machine is at {durable}, but the log knows nothing of it"
+                log.corrupt = (
+                    f"the state machine is at index {durable}, but the write-ahead log has no record of the group"
+                )
         else:
             restored = self._settle_restore(log, durable) or log.restored(durable)
             if not log.corrupt:
@@ -90,7 +109,7 @@ class Engine:
         return found
 
     def _settle_restore(self, log: GroupLog, durable: int) -> Restored | None:
-        """Completes an installation that was cut before its last record, unless it was given up since."""
+        """Finish a snapshot installation that a crash interrupted, unless it has been abandoned since."""
         if log.pending is not None and durable >= log.pending[0] and not log.corrupt:
             index, term, membership = log.pending
             if not log.reached(index, term):
@@ -99,30 +118,35 @@ class Engine:
         return None
 
     def remove_group(self, group: int, done: Callable[[], None]) -> None:
+        """Stop the group, fail its pending requests, and call `done` when its removal is durable."""
         found = self.groups.pop(group, None)
         if found is not None:
-            self._abort(found, "the group was removed from this node")
+            self._abort(found, "the replica was removed from this server")
         self.log.remove_group(group, done)
 
     def group(self, group: int) -> Group:
         found = self.groups.get(group)
         if found is None:
-            raise NotFound(f"group {group} is not on this node", where=f"node {self.node}", todo="Ask the MDS again")
+            raise NotFound(
+                f"this server has no replica of Raft group {group}",
+                where=f"member {self.node}",
+                todo="Fetch the current members from the MDS",
+            )
         return found
 
     def raft_of(self, group: int) -> Raft:
-        """Raises NotFound, Corruption."""
+        """Return the group's Raft core. Raises NotFound if the group is absent, or Corruption if it is damaged."""
         found = self.group(group)
         if found.raft is None:
             raise Corruption(
-                f"group {group}: {found.log.corrupt}",
-                where=f"node {self.node}",
-                todo="It is to be rebuilt from its peers",
+                f"the replica of Raft group {group} is damaged: {found.log.corrupt}",
+                where=f"member {self.node}",
+                todo="The replica must be rebuilt from its peers",
             )
         return found.raft
 
     def condemn(self, group: Group, error: CurveError) -> None:
-        """The replica's log or state is damaged: it takes no further part."""
+        """Take a replica whose log or state is damaged out of its group, and fail its pending requests."""
         group.log.corrupt = group.log.corrupt or error.what
         group.raft = None
         self.touched.add(group.id)
@@ -132,22 +156,23 @@ class Engine:
             group.machine.on_role(False, 0)
 
     def _halt(self, group: Group, index: int, error: NewerVersion, now: float) -> None:
-        """The entry is of a newer version: see `Halt`."""
+        """Stop applying at entry `index`, which needs a newer version (see `VersionHalt`)."""
         group.halt = Halt(index, f"log entry {index}: {error.what}", now)
         if group.raft is not None:
             group.raft.output.hold_apply = True
         self.touched.add(group.id)
-        self._abort(group, f"this replica cannot apply it: {error.what}")
+        self._abort(group, f"this replica needs a newer version to apply the next log entry: {error.what}")
 
     # --- inputs ----------------------------------------------------------------------------------------------------
 
     def mark(self, group: Group) -> None:
+        """Queue the group for the next `flush`, because its Raft core may have output."""
         if not group.dirty:
             group.dirty = True
             self._dirty.append(group)
 
     def tick(self, now: float) -> None:
-        """Groups are looked at only when one has something due, or after a pause of the process."""
+        """Run the timers that are due. Groups are scanned only if a deadline has passed or the process was paused."""
         before, self._ticked = self._ticked, now
         paused = now - before > self._config.pause
         if self._stall.hangs:
@@ -171,6 +196,7 @@ class Engine:
         self.due = self._stall.begin(self.groups.values(), now) if hangs and not self._stall.hangs else due
 
     def step(self, message: Message, now: float) -> None:
+        """Deliver a message to its group, or drop it if the group is absent or damaged or cannot accept entries."""
         group = self.groups.get(message.group)
         if group is None or group.raft is None:
             return
@@ -183,7 +209,7 @@ class Engine:
             self._dirty.append(group)
 
     def propose(self, group: Group, header: bytes, payload: Buffer, token: Any) -> None:
-        """Queues a command for the next flush. Raises NotLeader, Corruption."""
+        """Queue a command for the next `flush`. Raises NotLeader or Corruption."""
         raft = group.raft
         if raft is None:
             self.raft_of(group.id)
@@ -191,7 +217,7 @@ class Engine:
         if raft.role is not Role.LEADER or group.halt is not None:
             raise NotLeader(
                 "this replica is not the leader", leader=str(raft.leader or ""), where=f"group {group.id}",
-                todo="Ask the leader",
+                todo="Send the request to the leader",
             )  # fmt: skip
         group.queue.append((header, payload, token))
         self.queued_requests += 1
@@ -201,10 +227,13 @@ class Engine:
             self._dirty.append(group)
 
     def read(self, group: int, token: Any, now: float) -> None:
-        """Raises NotFound, Corruption, NotLeader."""
+        """Start a linearizable read, whose token is completed by a later `flush`.
+
+        Raises NotFound, Corruption or NotLeader.
+        """
         raft, found = self.raft_of(group), self.groups[group]
         if found.halt is not None:
-            raise NotLeader(found.halt.why, where=f"group {group}", todo="Ask another replica")
+            raise NotLeader(found.halt.why, where=f"group {group}", todo="Send the request to another replica")
         number = raft.read(now)
         found.reads[number] = token
         self.mark(found)
@@ -212,7 +241,7 @@ class Engine:
     # --- peers -----------------------------------------------------------------------------------------------------
 
     def peer_restarted(self, node: int, now: float) -> None:
-        """Its former process is gone for certain: no lease of it is left, and its members remember nothing."""
+        """Handle a peer's restart: its old process is certainly gone, along with its leases and volatile state."""
         for group in self.groups.values():
             raft = group.raft
             if raft is None or node not in raft.log.membership.members:
@@ -223,7 +252,7 @@ class Engine:
             self.mark(group)
 
     def peer_silent(self, node: int, heard: float, now: float) -> None:
-        """Its process was last heard at `heard`: sleeping groups that it leads watch for themselves again."""
+        """Wake the hibernating groups whose leader's process has sent nothing since `last_seen`."""
         for group in self.groups.values():
             raft = group.raft
             if raft is not None and raft.hibernating and raft.leader == node:
@@ -231,7 +260,7 @@ class Engine:
                 self.mark(group)
 
     def peer_suspected(self, node: int, heard: float, now: float) -> None:
-        """Its connection broke; it was last heard at `heard`. Elections start earlier, but in no lease."""
+        """Make the groups led by a disconnected peer hold elections sooner, though never within a lease."""
         for group in self.groups.values():
             raft = group.raft
             if raft is not None and raft.leader == node:
@@ -242,10 +271,16 @@ class Engine:
     # --- output ----------------------------------------------------------------------------------------------------
 
     def flush(self, now: float, departure: Callable[[], None] | None = None) -> bool:
-        """Works until only disk and network can bring anything new; False when entries remain to be applied.
+        """Process dirty groups until further progress depends on the disk or the network.
 
-        departure: called when messages and log records are ready to leave, before anything is applied: other members
-        wait for those, and only clients for what is applied."""
+        Args:
+            now: The monotonic time in seconds.
+            dispatch: Called when messages and WAL records are ready, before any entry is applied. The other members are
+                waiting for those, whereas only clients wait for the results of applying.
+
+        Returns:
+            False if committed entries remain to be applied, in which case the caller must flush again soon.
+        """
         later: list[Group] = []
         rounds = 0
         while self._dirty:
@@ -273,7 +308,7 @@ class Engine:
                         self._apply(group, entries, now)
                     except Corruption as error:
                         self.condemn(group, error)
-            # Only now: results are on their way, and the rest concerns nobody else.
+            # Deferred work runs only now, after all results have been sent, because no client is waiting for it.
             for group, raft, entries in committed:
                 if self.groups.get(group.id) is not group:
                     continue
@@ -286,7 +321,8 @@ class Engine:
                     self.condemn(group, error)
                     continue
                 if rounds >= 2 and raft.log.applicable:
-                    later.append(group)  # other groups and the loop's other work get their turn
+                    # Defer the rest, so that other groups and other work on the event loop are not starved.
+                    later.append(group)
                 else:
                     self.mark(group)
         for group in later:
@@ -294,7 +330,7 @@ class Engine:
         return not later
 
     def _collect(self, group: Group, raft: Raft, now: float) -> list[Entry]:
-        """Sorts the core's output; returns what is to be applied before it is asked again."""
+        """Dispatch the core's output, and return the committed entries to apply before polling it again."""
         if group.queue:
             self._feed(group, raft, now)
         while (ready := raft.ready()) is not None:
@@ -315,7 +351,10 @@ class Engine:
             for number in ready.reads:
                 self._waiter.done(group.reads.pop(number), None)
             for number in ready.failed_reads:
-                self._waiter.failed(group.reads.pop(number), Aborted("the leader changed", where=f"group {group.id}"))
+                self._waiter.failed(
+                    group.reads.pop(number),
+                    Aborted("the read was aborted because the Raft leader changed", where=f"group {group.id}"),
+                )
             for need in ready.snapshots:
                 self._waiter.snapshot_needed(group, need.node)
             if ready.committed:
@@ -323,6 +362,7 @@ class Engine:
         return []
 
     def _feed(self, group: Group, raft: Raft, now: float) -> None:
+        """Pass the group's queued proposals to its Raft core, or fail them if it no longer accepts proposals."""
         queue, group.queue = group.queue, []
         try:
             index = raft.propose([(header, payload) for header, payload, _ in queue], now)
@@ -330,7 +370,10 @@ class Engine:
             for header, payload, token in queue:
                 self._uncount(header, payload)
                 self._waiter.failed(
-                    token, NotLeader(error.what, leader=error.leader, where=error.where, todo="Ask the leader")
+                    token,
+                    NotLeader(
+                        error.what, leader=error.leader, where=error.where, todo="Send the request to the leader"
+                    ),
                 )
             return
         term = raft.term
@@ -354,8 +397,8 @@ class Engine:
                     group.applied_bytes += entry.size
                 else:
                     check_known(entry.kind, entry.header)
-                    # Of no effect, but the machine's durable index has to pass it: else it would hold its segment for
-                    # ever.
+                    # The entry has no effect, but the state machine's durable index must advance past it. Otherwise its
+                    # WAL segment could never be reclaimed.
                     apply(entry.index, entry.term, b"", _NOTHING)
             except NewerVersion as error:
                 self._halt(group, entry.index, error, now)
@@ -369,21 +412,24 @@ class Engine:
                         self._waiter.done(token, result)
                 else:
                     self._waiter.failed(
-                        token, Aborted("another leader's entry took its place", where=f"group {group.id}")
+                        token,
+                        Aborted(
+                            "the command was overwritten by an entry of a newer Raft leader", where=f"group {group.id}"
+                        ),
                     )
         self.applied_entries += len(entries)
 
     def _role(self, group: Group, change: RoleChange) -> None:
         leads = change.term if change.role is Role.LEADER else 0
         if group.leading and leads != group.leading:
-            self._abort(group, "leadership was lost: whether it took effect is unknown")
+            self._abort(group, "leadership was lost, so it is unknown whether the request took effect")
         if leads != group.leading:
             group.leading = leads
             self.leaderships += leads > 0
             group.machine.on_role(bool(leads), change.term)
 
     def close(self, error: CurveError) -> None:
-        """Fails everything that waits; nothing may be proposed any more."""
+        """Fail all pending proposals and reads with `error`. Nothing may be proposed afterwards."""
         for group in self.groups.values():
             tokens = [token for _, _, token in group.pending]
             tokens += [token for _, _, token in group.queue]
@@ -395,27 +441,29 @@ class Engine:
                 self._waiter.failed(token, type(error)(error.what, where=error.where, todo=error.todo))
 
     def _abort(self, group: Group, why: str) -> None:
+        """Fail the group's pending requests: with Aborted if they may have taken effect, otherwise with NotLeader."""
         where = f"group {group.id}"
         pending, group.pending = group.pending, deque()
         for _, _, token in pending:
-            self._waiter.failed(token, Aborted(why, where=where, todo="Repeat the request"))
+            self._waiter.failed(token, Aborted(why, where=where, todo="Retry the request"))
         queue, group.queue = group.queue, []
         for header, payload, token in queue:
             self._uncount(header, payload)
-            self._waiter.failed(token, NotLeader(why, where=where, todo="Ask the leader"))
+            self._waiter.failed(token, NotLeader(why, where=where, todo="Send the request to the leader"))
         reads, group.reads = group.reads, {}
         if group.raft is not None and self.groups.get(group.id) is group:
-            group.reads = reads  # the core reports them itself
+            # The Raft core is still running and will report these reads as failed.
+            group.reads = reads
             return
         for token in reads.values():
-            self._waiter.failed(token, Aborted(why, where=where, todo="Repeat the request"))
+            self._waiter.failed(token, Aborted(why, where=where, todo="Retry the request"))
 
     def take_batch(self) -> Batch | None:
         self._stall.writing = batch = self.log.take_batch()
         return batch
 
     def batch_done(self, batch: Batch) -> None:
-        """The batch is durable. Tokens are a Ready of a group, or a callback."""
+        """Report that a WAL batch is durable. Each of its tokens is either (group, Ready number) or a callback."""
         self._stall.writing = None
         self.log.finish(batch)
         for token in batch.tokens:
@@ -424,7 +472,8 @@ class Engine:
                 if group.raft is not None:
                     group.raft.persisted(number)
                     if group.halt is not None:
-                        group.raft.log.trim(group.raft.durable_commit)  # nothing else takes them out of memory
+                        # A halted replica applies nothing, so nothing else would drop these entries from memory.
+                        group.raft.log.trim(group.raft.durable_commit)
                     if not group.dirty:
                         group.dirty = True
                         self._dirty.append(group)
@@ -436,9 +485,13 @@ class Engine:
     def begin_install(
         self, group: Group, index: int, term: int, membership: Membership, done: Callable[[], None]
     ) -> bool:
-        """First step; False when the snapshot brings nothing new. Appends wait until it is finished or cancelled."""
+        """Record in the WAL that a snapshot is about to be installed, and call `done` when that is durable.
+
+        Incoming entries are dropped until `finish_install` or `cancel_install`. Returns False, without doing anything,
+        if the replica does not need the snapshot or cannot install it now.
+        """
         raft = group.raft
-        # A leader here is one of an earlier term, and about to learn so.
+        # If this member is a leader, it leads an earlier term and will soon learn of the new one.
         if raft is None or group.installing or raft.role is Role.LEADER or not raft.lacks(index, term):
             return False
         group.installing = raft.output.hold_apply = True
@@ -448,12 +501,13 @@ class Engine:
     def finish_install(
         self, group: Group, index: int, term: int, membership: Membership, now: float, done: Callable[[], None]
     ) -> None:
-        """The state machine holds the snapshot durably; `done` when the log does too."""
+        """Record that the state machine holds the snapshot durably, and call `done` when the WAL record is durable."""
 
         def durable() -> None:
             group.installing = False
             if group.raft is not None:
-                group.halt = None  # the snapshot holds what that entry did
+                # The snapshot includes the effect of the entry that caused the halt.
+                group.halt = None
                 group.raft.output.hold_apply = False
                 group.raft.restore(index, term, membership, now)
                 self.mark(group)
@@ -468,10 +522,11 @@ class Engine:
             self.mark(group)
 
     def checkpointed(self, group: Group, index: int) -> None:
+        """Record that a checkpoint covers the entries up to `index`, so that the WAL may discard them."""
         group.log.released = max(group.log.released, index)
 
     def collect(self) -> list[DiskFile]:
-        """Files of segments that nobody here needs any more, and that make room, to be recycled."""
+        """Drop old WAL segments that no local group needs, and return their files for recycling."""
         files, bases = self.log.collect(self.log.kept)
         for number, base in bases.items():
             group = self.groups.get(number)

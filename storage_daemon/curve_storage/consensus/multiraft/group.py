@@ -1,4 +1,4 @@
-"""One replica as the engine sees it: its core, its log, its state machine, and who waits for it."""
+"""The engine's state for one local replica, and the listener to which the engine reports results."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from curve_storage.errors import CurveError
 
 
 class Group:
-    """One replica. `raft` is None while its log is damaged: it takes no part until it is rebuilt."""
+    """One local replica: its Raft core, its log, its state machine and its pending requests.
+
+    `raft` is None if the replica is damaged. It then takes no part in the group until it is rebuilt.
+    """
 
     __slots__ = (
         "applied_bytes",
@@ -43,23 +46,25 @@ class Group:
         self.raft = raft
         self.membership = membership
         self.queue: list[tuple[bytes, Buffer, Any]] = []
+        """Proposals not yet passed to the Raft core, as (header, payload, token)."""
         self.pending: deque[tuple[int, int, Any]] = deque()
+        """Proposals that are in the log but not yet applied, as (index, term, token)."""
         self.reads: dict[int, Any] = {}
         self.leading = 0
-        """The term this member leads in, else 0."""
+        """The term in which this member is the leader, or 0 if it is not the leader."""
         self.dirty = False
         self.halt: Halt | None = None
-        """It has met an entry of a newer version."""
+        """Set if the replica has stopped at an entry that needs a newer version."""
         self.installing = False
         self.applied_bytes = 0
         self.checkpointing = False
         self.checkpointed_at = 0.0
         self.waiting_bytes = 0
-        """Of proposals without a result. They hold the log's segments, unless they are few enough to be moved."""
+        """Bytes of unfinished proposals. They keep WAL segments in use unless they are small enough to be relocated."""
 
 
 class Waiter(Protocol):
-    """Told of the ends of proposals and reads, and of members that need a snapshot."""
+    """Receives the engine's events: finished proposals and reads, needed snapshots, and membership changes."""
 
     def done(self, token: Any, result: Any) -> None: ...
 

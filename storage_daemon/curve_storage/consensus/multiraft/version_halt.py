@@ -1,8 +1,10 @@
-"""A replica that has met something of a newer version: it applies nothing from there on, keeps its log, and votes.
+"""Keep a replica in its group when it meets a log entry or on-disk state that needs a newer version.
 
-Started again with a version that knows it, it goes on by itself: nothing of this is kept on the disk. It can serve
-nobody, so it stands for election only after the others had time to, and hands a leadership that it got all the same
-(nobody else may have the newest entries) to the next voter.
+A halted replica applies no further entries, but it keeps its log and still votes. The halt is not persisted, so the
+replica continues automatically once it is restarted with a newer version.
+
+Because it cannot serve clients, it starts an election only after the other voters have had time to do so. It may still
+win, for example if it alone has the newest entries; it then transfers leadership to the next voter.
 """
 
 from __future__ import annotations
@@ -17,13 +19,19 @@ from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import FailedPrecondition, NewerVersion
 
 _PATIENCE: Final = 2.0
-"""Election timeouts that the other voters have first."""
+"""Extra election timeouts that a halted replica waits, so that the other voters campaign first."""
 _LONGEST_PAUSE: Final = 30.0
-"""Seconds between attempts to hand over, when all voters are halted."""
+"""Maximum seconds between leadership transfers, which repeat indefinitely if all voters are halted."""
 
 
 class Halt:
-    """index: the first entry that is not applied; why: a sentence; since: monotonic seconds."""
+    """The state of a replica that has stopped applying entries because it needs a newer version.
+
+    Attributes:
+        index: The first entry that is not applied.
+        reason: The explanation shown to operators.
+        since: When the replica halted, in seconds on the monotonic clock.
+    """
 
     __slots__ = ("_attempts", "_next", "index", "since", "why")
 
@@ -35,18 +43,21 @@ class Halt:
         self._next = 0.0
 
     def deadline(self, raft: Raft) -> float:
-        """When the core is to be ticked."""
+        """Return when the Raft core should next be ticked. A halted follower's elections are delayed."""
         if raft.role is Role.LEADER:
             return raft.deadline
         return raft.deadline + _PATIENCE * raft.config.election_timeout
 
     def takes_no_more(self, log: SharedLog) -> bool:
-        """What it cannot apply stays in the log, which is that of other groups, too: half of it is enough. The rest
-        comes when a newer version runs."""
+        """Return whether to refuse further entries because half of the shared WAL is in use.
+
+        Entries that cannot be applied stay in the WAL, which other groups need too. The replica catches up after its
+        upgrade.
+        """
         return log.needed()[0] * 2 >= log.pool.limit
 
     def pass_on(self, raft: Raft, now: float) -> None:
-        """A leader hands over to the next voter in the order of node ids; one that is halted, too, does the same."""
+        """If this member leads, transfer leadership to the next voter by member ID, with backoff between attempts."""
         if raft.role is not Role.LEADER or now < self._next:
             return
         voters = sorted(set(raft.membership.voters) - {raft.node}, key=lambda node: (node < raft.node, node))
@@ -60,14 +71,17 @@ class Halt:
 
 
 class Sealed:
-    """Implements api.StateMachine in place of one whose state on the disk is of a newer version: the log is kept from
-    where it begins, and nothing is applied."""
+    """A placeholder for a state machine whose on-disk state needs a newer version.
+
+    It implements `api.StateMachine`, applies nothing, and keeps all entries that are still in the log.
+    """
 
     def __init__(self, error: NewerVersion) -> None:
         self._error = error
         self._index = 0
 
     def halt(self, log: GroupLog, now: float) -> Halt:
+        """Return the halt for this replica, at the first entry that is still in its log."""
         self._index = log.base_index
         return Halt(self._index + 1, self._error.what, now)
 

@@ -1,4 +1,4 @@
-"""A member's sense of time, shared by all parts of its core: it never goes back."""
+"""The monotonic time that all components of one Raft core share."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ NEVER: Final = float("inf")
 
 
 class RaftClock:
-    """now: seconds, as the host last gave them. Stamps are the same in nanoseconds: a leader puts them on its messages,
-    and answers bring them back."""
+    """The latest time that the host has passed to the core. It never goes backwards.
+
+    `now` is in seconds. A stamp is the same time in nanoseconds: the leader puts one on each message, and the reply
+    echoes it.
+    """
 
     __slots__ = ("last_stamp", "now")
 
@@ -22,13 +25,13 @@ class RaftClock:
             self.now = now
 
     def stamp(self) -> int:
-        """The present; never smaller than an earlier one."""
+        """Return a stamp for the current time that is not smaller than any earlier stamp."""
         stamp = int(self.now * 1e9)
         if stamp > self.last_stamp:
             self.last_stamp = stamp
         return self.last_stamp
 
     def later_stamp(self) -> int:
-        """Greater than every earlier one: answers to older messages cannot be taken for answers to this."""
+        """Return a stamp greater than all earlier ones, so that replies to older messages can be told apart."""
         self.last_stamp = max(int(self.now * 1e9), self.last_stamp + 1)
         return self.last_stamp

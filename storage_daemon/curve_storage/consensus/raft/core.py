@@ -1,18 +1,18 @@
-"""One member of a raft group: no I/O, no clock, no threads.
+"""One member of a Raft group, as a state machine without I/O, timers or threads.
 
-Inputs: tick, step, propose, read, change_members, transfer, resign, persisted, applied_to, compact, restore,
-leader_lost. After any of them, `ready()` yields what the host must do (raft_messages.Ready).
+The inputs are `tick`, `step`, `propose`, `read`, `change_members`, `transfer`, `resign`, `persisted`, `applied_to`,
+`compact`, `restore` and `leader_lost`. After any of them, `ready` returns what the host must do (see `messages.Ready`).
+To follow the handling of a message, start at `step`.
 
-`Raft` holds the member's role and decides what follows from what; to follow a message, begin at `step`. The rest
-belongs to its parts, of which each knows only those named before it:
+`Raft` holds the member's role and coordinates these components, each of which depends only on those before it:
 
-    log            entries, how far they are durable, committed and applied, the membership in force
-    out            term, vote, and what leaves
-    follower       what the leader is told, and the lease it is given
-    election       a candidacy, and votes for others
-    leadership     proposals, replication, reads and their lease, transfers, changes of members
-    output         what the host is told
-    hibernation    of idle groups: any message, proposal or read wakes a member, and so does a leader that falls silent
+- `log`: the entries, the persisted, commit and applied indexes, and the membership in effect.
+- `out`: the term, the vote and outgoing messages.
+- `follower`: acknowledgements to the leader, and the lease granted to it.
+- `election`: the election timer, this member's candidacy, and its votes for others.
+- `leadership`: proposals, replication, reads, leadership transfer and membership changes.
+- `output`: the changes to report to the host.
+- `hibernation`: suspends idle groups until a message, a request or a timeout of the leader's process wakes them.
 """
 
 from __future__ import annotations
@@ -54,6 +54,8 @@ from curve_storage.errors import NotLeader
 
 
 class Raft:
+    """The Raft core of one member of one group. Every `now` argument is in seconds on the monotonic clock."""
+
     __slots__ = (
         "clock", "config", "deadline", "disk_hangs", "election", "follower", "group", "hibernating", "hibernation",
         "last_tick", "leader", "leadership", "log", "node", "out", "output", "role", "voter",
@@ -84,13 +86,13 @@ class Raft:
         self.voter = self.election.may_stand()
         self.role = Role.FOLLOWER if self.voter else Role.LEARNER
         self.leader = 0
-        """Node id, 0 unknown."""
+        """The leader's member ID, or 0 if it is unknown."""
         self.deadline = self.election.wait_first() if self.voter else NEVER
-        """When `tick` next has something to do."""
+        """The time at which `tick` next has work to do."""
         self.last_tick = now
         self.hibernating = False
         self.disk_hangs = False
-        """This member leads only where there are not enough others, and does not stand for election."""
+        """Whether the local disk is stalled. The member then never campaigns, and leads only if the quorum needs it."""
 
     # --- status ----------------------------------------------------------------------------------------------------
 
@@ -116,25 +118,25 @@ class Raft:
 
     @property
     def progress(self) -> dict[int, Progress]:
-        """What the leader knows of the others, by node; empty in all other roles."""
+        """The replication progress of the other members, by member ID. Empty unless this member is the leader."""
         return self.leadership.replication.progress
 
     @property
     def durable_commit(self) -> int:
-        """Up to here this member holds durably what every later leader holds too."""
+        """The highest index that is both committed and durable on this member."""
         return min(self.log.commit, self.log.persisted)
 
     def membership_at(self, index: int) -> Membership:
         return self.log.membership_at(index)
 
     def lacks(self, index: int, term: int) -> bool:
-        """Whether a snapshot of this index and term would bring anything."""
+        """Return whether a snapshot with this last index and term would advance this member."""
         return index > self.log.commit and self.log.term(index) != term
 
     # --- time ------------------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> bool:
-        """Lets time pass; True when there may be output. Cheap when nothing is due."""
+        """Run the heartbeat or election timer if it is due, and return whether there may be output."""
         if now - self.last_tick > self.config.pause:
             self._stood_still(now)
         self.last_tick = now
@@ -144,19 +146,22 @@ class Raft:
         if self.role is Role.LEADER:
             self._beat()
         elif not self.voter or self.disk_hangs or self.out.saving or self.follower.in_former_lease:
-            self._await_election()  # a vote, its own too, would have to wait for the disk, or for a former lease
+            # Do not campaign yet: a vote, even this member's own, would have to wait for the disk or for a lease from
+            # before the restart.
+            self._await_election()
         else:
             self.campaign()
         return True
 
     def _stood_still(self, now: float) -> None:
-        """The process was paused: others may have elected a leader meanwhile, and messages wait unread."""
+        """Handle a pause of the process, during which a new leader may have been elected and messages went unread."""
         self.clock.advance(now)
         self.leadership.reads.no_lease_before(self.clock.stamp())
         if self.role is not Role.LEADER and not self.hibernating:
             self.deadline = self.election.postpone()
 
     def _beat(self) -> None:
+        """Run the leader's periodic work: check the quorum and the disk, then send heartbeats or hibernate."""
         leadership = self.leadership
         if not leadership.has_quorum:
             self._follow(self.out.term, 0)
@@ -173,14 +178,14 @@ class Raft:
         else:
             self._sleep()
             return
-        # On a common grid: the heartbeats of all groups of a process leave in the same turn.
+        # Align the deadline to a common grid, so that the heartbeats of all groups are sent in the same frame.
         interval = self.config.heartbeat
         self.deadline = (self.clock.now // interval + 1) * interval
 
     # --- messages ----------------------------------------------------------------------------------------------------
 
     def step(self, message: Message, now: float) -> None:
-        """Takes one message of another member, received at `now` or earlier."""
+        """Handle a message from another member that was received at or before `now`."""
         clock = self.clock
         if now > clock.now:
             clock.now = now
@@ -210,14 +215,18 @@ class Raft:
         elif kind == TIMEOUT_NOW:
             if self.leader == message.src and self.follower.may_succeed(message):
                 if self.disk_hangs:
-                    self.out.send(VOTE_REPLY, message.src, reject=True)  # the leader need not wait
+                    # Decline explicitly, so that the leader need not wait for the transfer to time out.
+                    self.out.send(VOTE_REPLY, message.src, reject=True)
                 else:
                     self.campaign(forced=message.stamp)
         elif kind == RESIGN and message.src == self.leader:
             self.leader_lost(clock.now, dead=True)
 
     def _settle_term(self, message: Message) -> bool:
-        """Handles a term that differs from ours; True when the message is still to be processed."""
+        """Handle a message whose term differs from ours, and return whether to process it further (dissertation §3.3).
+
+        A pre-vote does not raise the term (§9.6), and neither does a vote request during a lease (§4.2.3).
+        """
         kind = message.kind
         if message.term > self.out.term:
             if kind == PREVOTE or (kind == PREVOTE_REPLY and not message.reject):
@@ -227,14 +236,14 @@ class Raft:
             self._follow(message.term, message.src if kind in FROM_LEADER else 0)
             return True
         if kind in FROM_LEADER:
-            # A deposed leader, or one that this member's term has outrun: it must learn the newer term.
+            # The sender is a stale leader. The reply carries our newer term, which makes it step down.
             self.out.reply(message, APPEND_REPLY, 0, self.log.last, True)
         elif kind == PREVOTE:
             self.election.answer_prevote(message, self.in_lease())
         return False
 
     def _on_leader(self, message: Message) -> None:
-        """The leader speaks."""
+        """Handle an APPEND, HEARTBEAT or HIBERNATE message from the leader of the current term."""
         if self.leader != message.src or self.role is Role.PRE_CANDIDATE or self.role is Role.CANDIDATE:
             self._follow(message.term, message.src)
         self.follower.heard(message)
@@ -285,9 +294,13 @@ class Raft:
     # --- roles -----------------------------------------------------------------------------------------------------
 
     def campaign(self, *, forced: int = 0) -> None:
-        """Pre-vote first; a transferred leadership (`forced`: its stamp) goes straight to the vote."""
+        """Start an election with a pre-vote (dissertation §9.6).
+
+        For a leadership transfer, `forced` is the transfer's stamp, and the pre-vote is skipped.
+        """
         if not self.election.may_stand():
-            self._on_membership()  # its removal may have been committed meanwhile
+            # This member's removal may have been committed in the meantime.
+            self._on_membership()
             return
         self.hibernating = False
         self.leader = 0
@@ -301,7 +314,7 @@ class Raft:
             self._ask_votes()
 
     def _ask_votes(self) -> None:
-        """The own vote counts, and the requests leave, only when it is durable."""
+        """Become a candidate in the next term. Requests are sent only once its own vote is durable."""
         self.role = Role.CANDIDATE
         self.out.set_term(self.out.term + 1, self.node)
         self.follower.forget_leader()
@@ -314,7 +327,7 @@ class Raft:
         self.deadline = self.clock.now
 
     def _follow(self, term: int, leader: int) -> None:
-        """Becomes (or stays) a follower of `leader` (0 unknown) in `term`."""
+        """Become or remain a follower of `leader` (0 if unknown) in `term`."""
         if term > self.out.term or leader != self.leader:
             if term > self.out.term:
                 self.out.set_term(term, 0)
@@ -322,17 +335,18 @@ class Raft:
             self.follower.forget_leader()
         if self.role is Role.LEADER:
             self.leadership.end()
-            self.voter = self.election.may_stand()  # it may have removed itself
+            # The leader may have removed itself from the group.
+            self.voter = self.election.may_stand()
         self.role = Role.FOLLOWER if self.voter else Role.LEARNER
         self.hibernating = False
         self._await_election()
 
     def _await_election(self) -> None:
-        """As a follower, whenever the leader is heard."""
+        """Restart the election timer with a new random timeout."""
         self.deadline = self.election.wait(self.voter)
 
     def _on_membership(self) -> None:
-        """The membership in force was changed by others."""
+        """Update this member's role after a received entry, a truncation or a snapshot changed the membership."""
         self.voter = self.election.may_stand()
         if self.role is Role.LEADER:
             self.leadership.replication.sync_members()
@@ -341,7 +355,7 @@ class Raft:
             self._await_election()
 
     def in_lease(self) -> bool:
-        """True while this member must not help to elect another leader."""
+        """Return whether a leader's lease may be running, during which this member must not help elect another."""
         if self.hibernating:
             return True
         if self.role is Role.LEADER:
@@ -349,14 +363,17 @@ class Raft:
         return self.follower.in_lease
 
     def disk_state(self, hangs: bool, now: float) -> None:
-        """Of the disk that this member shares with others of its process."""
+        """Record whether the disk that this member shares with the other groups of its process is stalled."""
         self.disk_hangs = hangs
         if hangs and self.role is Role.LEADER:
             self.wake(now)
 
     def leader_lost(self, now: float, *, dead: bool) -> None:
-        """The leader's process is `dead` for certain (it has restarted), or seems so (its port refuses connections):
-        campaign earlier. A suspicion never shortens the lease."""
+        """Campaign earlier because the leader's process is gone or seems to be.
+
+        If `dead` is true, the process has certainly restarted and its lease is void. Otherwise it is only unreachable,
+        and the lease is still honoured.
+        """
         self.clock.advance(now)
         if self.role is Role.LEADER or not self.voter:
             return
@@ -367,54 +384,62 @@ class Raft:
         self.deadline = self.election.hasten(max(self.follower.contact + self.config.lease, now))
 
     def resign(self, now: float) -> None:
-        """Stops leading at once and lets the others elect without waiting for the lease (shutdown, removal)."""
+        """Step down immediately and let the followers elect a leader without waiting for the lease to expire."""
         self.clock.advance(now)
         if self.role is not Role.LEADER:
             return
         for node in self.leadership.replication.progress:
             self.out.send(RESIGN, node)
         self._follow(self.out.term, 0)
-        if self.voter:  # the others first: this member wants out
+        # Delay this member's own candidacy, so that another member wins.
+        if self.voter:
             self.deadline = self.election.stand_back()
 
     # --- clients -----------------------------------------------------------------------------------------------------
 
     def _must_lead(self, now: float, what: str) -> Leadership:
+        """Return the leader state, or raise NotLeader with a message that ends in `action`."""
         self.clock.advance(now)
         if self.role is not Role.LEADER:
             raise NotLeader(f"only the leader {what}", leader=str(self.leader or ""), where=self.log.where)
         return self.leadership
 
     def propose(self, commands: Iterable[tuple[bytes, Buffer]], now: float) -> int:
-        """Appends the commands; returns the first one's index. Raises NotLeader."""
+        """Append the commands to the log and return the index of the first one. Raises NotLeader."""
         leadership = self._must_lead(now, "takes proposals")
         if self.hibernating and not leadership.transfer.to:
             self.wake(now)
         return leadership.propose(commands)
 
     def read(self, now: float) -> int:
-        """Registers a read; its number comes back in Ready.reads or Ready.failed_reads. Raises NotLeader."""
+        """Register a linearizable read and return its ID, which later appears in `Ready.reads` or `Ready.failed_reads`.
+
+        Raises NotLeader.
+        """
         leadership = self._must_lead(now, "serves reads")
         self.wake(now)
         return leadership.read()
 
     def lease_valid(self, now: float) -> bool:
-        """May a read be served at `now` from applied state?"""
+        """Return whether the leader lease allows a read from applied state at `now`."""
         pause = self.config.pause
         if self.role is not Role.LEADER or self.hibernating or now - self.last_tick > pause:
             return False
         return self.leadership.may_read(now, self.last_tick + pause)
 
     def change_members(self, voters: tuple[int, ...], now: float) -> None:
-        """Starts the change to exactly these voters. Raises NotLeader, FailedPrecondition, InvalidArgument."""
+        """Start changing the group to exactly these voters. Raises NotLeader, FailedPrecondition or InvalidArgument."""
         leadership = self._must_lead(now, "changes members")
         if leadership.change.start(voters):
             self.wake(now)
             leadership.drive_change()
 
     def transfer(self, to: int, now: float) -> None:
-        """Hands leadership to voter `to`; proposals and lease reads wait at its end. It is given up when `to` does not
-        answer for an election timeout. Raises NotLeader, FailedPrecondition."""
+        """Start transferring leadership to the voter `to` (dissertation §3.10).
+
+        Proposals and lease reads are refused in the final phase. The transfer is aborted if a phase takes longer than
+        an election timeout. Raises NotLeader or FailedPrecondition.
+        """
         if self._must_lead(now, "can transfer leadership").hand_over(to):
             self.wake(now)
 
@@ -425,7 +450,7 @@ class Raft:
         self.deadline = NEVER
 
     def wake(self, now: float, contact: float | None = None) -> None:
-        """Ends hibernation. `contact`: when the leader's process was last heard, now when not given."""
+        """End hibernation. `contact` is when the leader's process was last seen, and defaults to `now`."""
         self.clock.advance(now)
         if not self.hibernating:
             return
@@ -443,7 +468,7 @@ class Raft:
     # --- the host ----------------------------------------------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """Everything collected since the last call, or None."""
+        """Return the output accumulated since the previous call, or None if there is none."""
         if self.role is Role.LEADER:
             leadership = self.leadership
             if leadership.commit_due and not leadership.commit():
@@ -454,7 +479,7 @@ class Raft:
         return self.output.collect(self.role, self.leader)
 
     def persisted(self, number: int) -> None:
-        """Every Ready up to `number` is durable."""
+        """Record that every `Ready` up to `number` is durable."""
         if self.log.persist(number):
             self.leadership.commit_due = True
         saved = self.out.saving and self.out.persisted(number)
@@ -464,7 +489,7 @@ class Raft:
             self.follower.acknowledge(self.leader)
 
     def applied_to(self, index: int) -> None:
-        """The host has applied everything up to `index`."""
+        """Record that the host has applied all entries up to `index`."""
         log = self.log
         if index <= log.applied:
             return
@@ -479,22 +504,23 @@ class Raft:
             log.trim(keep)
 
     def compact(self, index: int) -> None:
-        """The durable log has released entries up to `index` (applied ones only)."""
+        """Record that the write-ahead log has discarded the entries up to `index`, all of which are applied."""
         self.log.compact(index)
 
     def restore(self, index: int, term: int, membership: Membership, now: float) -> None:
-        """The host has installed a snapshot of `index` durably, in the log as well as in the state machine."""
+        """Reset the log to a snapshot at `index` that is durable in both the write-ahead log and the state machine."""
         self.clock.advance(now)
         self.log.reset(index, term, membership)
         self.follower.forget_leader()
         self._on_membership()
 
     def snapshot_done(self, node: int, index: int, now: float) -> None:
-        """The host has streamed a snapshot to `node` (index > 0), or has given up (0): then it is probed again."""
+        """Record that a member has installed a snapshot up to `index`, or that the transfer failed if `index` is 0."""
         self.clock.advance(now)
         if self.role is Role.LEADER:
             self.leadership.snapshot_done(node, index)
 
     def snapshot_progress(self, node: int, now: float) -> None:
+        """Record that a member has received another piece of its snapshot, so that it does not count as stuck."""
         if progress := self.leadership.replication.progress.get(node):
             progress.active = progress.advanced = now

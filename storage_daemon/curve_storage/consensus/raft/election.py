@@ -1,4 +1,4 @@
-"""One candidacy after the other: when it begins, who has agreed, and whose log is good enough for a vote."""
+"""Leader election with pre-vote: the election timer, vote counting and voting (dissertation §3.4 and §9.6)."""
 
 from __future__ import annotations
 
@@ -13,6 +13,11 @@ from curve_storage.consensus.raft.quorum import has_quorum, is_voter, lost_quoru
 
 
 class Election:
+    """The election state of one member, both as a candidate and as a voter.
+
+    The methods that set the election timer return its new deadline.
+    """
+
     __slots__ = ("clock", "config", "due", "forced", "granted", "log", "out", "refused", "rng", "willing")
 
     def __init__(self, config: RaftConfig, rng: random.Random, clock: RaftClock, log: RaftLog, out: Outbox) -> None:
@@ -22,33 +27,37 @@ class Election:
         self.log = log
         self.out = out
         self.due = NEVER
-        """When this member stands for election unless it hears a leader."""
+        """When this member starts an election unless it receives a message from a leader first."""
         self.willing: set[int] = set()
-        """Who has agreed to the last pre-vote."""
+        """The members that granted the latest pre-vote."""
         self.granted: set[int] = set()
-        """Votes in the present term. They count as long as it lasts, also during the next pre-vote: slow disks answer
-        late."""
+        """The members that voted for this one in the current term.
+
+        Votes count for the whole term, even during the next pre-vote, because members with slow disks reply late.
+        """
         self.refused: set[int] = set()
         self.forced = 0
-        """Stamp of the transfer that allows this candidacy to break the lease, else 0."""
+        """The stamp of the leadership transfer that allows this candidacy to override the lease, or 0."""
 
-    # --- when: all return `due` --------------------------------------------------------------------------------------
+    # --- election timer ----------------------------------------------------------------------------------------------
 
     def wait_first(self) -> float:
-        """After a start."""
+        """Set the election timer for a member that has just started."""
         self.wait(True)
         config, now = self.config, self.clock.now
-        # After a restart: as soon as no lease from before can run. Where there is a leader, it is heard earlier.
+        # Campaign as soon as any lease from before the restart has expired. If there is a leader, its heartbeat arrives
+        # sooner.
         lease = max(config.lease, config.former_lease)
         self.due = now + lease + config.election_timeout * config.election_spread * self.rng.random()
         log = self.log
         if (log.membership.voters == (self.out.node,) and log.config_index <= log.commit) or not self.out.term:
-            # Nobody can hold a lease: the only voter, once the leader before it has left; or there never was a leader.
+            # No other member can hold a lease: either this one is the only voter of a committed membership, or the
+            # group has never had a leader.
             self.due = now + config.heartbeat * self.rng.random()
         return self.due
 
     def wait(self, voter: bool) -> float:
-        """The whole time without a leader, of a new random length. Only voters stand for election."""
+        """Restart the timer with a full randomized election timeout, or disable it if this member is not a voter."""
         if voter:
             config = self.config
             self.due = self.clock.now + config.election_timeout * (1 + config.election_spread * self.rng.random())
@@ -57,38 +66,41 @@ class Election:
         return self.due
 
     def postpone(self) -> float:
-        """This process stood still: messages of a leader may wait unread."""
+        """Delay an imminent election after a process pause, because messages from the leader may still be unread."""
         heartbeat = self.config.heartbeat
         if self.due < self.clock.now + heartbeat:
             self.due = self.clock.now + heartbeat * (1 + self.rng.random())
         return self.due
 
     def advance(self, seconds: float) -> float:
-        """The leader has already been silent for so long."""
+        """Move the deadline forward by `seconds`, the time that has already passed without contact with the leader."""
         self.due = max(self.clock.now, self.due - seconds)
         return self.due
 
     def stand_back(self) -> float:
-        """The others first."""
+        """Wait two election timeouts, so that other members campaign first."""
         self.due = self.clock.now + 2 * self.config.election_timeout
         return self.due
 
     def hasten(self, earliest: float) -> float:
-        """The leader seems lost: not much later than `earliest`, and not all members at once."""
+        """Campaign soon after `earliest`, because the leader seems to be gone. Jitter avoids split votes."""
         self.due = min(self.due, earliest + self.config.heartbeat * self.rng.random())
         return self.due
 
-    # --- asking for votes --------------------------------------------------------------------------------------------
+    # --- requesting votes --------------------------------------------------------------------------------------------
 
     def may_stand(self) -> bool:
-        """Voters, and one whose removal is not committed: the others may need its vote, and lack its last entries."""
+        """Return whether this member is a voter, or was one and its removal is not committed yet.
+
+        The others may need its vote while lacking its last entries, so only it could win (dissertation §4.2.2).
+        """
         log, node = self.log, self.out.node
         if is_voter(log.membership, node):
             return True
         return log.config_index > log.commit and is_voter(log.membership_at(log.config_index - 1), node)
 
     def ask(self, kind: int) -> float:
-        """PREVOTE changes nobody's term; VOTE is for the present one. Returns when to try again: soon."""
+        """Request pre-votes for the next term or votes for the current one, and set a short retry timer."""
         self.due = self.clock.now + self.config.election_timeout * (0.15 + 0.3 * self.rng.random())
         log, out = self.log, self.out
         term = out.term + 1 if kind == PREVOTE else out.term
@@ -96,7 +108,8 @@ class Election:
         if kind == PREVOTE:
             self.willing = {out.node}
         else:
-            self.granted = set()  # the own vote counts only when it is durable
+            # This member's own vote is counted only once it is durable.
+            self.granted = set()
         self.refused = set()
         for node in dict.fromkeys((*log.membership.voters, *log.membership.outgoing)):
             if node != out.node:
@@ -108,32 +121,38 @@ class Election:
         return self.due
 
     def count(self, node: int) -> bool:
-        """A vote for this member; True when it has won."""
+        """Count a vote for this member, and return whether it has won the election."""
         self.granted.add(node)
         return has_quorum(self.log.membership, self.granted)
 
     def agreed(self, node: int) -> bool:
-        """To the pre-vote; True when a quorum has."""
+        """Count a granted pre-vote, and return whether a quorum has granted it."""
         self.willing.add(node)
         return has_quorum(self.log.membership, self.willing)
 
     def declined(self, node: int) -> bool:
-        """True when no quorum is possible any more."""
+        """Count a rejection, and return whether a quorum has become impossible."""
         self.refused.add(node)
         return lost_quorum(self.log.membership, self.refused)
 
-    # --- giving votes ------------------------------------------------------------------------------------------------
+    # --- granting votes ----------------------------------------------------------------------------------------------
 
     def may_vote(self, message: Message) -> bool:
-        """The candidate's log is no older than this one. A member that is not in its own membership gives no vote: it
-        is new, and may have been a member before, with a memory that is gone."""
+        """Return whether the candidate's log is at least as up to date as ours (dissertation §3.6.1).
+
+        A member that is not in its own membership never votes. It is joining the group, and may be a former member that
+        has lost its record of earlier votes.
+        """
         log = self.log
         up_to_date = (message.log_term, message.index) >= (log.last_term, log.last)
         return up_to_date and self.out.node in log.membership.members
 
     def answer_prevote(self, message: Message, in_lease: bool) -> None:
-        """Binds this member to nothing. No answer while a vote is on its way to the disk: late agreement would make the
-        candidate begin anew when it is about to win."""
+        """Reply to a pre-vote request, which does not bind this member.
+
+        No reply is sent while the term or vote is being persisted, because a late grant would make a candidate start
+        over just as it is about to win.
+        """
         out = self.out
         if out.changed or out.saving:
             return
@@ -142,8 +161,12 @@ class Election:
         out.post(Message(PREVOTE_REPLY, out.group, out.node, message.src, term, reject=not grant))
 
     def answer_vote(self, message: Message, free: bool) -> bool:
-        """`free`: nothing but the logs speaks against it. True when the vote is given: the answer leaves when it is
-        durable."""
+        """Reply to a vote request, and return whether the vote was granted.
+
+        The reply is sent once the vote is durable.
+
+        `eligible` is true if every condition other than the log comparison is met.
+        """
         out = self.out
         grant = free and self.may_vote(message)
         if grant and out.vote != message.src:

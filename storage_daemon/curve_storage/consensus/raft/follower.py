@@ -1,9 +1,12 @@
-"""What a follower owes its leader: a true account of what its disk has, and a lease.
+"""The follower's side of log replication (dissertation §3.5), and the lease that it grants to the leader.
 
-Acknowledged is only what equals the leader's log and is durable here; one sync answers all appends that it covers.
-A voter that has heard a leader less than `lease` ago refuses every vote and pre-vote, so that a leader's lease cannot
-be broken. The one exception is a transfer: TIMEOUT_NOW carries the stamp at which the leader gives up waiting, the
-forced votes carry it on, and whoever has heard the leader after that stamp refuses them like any other.
+A follower acknowledges only entries that match the leader's log and are durable locally. One acknowledgement covers all
+appends of a sync.
+
+For `lease` seconds after a message from the leader, a voter refuses all votes and pre-votes (§4.2.3), which makes lease
+reads safe. The only exception is a leadership transfer. TIMEOUT_NOW carries the stamp at which the leader will abort
+the transfer, and the resulting vote requests repeat it. A voter that has received a later stamp from the leader treats
+them like any other request.
 """
 
 from __future__ import annotations
@@ -17,6 +20,8 @@ from curve_storage.consensus.raft.outbox import Outbox
 
 
 class Follower:
+    """Appends the leader's entries, acknowledges them, and tracks the lease granted to the leader."""
+
     __slots__ = (
         "_acknowledged",
         "ack_due",
@@ -39,21 +44,25 @@ class Follower:
         self.out = out
         self.lease = config.lease
         self.given = int(config.lease * 1e9)
-        """The same in ns, for the leader: its own setting may be another one."""
+        """The lease duration in nanoseconds. It is sent to the leader, which may be configured differently."""
         self.contact = clock.now + max(0.0, config.former_lease - config.lease) if out.term else -NEVER
-        """When a leader was last heard. After a restart: the start, for a lease granted before it may still run, or
-        later, when that was a longer one."""
+        """When the last message from a leader arrived.
+
+        After a restart this is the start time, because an earlier lease may still be running. It is later still if that
+        lease was longer than the current setting.
+        """
         self.force_from = self.contact + config.lease
-        """Transfers may break the lease only from here: what was heard before a restart is forgotten."""
+        """When transfers may start to override the lease. Until then, stamps from before a restart could be missing."""
         self.former_until = self.force_from if config.former_lease > config.lease else -NEVER
         self.heard_term = 0
+        """The term of the leader that last sent a message."""
         self.leader_stamp = 0
-        """Term of the leader last heard, and its newest stamp."""
+        """The newest stamp received from that leader."""
         self.verified = log.commit
-        """Up to here the log is known to equal the leader's."""
+        """The index up to which this log is known to match the leader's."""
         self._acknowledged = 0
         self.ack_due = False
-        """An acknowledgement is due when the disk has got further."""
+        """Whether an acknowledgement must be sent when more entries become durable."""
 
     # --- the lease -------------------------------------------------------------------------------------------------
 
@@ -72,35 +81,35 @@ class Follower:
 
     @property
     def in_former_lease(self) -> bool:
-        """A longer one from before the restart may still run, whatever was heard since."""
+        """Whether a longer lease from before the restart may still be running, regardless of later messages."""
         return self.clock.now < self.former_until
 
     def transferred(self, message: Message) -> bool:
-        """Whether a vote is forced by a transfer that this member's leader has not gone beyond."""
+        """Return whether a vote request comes from a leadership transfer not known to be aborted."""
         if not message.reject or self.clock.now < self.force_from:
             return False
         term = message.term - 1
         return self.heard_term < term or (self.heard_term == term and self.leader_stamp <= message.stamp)
 
     def may_succeed(self, message: Message) -> bool:
-        """Whether the leader, which told this member to campaign, has not given the transfer up since."""
+        """Return whether the leader that sent this TIMEOUT_NOW is not known to have aborted the transfer."""
         return self.heard_term != message.term or self.leader_stamp <= message.stamp
 
     # --- entries ---------------------------------------------------------------------------------------------------
 
     def forget_leader(self) -> None:
-        """Only what is committed equals every later leader's log for certain."""
+        """Reset the replication state for a new leader. Only committed entries are certain to match its log."""
         self.verified = self.log.commit
         self._acknowledged = 0
         self.ack_due = False
 
     def on_append(self, message: Message) -> None:
-        """Takes over the leader's entries. Raises Internal when they contradict committed ones."""
+        """Handle an AppendEntries request. Raises Internal if it conflicts with committed entries."""
         log = self.log
         previous = message.index
         entries = message.entries or []
         if previous < log.base:
-            # Everything up to the base is committed, hence equal to the leader's.
+            # The entries up to the base are committed, so they match the leader's.
             entries = [entry for entry in entries if entry.index > log.base]
             known = bool(entries) or previous + len(message.entries or ()) >= log.base
             if not known:
@@ -141,7 +150,7 @@ class Follower:
             self.out.reply(message, APPEND_REPLY, self._acknowledged, log.last, False, self.given)
 
     def _refuse(self, message: Message) -> None:
-        """Points the leader at the last entry here that can be equal to one of its own."""
+        """Reject an append, with a hint at the last local entry that could match the leader's log."""
         log = self.log
         hint = min(message.index - 1, log.last)
         while hint > log.commit:
@@ -152,6 +161,7 @@ class Follower:
         self.out.reply(message, APPEND_REPLY, message.index, log.last, True, hint, log.term(hint) or 0)
 
     def on_heartbeat(self, message: Message) -> None:
+        """Advance the commit index and reply, setting `reject` if entries that the leader sent have not arrived."""
         log = self.log
         commit = min(message.commit, log.last)
         if commit > log.commit:
@@ -160,7 +170,7 @@ class Follower:
         self.out.reply(message, HEARTBEAT_REPLY, min(self.verified, log.persisted), log.last, lost, self.given)
 
     def acknowledge(self, leader: int) -> None:
-        """When `ack_due`: the disk may have got further."""
+        """Acknowledge the entries that have become durable since the last acknowledgement, if any."""
         log = self.log
         index = min(self.verified, log.persisted)
         if index > self._acknowledged:

@@ -1,4 +1,7 @@
-"""Hibernation: a leader whose members are all equal asks them to sleep; when all agree, nobody ticks or sends."""
+"""Hibernation suspends the timers and heartbeats of an idle group. It is an extension of standard Raft.
+
+When all members have the same log, the leader asks them to hibernate. It hibernates itself once all have agreed.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,8 @@ from curve_storage.consensus.raft.replication import Replication
 
 
 class Hibernation:
+    """The leader's and the follower's side of the HIBERNATE exchange."""
+
     __slots__ = ("_round", "clock", "log", "out", "replication")
 
     def __init__(self, clock: RaftClock, log: RaftLog, out: Outbox, replication: Replication) -> None:
@@ -19,7 +24,7 @@ class Hibernation:
         self.out = out
         self.replication = replication
         self._round = 0
-        """Stamp of the last question: only answers to this one count."""
+        """The stamp of the latest request. Only replies to that request count."""
 
     def ask(self) -> None:
         log = self.log
@@ -28,14 +33,14 @@ class Hibernation:
             self.out.send(HIBERNATE, node, log.last, log.last_term, log.last, self._round)
 
     def agreed(self, message: Message, progress: Progress) -> bool:
-        """Takes a member's answer; True when all have agreed to the last question."""
+        """Record a member's reply, and return whether all members have agreed to the latest request."""
         if message.reject or message.index != self.log.last:
             return False
         progress.hibernated = message.stamp
         return all(each.hibernated == self._round for each in self.replication.progress.values())
 
     def answer(self, message: Message) -> bool:
-        """As a follower: agrees when this member has, durably, exactly what the leader has. All of it is committed."""
+        """As a follower, agree to hibernate if the durable log equals the leader's, all of which is committed."""
         log = self.log
         same = log.last == message.index and log.last_term == message.log_term and log.persisted == message.index
         if same and message.index > log.commit:

@@ -1,6 +1,6 @@
-"""What a member does while it leads: takes proposals and reads, replicates, commits, hands over, changes members.
+"""The leader role: proposals, replication, commitment, reads, leadership transfer and membership changes.
 
-The core (raft.Raft) calls this only in the role of a leader. Each of its parts has a module of its own.
+`core.Raft` drives this class while the member is the leader. Each of the components has its own module.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from curve_storage.errors import FailedPrecondition, NotLeader
 
 
 class Leadership:
+    """The state and behaviour of a member while it is the leader."""
+
     __slots__ = (
         "_config_committed",
         "active_at",
@@ -53,19 +55,19 @@ class Leadership:
         self.change = MembershipChange(config, clock, log, self.replication)
         self.own_disk = OwnDisk(config, clock, log)
         self.since = clock.now
-        """No quorum is expected to have answered anything sent before."""
+        """When this member became leader or woke from hibernation. The check-quorum timeout starts no earlier."""
         self.active_at = clock.now
-        """When a client last wanted something."""
+        """When the last request arrived, which determines when the group may hibernate."""
         self.send_due = False
-        """There are new entries for the others, or reads that wait for their answers."""
+        """Whether there are new entries to replicate, or reads that need a round of heartbeats."""
         self.commit_due = False
-        """A quorum may have got further."""
+        """Whether the commit index may be able to advance."""
         self._config_committed = 0
 
     # --- begin and end -----------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """The first entry is empty: only with it can entries of earlier terms be counted as committed."""
+        """Start leading by appending a no-op, which allows entries of earlier terms to commit (dissertation §3.6.2)."""
         self.since = self.active_at = self.clock.now
         self.reads.lease_floor = 0
         self.replication.begin()
@@ -75,6 +77,7 @@ class Leadership:
         self.own_disk.begin()
 
     def end(self) -> None:
+        """Stop leading: abort any transfer or membership change, and fail pending reads."""
         self.send_due = self.commit_due = False
         self.transfer.end()
         self.reads.fail()
@@ -82,7 +85,7 @@ class Leadership:
         self.replication.progress.clear()
 
     def wake(self) -> None:
-        """After a time without messages: nothing that was heard before counts."""
+        """Resume after hibernation. Replies to earlier messages no longer count towards the lease."""
         self.since = self.active_at = self.clock.now
         self.reads.no_lease_before(self.clock.stamp())
 
@@ -90,19 +93,19 @@ class Leadership:
 
     @property
     def has_quorum(self) -> bool:
-        """Check-quorum: a leader that no quorum has answered for an election timeout is none."""
+        """Whether a quorum has replied within the election timeout (check-quorum, dissertation §6.2)."""
         heard = max(self.replication.quorum_stamp() / 1e9, self.since)
         return self.clock.now - heard < self.config.election_timeout
 
     @property
     def dispensable(self) -> bool:
-        """Enough others are there to go on without this member."""
+        """Whether the other responsive members form a quorum without this one."""
         since = self.clock.now - self.config.election_timeout
         present = [node for node, progress in self.replication.progress.items() if progress.active > since]
         return has_quorum(self.log.membership, present)
 
     def watch(self) -> None:
-        """At every beat, before heartbeats: gives up what takes too long."""
+        """Abort a transfer or membership change that has timed out. Called before each round of heartbeats."""
         if self.clock.now >= self.transfer.deadline:
             self.transfer.end()
         if self.change.watch():
@@ -110,7 +113,7 @@ class Leadership:
 
     @property
     def idle(self) -> bool:
-        """Nobody wants anything, and every member has everything: the group may sleep."""
+        """Whether the group may hibernate, having no recent requests and no lagging members."""
         after = self.config.hibernate_after
         last = self.log.last
         return (
@@ -127,9 +130,14 @@ class Leadership:
     # --- clients -----------------------------------------------------------------------------------------------------
 
     def propose(self, commands: Iterable[tuple[bytes, Buffer]]) -> int:
-        """Appends the commands; returns the first one's index. Raises NotLeader at the end of a transfer."""
+        """Append the commands and return the first index.
+
+        Raises NotLeader in the final phase of a leadership transfer.
+        """
         if self.transfer.closed:
-            raise NotLeader("this leader hands over", leader=str(self.transfer.to), where=self.log.where)
+            raise NotLeader(
+                "this replica is transferring its leadership", leader=str(self.transfer.to), where=self.log.where
+            )
         first = index = self.log.last + 1
         term = self.out.term
         entries = []
@@ -143,7 +151,7 @@ class Leadership:
         return first
 
     def _append(self, kind: int, header: bytes) -> None:
-        """An entry of the group's own."""
+        """Append an internal Raft entry: a no-op or a membership."""
         self.log.append(Entry(self.log.last + 1, self.out.term, kind, header))
         self.send_due = True
 
@@ -154,7 +162,7 @@ class Leadership:
         return number
 
     def may_read(self, now: float, alone: float) -> bool:
-        """Whether applied state may be read at `now` without asking anyone; `alone`: see `Reads.lease_until`."""
+        """Return whether a lease read is allowed at `now` (see `LinearizableReads.lease_until`)."""
         if self.log.applied < self.replication.term_start or self.transfer.closed:
             return False
         self.active_at = now
@@ -163,7 +171,11 @@ class Leadership:
     # --- members -----------------------------------------------------------------------------------------------------
 
     def heard(self, message: Message) -> Progress | None:
-        """Who answers; None when it is no member, or has been replaced since it was asked."""
+        """Record a reply's stamp and return the sender's progress.
+
+        Returns None if the sender is not a member, or if the reply may come from a replica that has since been
+        replaced.
+        """
         progress = self.replication.progress.get(message.src)
         if progress is None or message.stamp < progress.born:
             return None
@@ -196,7 +208,7 @@ class Leadership:
         self.replication.after_heartbeat(message, progress)
 
     def _on_match(self, node: int) -> None:
-        """A member has got further: so may have the group, a transfer to it, or the change that adds it."""
+        """Handle a higher match index, which may advance the commit index, a transfer or a membership change."""
         self.commit_due = True
         if self.transfer.to == node:
             self._pass_on()
@@ -204,12 +216,13 @@ class Leadership:
             self.drive_change()
 
     def snapshot_done(self, node: int, index: int) -> None:
-        """The host has streamed a snapshot to `node` (index > 0), or has given up (0): then it is probed again."""
+        """Resume replication to a member after a snapshot up to `index`, or after a failed transfer if `index` is 0."""
         progress = self.replication.progress.get(node)
         if progress is None or progress.state != SNAPSHOT:
             return
         self.replication.after_snapshot(progress, index)
-        # Its entries count from here on, and a change may have waited for it: perhaps nothing else is to be sent.
+        # Re-evaluate the commit index and any membership change now, because there may be no further reply to trigger
+        # that.
         self._on_match(node)
         self.replication.replicate(node, progress)
 
@@ -220,27 +233,38 @@ class Leadership:
         transfer.push()
 
     def declined(self, node: int) -> None:
-        """A member does not want to lead, or was refused a vote."""
+        """Abort the leadership transfer if its target has sent a vote rejection."""
         if self.transfer.to == node:
             self.transfer.end()
 
     def hand_over(self, to: int) -> bool:
-        """Proposals and lease reads wait once `to` has nearly everything. False when there is nothing to do. Raises
-        FailedPrecondition."""
+        """Start transferring leadership to `to`. Returns False if it already leads or is already the target.
+
+        Proposals and lease reads are refused once the target has almost caught up.
+
+        Raises:
+            FailedPrecondition: The target is not a voter, or another transfer is in progress.
+        """
         log, transfer = self.log, self.transfer
         if transfer.to == to or to == self.out.node:
             return False
         if not is_voter(log.membership, to) or to not in self.replication.progress:
-            raise FailedPrecondition(f"node {to} is not a voter", where=log.where, todo="Name a voter")
+            raise FailedPrecondition(
+                f"cannot transfer leadership to member {to}: it is not a voter",
+                where=log.where,
+                todo="Choose a voter of the group",
+            )
         if transfer.to:
-            raise FailedPrecondition("a transfer is under way", where=log.where, todo="Wait a second")
+            raise FailedPrecondition(
+                "another leadership transfer is in progress", where=log.where, todo="Retry in a few seconds"
+            )
         self.active_at = self.clock.now
         transfer.begin(to)
         self._pass_on()
         return True
 
     def drive_change(self) -> None:
-        """One step further in the change of members, when the last membership is committed."""
+        """Append the next membership of the change in progress, if the previous one is committed."""
         membership = self.change.next_step()
         if membership is not None:
             self._append(CONFIG, pack_membership(membership))
@@ -250,7 +274,7 @@ class Leadership:
     # --- output ----------------------------------------------------------------------------------------------------
 
     def commit(self) -> bool:
-        """Counts what a quorum has; False when this committed the removal of the leader itself."""
+        """Advance the commit index. Returns False if this committed the leader's own removal (dissertation §4.2.2)."""
         self.commit_due = False
         if not self.replication.advance_commit():
             return True
@@ -266,7 +290,7 @@ class Leadership:
         return True
 
     def replicate(self) -> None:
-        """New entries to everyone, and a heartbeat when reads wait for an answer to one."""
+        """Send new entries to all members, and also a heartbeat if reads are waiting for confirmation."""
         beat = self.reads.round_due
         self.send_due = self.reads.round_due = False
         replication = self.replication
@@ -276,7 +300,7 @@ class Leadership:
                 replication.send_heartbeat(node, progress)
 
     def say_goodbye(self) -> None:
-        """Removed: the others learn how far it has committed before they elect."""
+        """Send the commit index to all members before this leader, which has been removed, steps down."""
         log = self.log
         for node in self.replication.progress:
             self.out.send(APPEND, node, log.last, log.last_term, log.commit, self.clock.stamp(), False, [])

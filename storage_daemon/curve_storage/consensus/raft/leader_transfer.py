@@ -1,7 +1,8 @@
-"""A leader hands over: it brings one voter up to date and tells it to campaign at once, past every lease.
+"""Leadership transfer (dissertation §3.10): bring one voter up to date, then have it campaign despite the lease.
 
-It leads on until the voter has what was there at the beginning: one whose disk hangs never has it, and must not hold
-clients up. Only what came since is waited for.
+The leader keeps accepting proposals until the target has all entries that existed when the transfer began. A target
+with a hung disk never gets that far, so it cannot block clients. Clients are refused only while the target receives the
+remaining entries and holds its election.
 """
 
 from __future__ import annotations
@@ -15,8 +16,13 @@ from curve_storage.consensus.raft.replication import Replication
 
 
 class Transfer:
-    """to: who is to lead next, 0 when no transfer is under way; it is given up at `deadline`. closed: nothing new is
-    taken any more."""
+    """The state of a leadership transfer.
+
+    Attributes:
+        to: The target's member ID, or 0 if no transfer is in progress.
+        deadline: When the transfer is aborted.
+        closed: The transfer is in its final phase, in which proposals and lease reads are refused.
+    """
 
     __slots__ = ("_goal", "clock", "closed", "config", "deadline", "log", "out", "replication", "to")
 
@@ -40,7 +46,7 @@ class Transfer:
         self.replication.replicate(to, self.replication.progress[to])
 
     def closes(self) -> bool:
-        """True once, when the successor has come near enough."""
+        """Enter the final phase if the target has caught up far enough. Returns True only on that transition."""
         progress = self.replication.progress.get(self.to)
         if self.closed or progress is None or progress.match < self._goal:
             return False
@@ -49,7 +55,7 @@ class Transfer:
         return True
 
     def push(self) -> None:
-        """Tells the successor, once it has the whole log."""
+        """Send TIMEOUT_NOW to the target if the final phase has begun and it has the whole log."""
         progress = self.replication.progress.get(self.to)
         if self.closed and progress is not None and progress.match == self.log.last:
             self.out.send(TIMEOUT_NOW, self.to, self.log.last, self.log.last_term, stamp=int(self.deadline * 1e9))

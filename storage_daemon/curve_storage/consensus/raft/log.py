@@ -1,9 +1,13 @@
-"""One group's log as its core sees it: a window of entries in memory over the durable log, and how far it has come.
+"""The Raft core's view of its log: recent entries in memory, older ones in storage, and the log's indexes.
 
-applied ≤ commit; `persisted` may be on either side of `commit`: a member applies only what its own disk has, too.
-What is handed out for persistence carries a number, and `persist(number)` reports it durable. A truncation clamps the
-batches still on their way, so that a late report never vouches for entries that were replaced. A membership is in force
-from the moment its entry is appended, and goes back with it.
+`applied` never exceeds `commit`. `persisted` may be on either side of `commit`, and a member applies only entries that
+are both committed and on its own disk.
+
+Each batch handed out for persistence has a number, and `persist(number)` reports that it is durable. A truncation
+clamps the batches still in flight, so that a late report never covers entries that have been replaced.
+
+A membership takes effect as soon as its entry is appended, and is reverted if the entry is truncated (dissertation
+§4.1).
 """
 
 from __future__ import annotations
@@ -18,11 +22,12 @@ from curve_storage.consensus.raft.messages import Restored, Storage
 from curve_storage.errors import Internal
 
 _TRIM: Final = 64
+"""Applied entries are dropped from memory once there are this many of them, or more than _TRIM_BYTES in total."""
 _TRIM_BYTES: Final = 256 << 10
 
 
 class RaftLog:
-    """Indexes base_index + 1 … last. `runs` gives every entry's term without touching the disk."""
+    """The entries from `base + 1` to `last`. The term of each entry is known without reading the disk."""
 
     __slots__ = (
         "_base_term", "_batches", "_last_term", "_starts", "_terms", "applied", "applying", "base", "bytes", "commit",
@@ -30,7 +35,7 @@ class RaftLog:
     )  # fmt: skip
 
     def __init__(self, restored: Restored, storage: Storage, where: str) -> None:
-        """where: for errors. Raises Internal."""
+        """Initialize from durable state. `where` names the group in errors. Raises Internal if the state is invalid."""
         self.storage = storage
         self.where = where
         self.base = restored.base_index
@@ -40,24 +45,24 @@ class RaftLog:
         self._terms = [term for _, term in restored.runs]
         self._last_term = self._terms[-1] if self._terms else self._base_term
         self.offset = self.last + 1
-        """Index of entries[0]."""
+        """The index of `entries[0]`, the oldest entry in memory."""
         self.entries: list[Entry] = []
         self.bytes = 0
 
         self.commit = max(restored.applied, restored.base_index)
         self.applied = self.commit
         self.applying = self.commit
-        """Up to here entries have been handed out for the state machine."""
+        """The last index that has been handed out to be applied."""
         self.persisted = self.last
         self.unstable = self.last + 1
-        """Everything before this index has been handed out for persistence."""
+        """The first index that has not been handed out for persistence."""
         self._batches: deque[list[int]] = deque()
-        """[number, last index] of what is on its way to the disk."""
+        """The [Ready number, last index] of each batch that is being persisted."""
         if self.commit > self.last:
-            raise Internal(f"applied {self.commit} is beyond the log's end {self.last}", where=where)
+            raise Internal(f"the applied index {self.commit} is beyond the last log index {self.last}", where=where)
 
         self.configs: list[tuple[int, Membership]] = list(restored.configs) or [(0, Membership(voters=()))]
-        """(index, membership), ascending; the last one is in force."""
+        """The (index, membership) pairs in ascending order. The last one is in effect."""
         self.membership = self.configs[-1][1]
 
     # --- entries ---------------------------------------------------------------------------------------------------
@@ -67,7 +72,7 @@ class RaftLog:
         return self._last_term
 
     def term(self, index: int) -> int | None:
-        """Term of the entry, None when it is beyond either end; the base entry's term is known."""
+        """Return the term of an entry from `base` to `last`, or None for any other index."""
         if index > self.last or index < self.base:
             return None
         starts = self._starts
@@ -92,7 +97,7 @@ class RaftLog:
             self.configs.append((entry.index, self.membership))
 
     def extend(self, entries: list[Entry]) -> None:
-        """Consecutive entries after the last one, no memberships among them."""
+        """Append consecutive entries, none of which may be a membership."""
         last = entries[-1]
         if entries[0].term != self._last_term or last.term != self._last_term or not self._starts:
             for entry in entries:
@@ -103,7 +108,7 @@ class RaftLog:
         self.bytes += last.size if len(entries) == 1 else sum([entry.size for entry in entries])
 
     def truncate(self, index: int) -> None:
-        """Removes `index` and everything after it. Raises Internal when that is committed."""
+        """Remove the entry `index` and all later ones. Raises Internal if it is committed."""
         if index <= self.commit:
             raise Internal(
                 f"the leader's log contradicts committed entry {index}",
@@ -128,7 +133,7 @@ class RaftLog:
         self.membership = self.configs[-1][1]
 
     def slice(self, low: int, high: int, max_bytes: int, max_count: int) -> list[Entry]:
-        """Entries low…high (inclusive), at least one when low ≤ high, cut at the limits."""
+        """Return the entries from `low` to `high` inclusive, up to the limits but at least the first."""
         offset = self.offset
         if low < offset:
             return self.storage.read(low, min(high, offset - 1, low + max_count - 1), max_bytes)
@@ -146,11 +151,11 @@ class RaftLog:
 
     @property
     def trim_due(self) -> bool:
-        """Whether much that is applied is still in memory (in batches: moving a list costs)."""
+        """Whether enough applied entries are in memory to justify the cost of trimming the list."""
         return self.applied - self.offset + 1 >= _TRIM or self.bytes > _TRIM_BYTES
 
     def trim(self, index: int) -> None:
-        """Entries up to `index` may leave memory."""
+        """Drop the entries up to `index` from memory, if there are enough of them to be worth it."""
         count = index - self.offset + 1
         if count >= _TRIM or (count > 0 and self.bytes > _TRIM_BYTES):
             gone = self.entries[:count]
@@ -159,7 +164,7 @@ class RaftLog:
             self.bytes -= sum([entry.size for entry in gone])
 
     def compact(self, index: int) -> None:
-        """Entries up to `index` (applied ones only) have left the durable log; `index` becomes the base."""
+        """Make `index`, which must be applied, the new base, after storage has discarded the entries up to it."""
         index = min(index, self.applied)
         if index <= self.base:
             return
@@ -184,7 +189,7 @@ class RaftLog:
             del self.configs[0]
 
     def reset(self, index: int, term: int, membership: Membership) -> None:
-        """A snapshot, durable in the log as well as in the state machine, replaced everything."""
+        """Replace the whole log with a snapshot that is durable in both storage and the state machine."""
         self.base = self.last = index
         self._base_term = self._last_term = term
         self._starts.clear()
@@ -202,16 +207,19 @@ class RaftLog:
 
     @property
     def config_index(self) -> int:
-        """Index of the membership in force."""
+        """The index of the entry that holds the membership in effect."""
         return self.configs[-1][0]
 
     def has_instead(self, index: int) -> int:
-        """Up to where a member that does not lack a snapshot of `index` durably has the leader's entries. Not only what
-        it knows to be committed: a leader whose log begins later would offer the snapshot again and again."""
+        """Return the durable match index to report when declining an unneeded snapshot at `index`.
+
+        This may exceed the local commit index. Reporting only the commit index would make a leader whose log starts
+        after it offer the snapshot again and again.
+        """
         return max(min(self.commit, self.persisted), index if self.persisted >= index else 0)
 
     def membership_at(self, index: int) -> Membership:
-        """The membership that was in force when `index` was the last entry."""
+        """Return the membership that was in effect when `index` was the last entry."""
         found = self.configs[0][1]
         for at, membership in self.configs:
             if at > index:
@@ -219,10 +227,13 @@ class RaftLog:
             found = membership
         return found
 
-    # --- to the disk and to the state machine ------------------------------------------------------------------------
+    # --- persisting and applying -------------------------------------------------------------------------------------
 
     def take_unstable(self, number: int) -> list[Entry]:
-        """The entries to be persisted by the Ready of this number; none when it is only for the hard state."""
+        """Return the entries that the `Ready` with this number must persist.
+
+        There are none if only the hard state changed.
+        """
         entries: list[Entry] = []
         last = self.last
         if self.unstable <= last:
@@ -232,7 +243,7 @@ class RaftLog:
         return entries
 
     def persist(self, number: int) -> bool:
-        """Every batch up to `number` is durable. True when `persisted` has advanced."""
+        """Record that all batches up to `number` are durable, and return whether `persisted` advanced."""
         batches = self._batches
         upto = self.persisted
         while batches and batches[0][0] <= number:
@@ -246,11 +257,11 @@ class RaftLog:
 
     @property
     def applicable(self) -> bool:
-        """Whether entries wait to be handed out for the state machine."""
+        """Whether committed, durable entries are waiting to be handed out to the state machine."""
         return self.commit > self.applying < self.persisted
 
     def take_committed(self, max_bytes: int, max_count: int) -> list[Entry]:
-        """The next entries for the state machine; only when `applicable`."""
+        """Return the next entries to apply. Call this only if `applicable` is true."""
         high = self.commit if self.commit < self.persisted else self.persisted
         entries = self.slice(self.applying + 1, high, max_bytes, max_count)
         self.applying = entries[-1].index

@@ -1,7 +1,8 @@
-"""Membership changes: new members learn first, then one joint step replaces all voters at once.
+"""Membership changes by joint consensus (dissertation §4.3). New members first catch up as learners (§4.2.1).
 
-One change at a time: a further membership is appended only when the last one is committed. A joint membership found by
-a new leader is always completed; learners left over from a change whose leader died go with the next change.
+Only one change runs at a time, and the next membership is appended only when the previous one is committed. A new
+leader always completes a joint membership that it finds. Learners left over from a change whose leader failed are
+removed by the next change.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ RUNNING: Final = "running"
 DONE: Final = "done"
 FAILED: Final = "failed"
 _STUCK: Final = 10
-"""So many times `change_timeout` a learner may answer without storing anything, once it is its turn."""
+"""How many times `change_timeout` a responsive learner may go without storing anything, not counting queue time."""
 
 
 class MembershipChange:
-    """The change this member last led. It says which membership comes next; the core appends it."""
+    """The latest membership change that this member led. It computes each step, and the leader appends it."""
 
     __slots__ = ("_abandoning", "_target", "clock", "config", "error", "log", "replication", "state")
 
@@ -40,7 +41,10 @@ class MembershipChange:
         self._abandoning = False
 
     def lead(self) -> None:
-        """A new leader completes a joint membership or its own removal, and knows nothing of other changes."""
+        """As a new leader, resume a joint membership or this member's own removal.
+
+        Other unfinished changes are dropped.
+        """
         present = self.log.membership
         unfinished = bool(present.outgoing) or self.replication.out.node not in present.voters
         self.state = RUNNING if unfinished else NONE
@@ -51,19 +55,25 @@ class MembershipChange:
     def lost(self) -> None:
         if self.state == RUNNING:
             self.state = FAILED
-            self.error = "the leader changed; the new one completes or repeats it"
+            self.error = "the leader changed during the membership change; the new leader will complete or repeat it"
 
     def start(self, voters: tuple[int, ...]) -> bool:
-        """Takes the order to change to exactly these voters; False when there is nothing to do. Raises
-        FailedPrecondition, InvalidArgument."""
+        """Start changing to exactly these voters. Returns False if that is already done or in progress.
+
+        Raises:
+            InvalidArgument: The voters are empty or contain 0 or a duplicate.
+            FailedPrecondition: A different change is in progress.
+        """
         log = self.log
         if not voters or len(set(voters)) != len(voters) or 0 in voters:
-            raise InvalidArgument(f"{voters} is not a set of voters", where=log.where)
+            raise InvalidArgument(
+                f"invalid voters {voters}: expected one or more distinct, non-zero member IDs", where=log.where
+            )
         if self.state == RUNNING and set(self._target) == set(voters):
             return False
         if self.state == RUNNING or log.membership.outgoing or log.config_index > log.commit:
             raise FailedPrecondition(
-                "a membership change is under way", where=log.where, todo="Wait until it has ended"
+                "another membership change is in progress", where=log.where, todo="Retry when that change has finished"
             )
         self.error = ""
         if set(voters) == set(log.membership.voters) and not log.membership.learners:
@@ -77,7 +87,7 @@ class MembershipChange:
         return True
 
     def next_step(self) -> Membership | None:
-        """The membership to append now; None while there is something to wait for, and at the end."""
+        """Return the membership to append now, or None if the change must wait or has finished."""
         log = self.log
         if log.config_index > log.commit or log.commit < self.replication.term_start:
             return None
@@ -108,26 +118,29 @@ class MembershipChange:
         progress = self.replication.progress.get(node)
         if progress is None:
             return node == self.replication.out.node
-        # It must know itself a member before its vote can be needed.
+        # The learner must have stored the entry that makes it a member, because it refuses to vote until then.
         if progress.match < self.log.config_index:
             return False
         return progress.state == REPLICATE and self.log.last - progress.match <= self.config.learner_lag
 
     def watch(self) -> bool:
-        """Gives up when a new member stays silent or stuck; what has been joined is completed anyway. True when the
-        next step may be due: a learner may have caught up with nothing left to acknowledge."""
+        """Abandon the change if a learner is unresponsive or stuck. A joint membership is always completed.
+
+        Returns whether the next step may be due, since a learner can catch up without sending a further
+        acknowledgement.
+        """
         if self.state != RUNNING or self._abandoning or self.log.membership.outgoing:
             return False
         for node in self.log.membership.learners:
             progress = self.replication.progress.get(node)
             if progress is not None and (trouble := self._trouble(node, progress)):
                 self._abandoning = True
-                self.error = f"node {node} {trouble} and was not added"
+                self.error = f"member {node} {trouble} and was not added"
                 break
         return True
 
     def _trouble(self, node: int, progress: Progress) -> str:
-        """Why this learner is not waited for any longer; empty while it is."""
+        """Return why the leader should stop waiting for this learner, or an empty string to keep waiting."""
         now, timeout = self.clock.now, self.config.change_timeout
         if progress.match > progress.watched or progress.match == self.log.last:
             progress.watched, progress.advanced = progress.match, now
@@ -138,5 +151,5 @@ class MembershipChange:
         return ""
 
     def committed_since(self, commit: int) -> bool:
-        """Whether the plain membership in force was committed after `commit`."""
+        """Return whether the current membership is not joint and was committed after the index `commit`."""
         return commit < self.log.config_index <= self.log.commit and not self.log.membership.outgoing

@@ -1,4 +1,4 @@
-"""Messages between members of one group, and what a core hands to its host (Ready)."""
+"""The messages between Raft members, and the types that a Raft core exchanges with its host."""
 
 from __future__ import annotations
 
@@ -31,11 +31,18 @@ NAMES: Final = {
 
 
 class Message:
-    """index, log_term: APPEND: the entry before `entries`; votes: the candidate's last entry; replies: the position
-    acknowledged. commit: the leader's commit index as far as the receiver may use it; in replies, the last index of
-    the sender's log. stamp: the leader's clock at sending (ns), echoed in replies; votes: the transfer that
-    forces them. reject: refused; in votes sent: forced by a transfer. hint: where to try next after a refusal; in
-    other replies to a leader, the lease that the member gives it (ns), 0 from versions that do not tell.
+    """A message between two members of a group. The meaning of several fields depends on `kind`.
+
+    Attributes:
+        index: In APPEND, the index of the entry before `entries`. In vote requests, the candidate's last index. In
+            replies, the acknowledged index.
+        log_term: The term of the entry at `index`, or at `hint` in a rejected append.
+        commit: The leader's commit index, limited to what the receiver may use. In replies, the sender's last index.
+        stamp: The leader's send time in nanoseconds, which replies echo. In vote requests, the stamp of the leadership
+            transfer that forces them.
+        reject: In replies, the request was rejected. In vote requests, a leadership transfer forces the vote.
+        hint: In a rejected append, the index to try next. In other replies to the leader, the lease granted in
+            nanoseconds, or 0 from versions that do not report it.
     """
 
     __slots__ = (
@@ -79,13 +86,15 @@ class Message:
 
 
 class RoleChange(NamedTuple):
+    """The member's state after its role, term or leader has changed."""
+
     role: Role
     term: int
     leader: int
 
 
 class SnapshotNeed(NamedTuple):
-    """The member `node` lacks entries that this leader's log no longer holds."""
+    """A request to send a snapshot to a member that lacks entries which the leader has already discarded."""
 
     node: int
 
@@ -94,12 +103,15 @@ _NOTHING: Final[list[Any]] = []
 
 
 class Ready:
-    """What the host must do now, in this order:
+    """The work that a Raft core asks its host to do, in this order.
 
-    send `messages` (each is safe to send before anything below is durable); append `hard_state` and `entries` to the
-    log (an entry at or below the log's last index replaces the suffix) and call `persisted(number)` when they are
-    durable; apply `committed`, then call `applied(index)`; complete `reads`, fail `failed_reads`. The lists are the
-    receiver's to read, not to change.
+    1. Send `messages`. They are safe to send before anything below is durable.
+    2. Append `hard_state` and `entries` to the write-ahead log, and call `Raft.persisted(number)` once they are
+       durable. An entry at or below the last index replaces the log from there on.
+    3. Apply `committed`, then call `Raft.applied_to`.
+    4. Complete `reads` and fail `failed_reads`.
+
+    The host must not modify the lists.
     """
 
     __slots__ = (
@@ -125,18 +137,23 @@ class Ready:
 
 
 class Storage(Protocol):
-    """The durable log of one group, for entries no longer in memory."""
+    """The durable log of one group, from which the core reads entries that are no longer in memory."""
 
     def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Entries low…high (inclusive), at least one, cut after `max_bytes`. Raises Corruption."""
+        """Read the entries from `low` to `high` inclusive, up to `max_bytes` but at least one. May raise Corruption."""
         ...
 
 
 @dataclass(slots=True)
 class Restored:
-    """A member's durable state at start. `base`: the entry before the first one held (0, 0 for a whole log);
-    `runs`: (first index, term) of each run of equal terms after it; `configs`: (index, membership), ascending, the
-    first at or below `base`."""
+    """The durable state from which a member starts.
+
+    Attributes:
+        base_index: The index of the entry before the first stored one, or 0 if the log is complete.
+        base_term: The term of that entry.
+        runs: The (first index, term) of each run of entries with the same term.
+        configs: The (index, membership) pairs in ascending order, starting at or below the base.
+    """
 
     term: int = 0
     vote: int = 0

@@ -1,4 +1,7 @@
-"""Term and vote, and the messages that leave: what would reveal a term or vote not yet durable waits until it is."""
+"""A member's term, vote and outgoing messages.
+
+Messages are held back until the term and vote that they reveal are durable (dissertation §3.8).
+"""
 
 from __future__ import annotations
 
@@ -8,11 +11,14 @@ from curve_storage.consensus.entry import Entry, HardState
 from curve_storage.consensus.raft.messages import Message
 
 _MAX_HELD: Final = 256
-"""A disk may hang for hours. Everything but a vote is said again, and votes come first."""
+"""Maximum number of held messages, since a disk may hang for hours.
+
+Dropping later ones is safe: everything except a vote is sent again, and votes are queued first.
+"""
 
 
 class Outbox:
-    """Every message leaves through here, in the present term."""
+    """Holds the hard state and queues every outgoing message."""
 
     __slots__ = ("_held", "changed", "group", "messages", "node", "saving", "term", "vote")
 
@@ -22,13 +28,13 @@ class Outbox:
         self.term = term
         self.vote = vote
         self.changed = False
-        """Term or vote have not been handed out for persistence yet."""
+        """Whether the term or vote has changed and has not been handed out for persistence yet."""
         self.messages: list[Message] = []
-        """Safe to send now."""
+        """The messages that are safe to send now."""
         self._held: list[Message] = []
-        """What is to be sent when term and vote are durable."""
+        """The messages that wait for the term and vote to become durable."""
         self.saving = 0
-        """Number of the Ready that takes term and vote to the disk, 0 when they are durable."""
+        """The number of the `Ready` that is persisting the term and vote, or 0 if none is."""
 
     def set_term(self, term: int, vote: int) -> None:
         self.term = term
@@ -71,7 +77,7 @@ class Outbox:
         hint: int = 0,
         log_term: int = 0,
     ) -> None:
-        """`last`: the last index of this member's log."""
+        """Queue a reply that echoes the stamp of `message`. `last` is the last index of this member's log."""
         answer = Message(
             kind, self.group, self.node, message.src, self.term, index, log_term, last, message.stamp, reject, hint
         )
@@ -81,13 +87,13 @@ class Outbox:
             self.messages.append(answer)
 
     def take_hard_state(self, number: int) -> HardState:
-        """Term and vote, to be persisted by the Ready of this number."""
+        """Return the term and vote, which the `Ready` with this number will persist."""
         self.changed = False
         self.saving = number
         return HardState(self.term, self.vote)
 
     def persisted(self, number: int) -> bool:
-        """True when this made the present term and vote durable: what waited for them may leave."""
+        """Release the held messages and return True if `Ready` `number` has made the current term and vote durable."""
         if not self.saving or self.saving > number:
             return False
         self.saving = 0

@@ -1,4 +1,4 @@
-"""What has changed in a member since its host last asked."""
+"""Build the `Ready` that reports what has changed in a Raft core since the host last polled it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from curve_storage.consensus.raft.outbox import Outbox
 
 
 class Output:
-    """Collects from all parts what is for the host."""
+    """Collects pending work for the host from all components of a Raft core."""
 
     __slots__ = (
         "_leader", "_membership", "_number", "_role", "_term", "config", "hold_apply", "log", "out", "paused",
@@ -25,9 +25,9 @@ class Output:
         self.reads = leadership.reads
         self.replication = leadership.replication
         self.hold_apply = False
-        """A snapshot is being installed: nothing is applied."""
+        """Whether applying is suspended because a snapshot is being installed or the replica is halted."""
         self.paused = False
-        """The same, for a moment, at the state machine's wish."""
+        """Whether applying is briefly suspended at the state machine's request."""
         self._number = 0
         self._role: Role | None = None
         self._term = self._leader = 0

@@ -1,4 +1,4 @@
-"""What a leader knows of one member: how far its log matches, and what is on the way to it."""
+"""The leader's record of each follower's replication progress."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ from collections import deque
 from typing import Final
 
 PROBE: Final = 0
-"""The matching point is unknown: one append at a time."""
+"""The follower's match index is unknown, so only one append is sent at a time."""
 REPLICATE: Final = 1
-"""Appends are pipelined, limited by a window of messages and bytes."""
+"""Appends are pipelined, up to a limit of messages and bytes in flight."""
 SNAPSHOT: Final = 2
-"""The member is being sent a snapshot: no appends."""
+"""The follower is receiving a snapshot, so no appends are sent."""
 
 
 class Progress:
+    """How far one follower's log matches the leader's (`match`), what to send next (`next`), and what is in flight."""
+
     __slots__ = (
         "active", "advanced", "born", "hibernated", "inflight", "inflight_bytes", "lease", "match", "next", "probing",
         "stamp", "state", "watched",
@@ -21,34 +23,40 @@ class Progress:
 
     def __init__(self, next_index: int, born: int = 0) -> None:
         self.born = born
-        """Answers to messages sent before this stamp are about a replica that may have been replaced since."""
+        """The stamp at which tracking began. Replies to older messages may come from a replica that has been replaced.
+        """
         self.match = 0
         self.next = next_index
         self.state = PROBE
         self.probing = False
         self.stamp = 0
-        """Send time (ns, leader's clock) of the newest message that the member has answered."""
+        """The send time of the newest message to which the follower has replied, in nanoseconds on the leader's clock.
+        """
         self.lease = 0
-        """How long it refuses to elect another leader after that message (ns); 0: as this member would."""
+        """Nanoseconds for which the follower refuses votes after that message, or 0 to assume the leader's own setting.
+        """
         self.active = 0.0
-        """When it was last heard, or last made progress with a snapshot."""
+        """When the follower last replied or received a piece of a snapshot."""
         self.advanced = 0.0
+        """For a learner, when it last stored entries or a piece of a snapshot."""
         self.watched = 0
-        """Of a learner: when it last stored entries or a piece of a snapshot, and `match` at the last look."""
+        """For a learner, the value of `match` at the last progress check."""
         self.inflight: deque[tuple[int, int]] = deque()
         self.inflight_bytes = 0
         self.hibernated = 0
+        """The stamp of the last hibernation request to which the follower agreed."""
 
     def sent(self, last: int, size: int) -> None:
         if self.state == PROBE:
-            self.probing = True  # `next` stays until the answer
+            # While probing, `next` changes only when the reply arrives.
+            self.probing = True
         else:
             self.next = last + 1
             self.inflight.append((last, size))
             self.inflight_bytes += size
 
     def acknowledged(self, index: int) -> bool:
-        """The member's log matches up to `index`, durably. True when that is news."""
+        """Record that the follower's log durably matches up to `index`, and return whether `match` advanced."""
         if index <= self.match:
             return False
         self.match = index

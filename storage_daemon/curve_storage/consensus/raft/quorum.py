@@ -1,4 +1,4 @@
-"""Majorities of plain and joint memberships."""
+"""Quorum arithmetic for simple and joint memberships (dissertation §4.3)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from curve_storage.consensus.api import Membership
 
 
 def majority_value(voters: tuple[int, ...], value: Callable[[int], int]) -> int:
-    """The largest number that a majority of `voters` has reached; for no voters, none can object."""
+    """Return the largest value that a majority of `voters` has reached, or a huge value if there are no voters."""
     count = len(voters)
     if count == 3:
         a, b, c = value(voters[0]), value(voters[1]), value(voters[2])
@@ -21,7 +21,7 @@ def majority_value(voters: tuple[int, ...], value: Callable[[int], int]) -> int:
 
 
 def quorum_value(membership: Membership, value: Callable[[int], int]) -> int:
-    """The largest number reached by a majority of the voters, in a joint membership of both sets."""
+    """Return the largest value that a quorum has reached. A joint membership needs a majority of both voter sets."""
     reached = majority_value(membership.voters, value)
     if membership.outgoing:
         reached = min(reached, majority_value(membership.outgoing, value))
@@ -33,7 +33,7 @@ def has_quorum(membership: Membership, granted: Container[int]) -> bool:
 
 
 def lost_quorum(membership: Membership, refused: Container[int]) -> bool:
-    """True when no quorum is possible any more without a node of `refused`."""
+    """Return whether the members outside `refused` can no longer form a quorum."""
     return quorum_value(membership, lambda node: 0 if node in refused else 1) < 1
 
 

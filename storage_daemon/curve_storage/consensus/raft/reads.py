@@ -1,7 +1,7 @@
-"""Linearizable reads: the leader's lease, and read-index where there is none.
+"""Linearizable reads, using the leader lease (dissertation §6.4.1) or, without a lease, a read index (§6.4).
 
-Both rest on the newest stamp that a quorum has answered (raft_replication): a lease lasts from there, a read registered
-before it may be served. Reads registered together wait for the same round of heartbeats.
+Both rely on the newest stamp that a quorum has acknowledged (see `replication`). The lease runs from that stamp, and
+reads registered before it are confirmed. Reads that are registered together share one round of heartbeats.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from curve_storage.consensus.raft.replication import ALWAYS, Replication
 
 
 class Reads:
+    """Computes the leader's lease and tracks pending read-index requests by their IDs."""
+
     __slots__ = (
         "clock", "confirmed", "done", "early", "failed", "full", "lease", "lease_floor", "log", "number", "part",
         "replication", "round_due", "unconfirmed",
@@ -28,37 +30,42 @@ class Reads:
         self.part = 1 - config.drift
         self.full = int(config.lease * 1e9)
         self.lease = int(self.full * self.part)
-        """Nanoseconds."""
+        """The usable lease duration in nanoseconds, after allowing for clock drift."""
         self.lease_floor = 0
-        """Only answers to messages sent after this stamp count for the lease."""
+        """Only replies to messages sent after this stamp count towards the lease."""
         self.number = 0
         self.early: list[int] = []
-        """Numbers of reads that wait for this leader's first entry."""
+        """The reads that wait for this leader's first entry to be committed."""
         self.unconfirmed: deque[tuple[int, int, int]] = deque()
-        """(stamp, commit index, number) waiting for a quorum."""
+        """The (stamp, commit index, read ID) of the reads that wait for a quorum to confirm leadership."""
         self.confirmed: deque[tuple[int, int]] = deque()
-        """(index, number) waiting to be applied."""
+        """The (index, read ID) of the confirmed reads that wait for that index to be applied."""
         self.round_due = False
-        """Heartbeats are to be sent for the reads that were registered last."""
+        """Whether a round of heartbeats must be sent for the most recently registered reads."""
         self.done: list[int] = []
         self.failed: list[int] = []
 
     # --- the lease -------------------------------------------------------------------------------------------------
 
     def no_lease_before(self, stamp: int) -> None:
-        """Answers to anything sent up to `stamp` no longer count."""
+        """Exclude replies to messages sent at or before `stamp` from the lease."""
         if stamp > self.lease_floor:
             self.lease_floor = stamp
 
     def lease_until(self, alone: float) -> float:
-        """End of the lease on this process' monotonic clock; in the past when there is none. `alone`: its end where
-        the leader is the only voter."""
+        """Return when the lease expires, in monotonic seconds. The time is in the past if there is no lease.
+
+        If the leader is the only voter, the result is `single_voter_expiry`.
+        """
         end = quorum_value(self.log.membership, self._given)
         return alone if end >= ALWAYS else end / 1e9
 
     def _given(self, node: int) -> int:
-        """End of the lease that a member has given (ns). It may have another setting than the leader, while that is
-        changed one chunkserver after the other: the shorter one counts."""
+        """Return when the lease granted by a member expires, in nanoseconds.
+
+        During a rolling configuration change, the member's lease duration may differ from the leader's. The shorter one
+        applies.
+        """
         if node == self.replication.out.node:
             return ALWAYS
         progress = self.replication.progress.get(node)
@@ -70,7 +77,7 @@ class Reads:
     # --- read-index --------------------------------------------------------------------------------------------------
 
     def register(self) -> int:
-        """A new read; its number comes back in `done` or `failed`."""
+        """Register a read and return its ID, which later appears in `done` or `failed`."""
         self.number += 1
         if self.log.commit < self.replication.term_start:
             self.early.append(self.number)
@@ -80,7 +87,7 @@ class Reads:
 
     def _await_quorum(self, number: int) -> None:
         if not self.round_due:
-            # A stamp of its own: answers to anything sent before do not confirm these reads.
+            # Use a new stamp, so that replies to earlier messages cannot confirm these reads.
             self.clock.later_stamp()
             self.round_due = True
         self.unconfirmed.append((self.clock.last_stamp, self.log.commit, number))
@@ -88,13 +95,13 @@ class Reads:
             self.confirm()
 
     def start_early(self) -> None:
-        """This leader's first entry is committed: now its commit index is the group's."""
+        """Start the reads that waited for this leader's first entry, which has brought the commit index up to date."""
         early, self.early = self.early, []
         for number in early:
             self._await_quorum(number)
 
     def confirm(self) -> None:
-        """A quorum has answered a newer message."""
+        """Confirm the reads that were registered before the newest message that a quorum has acknowledged."""
         waiting = self.unconfirmed
         stamp = self.replication.quorum_stamp()
         while waiting and waiting[0][0] <= stamp:
@@ -110,7 +117,7 @@ class Reads:
             self.done.append(waiting.popleft()[1])
 
     def fail(self) -> None:
-        """Leadership is lost."""
+        """Fail all pending reads because leadership has been lost."""
         self.failed.extend(number for _, _, number in self.unconfirmed)
         self.failed.extend(number for _, number in self.confirmed)
         self.failed.extend(self.early)

@@ -1,7 +1,7 @@
-"""The leader's side of replication: pipelined appends with flow control, what each member has, what a quorum has.
+"""The leader's side of log replication, with pipelining and flow control (dissertation §3.5 and §10.2.2).
 
-Every message of a leader carries its send time, every answer echoes it. So the newest stamp that a quorum has answered
-proves leadership at that moment: check-quorum, leases and reads rest on it.
+Every message from the leader carries its send time as a stamp, and every reply echoes it. The newest stamp that a
+quorum has echoed proves that this member was the leader at that time. Check-quorum, leases and reads rely on this.
 """
 
 from __future__ import annotations
@@ -18,10 +18,12 @@ from curve_storage.consensus.raft.progress import PROBE, REPLICATE, SNAPSHOT, Pr
 from curve_storage.consensus.raft.quorum import quorum_value
 
 ALWAYS: Final = 1 << 62
-"""The stamp a quorum has answered where the leader is the only voter: it needs nobody's answer."""
+"""The stamp that the leader counts for itself, and thus the quorum's stamp if it is the only voter."""
 
 
 class Replication:
+    """Sends entries and heartbeats to the followers, and derives the commit index from their replies."""
+
     __slots__ = ("clock", "config", "log", "out", "progress", "queued", "snapshots", "term_start")
 
     def __init__(self, config: RaftConfig, clock: RaftClock, log: RaftLog, out: Outbox) -> None:
@@ -30,21 +32,21 @@ class Replication:
         self.log = log
         self.out = out
         self.progress: dict[int, Progress] = {}
-        """By node, without the leader itself; empty in all other roles."""
+        """The progress of each other member, by member ID. Empty unless this member is the leader."""
         self.term_start = 0
-        """Index of this leader's first entry."""
+        """The index of the first entry of this leader's term."""
         self.snapshots: list[SnapshotNeed] = []
         self.queued: set[int] = set()
-        """Members whose snapshot waits behind others of this process, as the host says."""
+        """The members whose snapshot is queued behind other transfers of this process. The host maintains this set."""
 
     def begin(self) -> None:
-        """This member leads from now on; its first entry is the next one."""
+        """Reset all progress at the start of a leadership, before the term's first entry is appended."""
         self.progress = {}
         self.sync_members()
         self.term_start = self.log.last + 1
 
     def sync_members(self) -> None:
-        """One Progress per member, new ones probed from the end of the log."""
+        """Make `progress` match the membership. New members are probed from the end of the log."""
         members = self.log.membership.members
         for node in members:
             if node not in self.progress and node != self.out.node:
@@ -56,7 +58,7 @@ class Replication:
     # --- sending -----------------------------------------------------------------------------------------------------
 
     def replicate(self, node: int, progress: Progress) -> None:
-        """Sends what the window allows; a probing member gets one append at a time, if need be an empty one."""
+        """Send as many entries as flow control allows. A member being probed gets a single, possibly empty, append."""
         log = self.log
         config = self.config
         while progress.next <= log.last or (progress.state == PROBE and progress.match < log.last):
@@ -83,22 +85,22 @@ class Replication:
             progress.sent(last, entries[0].size if len(entries) == 1 else sum([entry.size for entry in entries]))
 
     def send_heartbeat(self, node: int, progress: Progress) -> None:
-        """`index` is the last entry sent, so that a member that did not get it (or forgot it in a restart) says so."""
+        """Send a heartbeat that carries the last index sent, so that a member can report entries that it is missing."""
         index = progress.next - 1 if progress.state == REPLICATE else 0
         self.out.send(HEARTBEAT, node, index, 0, min(self.log.commit, progress.match), self.clock.stamp())
 
     def send_heartbeats(self) -> None:
-        """At every beat; a member of which the matching point is unknown is probed again."""
+        """Send a heartbeat to every member, and probe those again whose match index is unknown."""
         for node, progress in self.progress.items():
             self.send_heartbeat(node, progress)
             if progress.state != REPLICATE:
                 progress.probing = False
                 self.replicate(node, progress)
 
-    # --- answers -----------------------------------------------------------------------------------------------------
+    # --- replies -----------------------------------------------------------------------------------------------------
 
     def after_append(self, message: Message, progress: Progress) -> None:
-        """The member has taken an append: sends what it lacks."""
+        """Continue replicating to a member that has accepted an append."""
         if progress.state == PROBE and message.index == progress.next - 1:
             progress.replicate()
         if progress.state == SNAPSHOT and progress.match >= self.log.base:
@@ -107,7 +109,7 @@ class Replication:
             self.replicate(message.src, progress)
 
     def after_refusal(self, message: Message, progress: Progress) -> None:
-        """`hint`, `log_term`: the member's entry at or before the refused position."""
+        """Probe further back after a rejected append, using the follower's entry given by `hint` and `log_term`."""
         if progress.state == SNAPSHOT or message.index < progress.match:
             return
         if progress.state == PROBE and message.index != progress.next - 1:
@@ -119,12 +121,13 @@ class Replication:
                 break
             index -= 1
         progress.probe(index + 1)
-        # One that has forgotten what it acknowledged would refuse the same append again: not before the next beat.
+        # A follower that has lost entries which it acknowledged would reject the same append again. Wait for the next
+        # heartbeat before retrying.
         progress.probing = 0 < progress.match == message.index
         self.replicate(message.src, progress)
 
     def after_heartbeat(self, message: Message, progress: Progress) -> None:
-        """`reject`: the member lacks entries that were sent to it."""
+        """Continue replicating after a heartbeat reply. `reject` means that the member lacks entries sent to it."""
         if progress.state == SNAPSHOT:
             if progress.match >= self.log.base:
                 progress.replicate()
@@ -138,9 +141,11 @@ class Replication:
             self.replicate(message.src, progress)
 
     def after_snapshot(self, progress: Progress, index: int) -> None:
-        """The member holds everything up to `index`, or no snapshot came about (0): then it is probed again. Not before
-        the log's base: a member that wants no snapshot has entries there, of which it does not know yet that they are
-        committed."""
+        """Resume replication after a snapshot up to `index`, or probe the member if the transfer failed (`index` is 0).
+
+        Probing starts no earlier than the log's base. A member that declined the snapshot has the entries there, but
+        does not know yet that they are committed.
+        """
         if index:
             progress.active = self.clock.now
             progress.acknowledged(index)
@@ -149,17 +154,23 @@ class Replication:
         else:
             progress.probe(self.log.base + 1)
 
-    # --- what a quorum has -------------------------------------------------------------------------------------------
+    # --- quorum state ------------------------------------------------------------------------------------------------
 
     def match_of(self, node: int) -> int:
-        """The member's durable position; the leader itself counts only what is on its own disk."""
+        """Return the member's durable match index.
+
+        The leader counts only what is on its own disk (dissertation §10.2.1).
+        """
         if node == self.out.node:
             return self.log.persisted
         progress = self.progress.get(node)
         return progress.match if progress is not None else 0
 
     def advance_commit(self) -> bool:
-        """Counting commits only entries of the present term; earlier ones follow with them. True when it advanced."""
+        """Advance the commit index to what a quorum has stored, and return whether it changed.
+
+        Only entries of the current term are committed by counting replicas; earlier ones follow (dissertation §3.6.2).
+        """
         log = self.log
         index = quorum_value(log.membership, self.match_of)
         if index <= log.commit or index < self.term_start:
@@ -174,11 +185,11 @@ class Replication:
         return progress.stamp if progress is not None else 0
 
     def quorum_stamp(self) -> int:
-        """The newest stamp that a quorum has answered (the leader answers itself)."""
+        """Return the newest stamp that a quorum, including the leader itself, has acknowledged."""
         return quorum_value(self.log.membership, self._stamp_of)
 
     def trimmable(self, index: int) -> int:
-        """Up to where the entries in memory are needed by no member, at most `index`."""
+        """Return the highest index, at most `index`, that every member has and that need not stay in memory."""
         for progress in self.progress.values():
             if progress.match < index:
                 index = progress.match

@@ -1,8 +1,8 @@
-"""Whether a leader's own disk holds its group up.
+"""Detect a leader whose own disk is slowing down its group.
 
-A race, run again and again: which has the log's present end first, the leader's disk or a quorum without it? A leader
-that loses by far applies late what the others have long committed, and everyone waits for it. Where all disks are
-equally slow nobody loses by far, and nobody else would do better.
+The leader repeatedly measures how long its last entry takes to become durable locally, and how long a quorum of the
+other members takes. If its disk is far slower, it applies committed entries late and all clients wait. If all disks are
+equally slow, nothing is detected, because no other leader would do better.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from curve_storage.consensus.raft.clock import RaftClock
 from curve_storage.consensus.raft.log import RaftLog
 
 _PATIENCE: Final = 2.0
-"""Election timeouts that a disk has for any entry."""
+"""The disk never counts as slow before an entry has waited for this many election timeouts."""
 _BY_FAR: Final = 4.0
-"""So many times as long as the quorum took."""
+"""The disk counts as slow if it takes this many times as long as the quorum."""
 
 
 class OwnDisk:
+    """Compares the latency of the leader's disk with that of a quorum of followers."""
+
     __slots__ = ("_index", "_quorum_took", "_since", "clock", "log", "patience")
 
     def __init__(self, config: RaftConfig, clock: RaftClock, log: RaftLog) -> None:
@@ -27,16 +29,16 @@ class OwnDisk:
         self.log = log
         self.patience = _PATIENCE * config.election_timeout
         self._index = 0
-        """The race is for this entry."""
+        """The index of the entry being timed."""
         self._since = 0.0
         self._quorum_took = 0.0
-        """0: it is not there yet."""
+        """Seconds that the quorum took to commit that entry, or 0 if it has not yet."""
 
     def begin(self) -> None:
         self._index = 0
 
     def loses(self) -> bool:
-        """At every beat of a leader."""
+        """Update the measurement and return whether the local disk is too slow. Called at each heartbeat."""
         log, now = self.log, self.clock.now
         if log.persisted >= self._index:
             self._index, self._since, self._quorum_took = log.last, now, 0.0

@@ -1,4 +1,4 @@
-"""The end of the shared log: records get their places there, segment after segment, and wait for the next batch."""
+"""Append records to the write-ahead log: assign their positions in segments and collect them into a batch."""
 
 from __future__ import annotations
 
@@ -27,14 +27,21 @@ from curve_storage.consensus.wal.segment import PAGE, ZERO_PAGE, Segment, Segmen
 from curve_storage.errors import Internal, InvalidArgument
 
 _JOIN_BELOW: Final = 1024
+"""Payloads smaller than this many bytes are copied into the record's buffer instead of getting their own iovec."""
 
 
 _PAD: Final = [bytes(n) for n in range(8)]
 
 
 class Copying:
-    """A group's entries on their way to the log's end, see `log_copies`. first: index of the first one; moves: as for
-    `GroupLog.move`; segment: sequence of the last one with copies; void: it cannot go on."""
+    """The progress of copying a group's entries over several batches (see `relocation`).
+
+    Attributes:
+        first: The index of the first copied entry.
+        moves: The old and new position of each copied entry, as for `GroupLog.move`.
+        segment: The sequence number of the last segment that received copies.
+        cancelled: The copy is obsolete and must not continue.
+    """
 
     __slots__ = ("first", "log", "moves", "segment", "void")
 
@@ -47,16 +54,23 @@ class Copying:
 
     @property
     def next(self) -> int:
-        """Index of the entry to be copied next."""
+        """The index of the next entry to copy."""
         return self.first + len(self.moves)
 
 
 class Batch:
-    """Writes in order, each synced before the next; `tokens` belong to whoever appended.
+    """The writes of one group commit, and the index changes that take effect once they are durable.
 
-    size: bytes; sequence: of the last segment written; lowered: (segment, group, its last index there), known when the
-    truncation is durable; dropped: groups whose earlier entries are void when this is durable; moved: groups whose
-    entries are then elsewhere, see `GroupLog.move`; copied: those whose copies then count."""
+    Attributes:
+        parts: The (file, offset, buffers) to write, in order. Each is synced before the next.
+        tokens: Opaque values of the callers that appended the records.
+        size: The number of bytes to write.
+        sequence: The sequence number of the last segment written.
+        lowered: The (segment, group, new last index in that segment) for each truncation.
+        dropped: The groups that this batch removes.
+        moved: The groups that this batch relocates, with their moves (see `GroupLog.move`).
+        copied: The multi-batch copies that this batch completes.
+    """
 
     __slots__ = ("copied", "dropped", "lowered", "moved", "parts", "sequence", "size", "tokens")
 
@@ -71,12 +85,14 @@ class Batch:
         self.copied: list[Copying] = []
 
     def write(self) -> None:
-        """Raises DiskFailed: then nothing of this batch may be trusted, and the process must end."""
+        """Write and sync the batch. After DiskFailed, none of it can be trusted and the process must exit."""
         for file, offset, buffers in self.parts:
             file.write_synced(offset, buffers)
 
 
 class LogEnd:
+    """The lowest layer of the write-ahead log: encodes records into the current batch and starts new segments."""
+
     def __init__(self, disk: Disk, config: LogConfig, salt: Callable[[], int]) -> None:
         self._config = config
         self._salt = salt
@@ -90,6 +106,7 @@ class LogEnd:
         self.appended_bytes = 0
 
     def _put(self, log: GroupLog, kind: int, *, term: int = 0, index: int = 0, header: bytes = b"") -> bool:
+        """Append a record without a payload for a group. Returns False if there is no space."""
         if len(header) > MAX_HEADER:
             raise InvalidArgument(f"a log record of {len(header)} bytes is too large", where=f"group {log.group}")
         if not self._room(record_length(len(header), 0)):
@@ -112,7 +129,10 @@ class LogEnd:
         self.appended_bytes += length
 
     def _room(self, length: int) -> bool:
-        """Makes room for a record, in a new segment if need be; False when no segment is ready."""
+        """Ensure that a record of `length` bytes fits, starting a new segment if needed.
+
+        Returns False if none is ready.
+        """
         size = self._config.segment_size
         if self._current.tail + length + HEADER_SIZE > size and not self._roll():
             return False
@@ -124,7 +144,7 @@ class LogEnd:
         return True
 
     def _roll(self) -> bool:
-        """Goes on in a new segment, which starts with the state of every group."""
+        """Start a new segment, which begins with the state of every group. Returns False if no file is ready."""
         file = self.pool.take()
         if file is None:
             return False
@@ -142,6 +162,10 @@ class LogEnd:
         return True
 
     def _close_part(self) -> None:
+        """End the current contiguous write, and pad it with zeros to a page boundary.
+
+        The next write overwrites the pad.
+        """
         if self._buffers:
             pad = -self._current.tail % PAGE
             if pad:

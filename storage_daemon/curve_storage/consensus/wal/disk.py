@@ -1,4 +1,4 @@
-"""The few file operations of the shared log, behind an interface: simulations lose and tear unsynced writes here."""
+"""The file operations of the write-ahead log, behind an interface so that simulations can lose and tear writes."""
 
 from __future__ import annotations
 
@@ -17,50 +17,55 @@ _ZEROS: Final = bytes(MiB)
 
 
 class DiskFile(Protocol):
+    """One open WAL segment file. I/O errors are raised as DiskFailed."""
+
     name: str
 
     @property
     def size(self) -> int:
-        """Bytes. Raises DiskFailed."""
+        """The file size in bytes."""
         ...
 
     def read(self, offset: int, length: int) -> bytes:
-        """Shorter at the end of the file. Raises DiskFailed."""
+        """Read `length` bytes at `offset`, or fewer at the end of the file."""
         ...
 
     def write(self, offset: int, buffers: Sequence[Buffer]) -> None:
-        """Not durable before `sync`. Raises DiskFailed."""
+        """Write the buffers consecutively at `offset`. They are not durable until `sync` returns."""
         ...
 
     def write_synced(self, offset: int, buffers: Sequence[Buffer]) -> None:
-        """Durable when it returns. Raises DiskFailed; then nothing of it may be trusted."""
+        """Write the buffers at `offset` and make them durable. After an error, none of the data can be trusted."""
         ...
 
     def sync(self) -> None:
-        """Raises DiskFailed; nothing written before may then be trusted any more."""
+        """Make all earlier writes durable. After an error, none of those writes can be trusted."""
         ...
 
     def refresh(self) -> None:
-        """Makes durable what an earlier process left in the page cache; the next reads come from the disk itself.
-        Raises DiskFailed."""
+        """Sync what an earlier process left in the page cache, then drop the cache so that reads come from the disk."""
         ...
 
     def close(self) -> None: ...
 
 
 class Disk(Protocol):
+    """The directory that holds the WAL segment files."""
+
     def names(self) -> list[str]: ...
 
     def open(self, name: str) -> DiskFile: ...
 
     def create(self, name: str, size: int) -> DiskFile:
-        """A file of zeros, written out and durable, its name too. Raises DiskFailed, NoSpace."""
+        """Create a file filled with zeros, and make its content and name durable. Raises DiskFailed or NoSpace."""
         ...
 
     def remove(self, name: str) -> None: ...
 
 
 class RealFile:
+    """A `DiskFile` on the local file system."""
+
     def __init__(self, path: Path) -> None:
         self.name = path.name
         self._path = path
@@ -96,7 +101,8 @@ class RealFile:
                 part = buffers[start : start + _IOV_MAX] if len(buffers) > _IOV_MAX else buffers
                 want = sum(map(len, part))
                 done = os.pwritev(self._fd, part, offset)
-                if done < want:  # interrupted: the rest in one piece
+                # After a short write, join the buffers and write the remainder.
+                if done < want:
                     rest = memoryview(b"".join(part))
                     while done < want:
                         done += os.pwrite(self._fd, rest[done:], offset + done)
@@ -123,7 +129,7 @@ class RealFile:
 
     def refresh(self) -> None:
         self.sync()
-        # After a failed write the page cache keeps the data and calls them clean.
+        # After a failed write, the kernel keeps the pages cached and marks them clean although the disk lacks them.
         os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def close(self) -> None:
@@ -133,7 +139,7 @@ class RealFile:
 
 
 class RealDisk:
-    """A directory."""
+    """A `Disk` backed by a local directory. Partly created files are deleted when it is opened."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -141,7 +147,8 @@ class RealDisk:
             directory.mkdir(parents=True, exist_ok=True)
             for leftover in directory.glob("*.new"):
                 leftover.unlink()
-            self._sync_directory()  # the last process may have been killed before it had made a name durable
+            # The previous process may have been killed before it had made a new file name durable.
+            self._sync_directory()
         except OSError as error:
             raise _failed(error, directory, "cannot prepare the directory") from error
 

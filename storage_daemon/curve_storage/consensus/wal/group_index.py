@@ -1,4 +1,4 @@
-"""What the shared log knows of one group: hard state, memberships, and where each entry lies."""
+"""The in-memory index of one Raft group in the write-ahead log (WAL): hard state, memberships and entry positions."""
 
 from __future__ import annotations
 
@@ -15,15 +15,21 @@ from curve_storage.consensus.wal.record import COPIED, ENTRY, HEADER_SIZE, unpac
 from curve_storage.errors import Corruption, CurveError, Internal
 
 SegmentFile = Callable[[int], DiskFile]
+"""Returns the file of the segment with the given sequence number."""
 
 
 class GroupLog:
-    """Changes as records are appended (durable or not yet), and again in the same way when they are scanned."""
+    """One group's view of the shared WAL.
+
+    It is updated when a record is appended, before the record is durable, and in the same way during recovery. The
+    group has the entries from `base_index + 1` to `last_index`. A position is `segment << 32 | offset`.
+    """
 
     def __init__(self, group: int, files: SegmentFile) -> None:
         self.group = group
         self._files = files
         self.chain = 0
+        """Counts the group's records, so that recovery can detect a lost one."""
         self.term = 0
         self.vote = 0
         self.base_index = 0
@@ -31,13 +37,15 @@ class GroupLog:
         self.last_index = 0
         self.last_term = 0
         self.runs: list[tuple[int, int]] = []
+        """The (first index, term) of each run of entries with the same term."""
         self.configs: list[tuple[int, Membership]] = []
         self.released = 0
-        """A checkpoint holds everything up to here: the entries are needed only by members that lag."""
+        """The index covered by the last checkpoint. Entries up to it are needed only by lagging members."""
         self.pinned: int | None = None
-        """A snapshot is being sent: entries after it are kept."""
+        """The index of a snapshot that is being sent, if any. The entries after it are kept for the receiver."""
         self.corrupt = ""
         self.pending: tuple[int, int, Membership] | None = None
+        """The (index, term, membership) of a snapshot whose installation has begun."""
         self._positions = array("Q")
         self._lengths = array("I")
 
@@ -65,8 +73,9 @@ class GroupLog:
         self.last_index = index
 
     def truncate(self, index: int, previous_term: int) -> None:
-        """Removes `index` and what follows; `previous_term` is the term of the entry before."""
-        if index <= self.base_index:  # only while scanning: the entries before are in released segments
+        """Remove the entry `index` and all later ones. `previous_term` is the term of the entry before it."""
+        # This happens only during recovery, if the earlier entries were in segments that have been reclaimed.
+        if index <= self.base_index:
             self.reset(index - 1, previous_term)
         else:
             keep = index - self.base_index - 1
@@ -92,7 +101,7 @@ class GroupLog:
         del self._lengths[:]
 
     def compact(self, index: int) -> None:
-        """Entries up to `index` are gone with their segment."""
+        """Drop the entries up to `index`, whose segment has been reclaimed."""
         index = min(index, self.last_index)
         if index <= self.base_index:
             return
@@ -109,8 +118,11 @@ class GroupLog:
         self.drop_old_configs()
 
     def drop_old_configs(self) -> None:
-        """What a checkpoint has passed is committed: no truncation brings back a membership before that in force there.
-        The log may stay for months, and its records have a bound."""
+        """Drop the memberships that precede the one in effect at the last checkpoint.
+
+        Checkpointed entries are committed, so no truncation can bring those memberships back. Without this, the list
+        could outgrow the size limit of a state record, because segments may be kept for months.
+        """
         settled = max(self.base_index, self.released)
         while len(self.configs) > 1 and self.configs[1][0] <= settled:
             del self.configs[0]
@@ -123,24 +135,37 @@ class GroupLog:
         return self.runs[bisect_right(self.runs, (index, 1 << 62)) - 1][1]
 
     def reached(self, index: int, term: int) -> bool:
-        """Whether it has, or had, this entry."""
+        """Return whether the log has this entry, or has already been compacted past its index."""
         return index < self.base_index or (index <= self.last_index and self.term_at(index) == term)
 
     def move(self, moves: list[tuple[int, int, int]]) -> None:
-        """Entries that lie elsewhere by now: index, place before, place now. Those replaced or gone since stay so."""
+        """Update the positions of relocated entries, given as (index, old position, new position).
+
+        Entries that have been replaced or discarded in the meantime are skipped.
+        """
         for index, before, now in moves:
             at = index - self.base_index - 1
             if 0 <= at < len(self._positions) and self._positions[at] == before:
                 self._positions[at] = now
 
     def take_copies(self, first: int, previous_term: int, copies: list[tuple[int, int, int]]) -> None:
-        """Only while scanning: `first` and what follows lie elsewhere; of each term, place and length. Copies give back
-        entries that came before the oldest segment; `previous_term` is the term of the entry before them."""
+        """During recovery, point the entries from `first` onwards at their copies.
+
+        Copies can also restore entries whose original segment has been reclaimed.
+
+        Args:
+            first: The index of the first copy.
+            previous_term: The term of the entry before `first`.
+            copies: The (term, position, length) of each copy.
+        """
         last = first + len(copies) - 1
         if last < self.base_index:
-            return  # obsolete: newer entries were released
+            # The copies are obsolete, because even newer entries have been discarded.
+            return
         if last > self.last_index or self.term_at(last) != copies[-1][0]:
-            raise Internal(f"group {self.group}: the copy of entry {last} is of none that it has", where="log")
+            raise Internal(
+                f"group {self.group}: the relocated copy of entry {last} matches no entry in the log", where="log"
+            )
         places = array("Q", [place for _, place, _ in copies])
         lengths = array("I", [length for _, _, length in copies])
         start, end = max(first - self.base_index - 1, 0), last - self.base_index
@@ -158,22 +183,24 @@ class GroupLog:
     # --- queries ---------------------------------------------------------------------------------------------------
 
     def releasable(self, checkpoint: int = 0) -> int:
-        """Entries up to here may leave the log, or could with a checkpoint of that index. A pin keeps none that have
-        left it before."""
+        """Return the highest index that may be discarded, now or after a checkpoint at index `checkpoint`.
+
+        A pin has no effect on entries that have already been discarded.
+        """
         if self.corrupt:
             return 1 << 62
         released = max(self.released, checkpoint)
         return max(released if self.pinned is None else min(released, self.pinned), self.base_index)
 
     def needed_bytes(self) -> int:
-        """Of the log, for the entries that may not leave it."""
+        """Return the WAL bytes occupied by the entries that may not be discarded yet."""
         return sum(self._lengths[self.releasable() - self.base_index :])
 
     def position_of(self, index: int) -> int:
         return self._positions[index - self.base_index - 1]
 
     def state(self) -> GroupState:
-        """As it is written at the start of each segment."""
+        """Return the state record that is written for this group at the start of each segment."""
         self.drop_old_configs()
         pending = self.pending
         return GroupState(
@@ -187,7 +214,7 @@ class GroupLog:
         )
 
     def load(self, state: GroupState) -> None:
-        """The state at the start of the oldest segment: what came before is released."""
+        """Initialize from the state record of the oldest segment. All earlier entries have been discarded."""
         self.term, self.vote = state.term, state.vote
         self.reset(state.last_index, state.last_term)
         self.configs = [(index, unpack_membership(data)) for index, data in state.configs]
@@ -195,9 +222,10 @@ class GroupLog:
         self.pending = (
             (state.pending[0], state.pending[1], unpack_membership(state.pending[2])) if state.pending else None
         )
-        # All memberships stay: the last entries, newer memberships among them, may yet be truncated.
+        # Keep all memberships, because the last entries, including newer memberships, may still be truncated.
 
     def restored(self, applied: int) -> Restored:
+        """Return the durable state from which to start a Raft core whose state machine is at index `applied`."""
         return Restored(
             term=self.term,
             vote=self.vote,
@@ -210,14 +238,14 @@ class GroupLog:
         )
 
     def installed(self, index: int, term: int, membership: Membership) -> Restored:
-        """What `restored` says once this snapshot is installed."""
+        """Return the state that `restored` will report once the given snapshot is installed."""
         return Restored(self.term, self.vote, index, term, index, [], [(index, membership)], index)
 
     def segment_of(self, index: int) -> int:
         return self._positions[index - self.base_index - 1] >> 32
 
     def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Entries low…high, at least one, cut after `max_bytes`. Raises Corruption naming the group."""
+        """Read the entries from `low` to `high` inclusive, up to `max_bytes` but at least one. May raise Corruption."""
         found: list[Entry] = []
         total = 0
         for index in range(low, high + 1):
@@ -231,8 +259,10 @@ class GroupLog:
         return found
 
     def reader(self, low: int, high: int, max_bytes: int = 1 << 62) -> Callable[[], list[Entry]]:
-        """Reads entries low…high, at least one, cut after `max_bytes`, in another thread, while the log changes. Raises
-        Corruption, also when they have left the log."""
+        """Return a function that reads entries like `read`, and can run in another thread while the log changes.
+
+        The function raises Corruption if an entry is damaged, and also if it has been discarded in the meantime.
+        """
         places: list[tuple[int, int, int]] = []
         for index in range(low, high + 1):
             at = index - self.base_index - 1
@@ -258,7 +288,7 @@ class GroupLog:
             raise Corruption(
                 f"entry {index} of group {self.group} is damaged in the log",
                 where=f"segment {segment} offset {offset}",
-                todo="This replica is to be rebuilt from its peers",
+                todo="The replica must be rebuilt from its peers",
             )
         split = HEADER_SIZE + record.header_length
         entry = Entry(
@@ -272,6 +302,6 @@ class GroupLog:
             raise Corruption(
                 f"the data of entry {index} of group {self.group} is damaged in the log",
                 where=f"segment {segment} offset {offset}",
-                todo="This replica is to be rebuilt from its peers",
+                todo="The replica must be rebuilt from its peers",
             )
         return entry

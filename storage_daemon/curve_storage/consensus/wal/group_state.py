@@ -1,4 +1,4 @@
-"""The log's record of a group's own state: what matters of it besides its entries."""
+"""The WAL record that holds a Raft group's durable state apart from its entries."""
 
 from __future__ import annotations
 
@@ -8,7 +8,17 @@ from curve_storage.consensus.api import Buffer
 
 
 class GroupState(msgspec.Struct, frozen=True, array_like=True):
-    """All that matters of a group besides its entries; `last_index`, `last_term`: its last entry at this moment."""
+    """A group's state as written at the start of each WAL segment. Fields are encoded by position.
+
+    Attributes:
+        term: The current term.
+        vote: The member voted for in that term, or 0.
+        last_index: The index of the group's last entry when the record was written.
+        last_term: The term of that entry.
+        configs: The (index, encoded membership) pairs that may still be in effect.
+        corrupt: Why the replica is damaged; empty if it is not.
+        pending: The (index, term, encoded membership) of a snapshot whose installation has begun.
+    """
 
     term: int
     vote: int

@@ -1,18 +1,28 @@
-"""The record format of the shared log.
+"""The on-disk record format of the write-ahead log (WAL).
 
-Header (56 bytes, little-endian): magic, type, entry kind, header length, segment sequence number, chain, group,
-term, index, payload length, data CRC32C (header + payload), salt, CRC32C of the 52 bytes before. Then the command
-header, the payload, and zeros to a multiple of 8. `chain` counts the records of a group, after MAX_CHAIN from 0 again:
-a gap tells that one was lost. `salt` is drawn anew for each segment, so that nothing left in a recycled file is ever
-taken for its content.
+A record starts with a 56-byte little-endian header: magic, type, entry kind, header length, segment sequence number,
+chain, group, term, index, payload length, CRC32C of the data, salt, and CRC32C of the preceding 52 bytes. The data
+follows (the command header, then the payload), padded with zeros to a multiple of 8 bytes.
 
-What term and index mean: SEGMENT index = where the previous segment ends, term = number of STATE records that follow;
-HARD term, index = vote; TRUNCATE
-index = first entry removed, term = that of the entry before it; RESTORE_BEGIN and RESTORE index and term of the
-snapshot, header = membership; STATE: header = msgpack, written for every group at the start of a segment.
-COPIED is an ENTRY that the group has already. COPY index = the first copy that follows, term = that of the entry before
-it, also at the start of each further segment with copies; COPY_END index = the last copy: from here on the copies stand
-for the entries, and what was before them may leave the log.
+`chain` counts the records of a group and wraps to 0 after MAX_CHAIN; a gap reveals a lost record. `salt` is random for
+each segment, so that stale records in a recycled file are never mistaken for current ones.
+
+The record types use the fields as follows:
+
+- SEGMENT starts a segment. `index` is the end offset of the previous segment, and `term` is the number of STATE records
+  that follow.
+- BATCH starts a write. It proves that everything before it was durable.
+- STATE holds a msgpack `GroupState`. One is written for every group at the start of each segment.
+- ENTRY holds a Raft log entry.
+- HARD holds the hard state. `index` is the vote.
+- TRUNCATE removes the entries from `index` onwards. `term` is that of the preceding entry.
+- CREATE and REMOVE add and delete a group. The header of CREATE is the initial membership.
+- RESTORE_BEGIN and RESTORE enclose a snapshot installation. They hold its index and term, and its membership as the
+  header.
+- COPY precedes the copies in each segment. `index` is the first copy that follows, and `term` is that of the preceding
+  entry.
+- COPIED is a copy of an ENTRY that the group already has.
+- COPY_END makes the copies up to `index` replace the originals, which may then be discarded.
 """
 
 from __future__ import annotations
@@ -41,7 +51,7 @@ COPY: Final = 11
 COPIED: Final = 12
 COPY_END: Final = 13
 NEWEST: Final = COPY_END
-"""Types after this one are of a newer version."""
+"""The highest record type that this version knows."""
 
 _HEAD: Final = Struct("<IBBHIIQQQIII")
 _CRC: Final = Struct("<I")
@@ -49,10 +59,12 @@ HEADER_SIZE: Final = _HEAD.size + _CRC.size
 ALIGN: Final = 8
 MAX_HEADER: Final = 0xFFFF
 MAX_CHAIN: Final = 0xFFFF_FFFF
-"""Reached in weeks: thousands of writes a second go to one group."""
+"""The chain counter wraps after this value. A group with thousands of writes per second reaches it in weeks."""
 
 
 class Record(NamedTuple):
+    """The decoded header of a WAL record."""
+
     type: int
     kind: int
     segment: int
@@ -60,7 +72,7 @@ class Record(NamedTuple):
     group: int
     term: int
     position: int
-    """The field `index` of the format."""
+    """The `index` field of the format. It is named differently because tuples have an `index` method."""
     header_length: int
     payload_length: int
     data_crc: int
@@ -72,7 +84,7 @@ class Record(NamedTuple):
 
     @property
     def length(self) -> int:
-        """Bytes in the file, padding included."""
+        """The size of the whole record in bytes, including padding."""
         return record_length(self.header_length, self.payload_length)
 
 
@@ -102,7 +114,7 @@ def pack_header(
 
 
 def unpack_header(data: Buffer, offset: int = 0) -> Record | None:
-    """None when there is no intact header at `offset`."""
+    """Decode the record header at `offset`, or return None if there is no intact one."""
     if len(data) - offset < HEADER_SIZE:
         return None
     (magic, type_, kind, header_length, segment, chain, group, term, index, payload_length, data_crc, salt) = (

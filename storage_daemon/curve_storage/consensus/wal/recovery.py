@@ -1,11 +1,12 @@
-"""Reading the shared log at start.
+"""Recover the write-ahead log (WAL) at startup, distinguishing a torn final write from corruption.
 
-The newest segment may end in what the last, unsynced write left: it is cut at the first bad record. A bad record
-before that is damage. Which of the two it is, is certain: a batch is written only when everything before it is
-durable, so that any intact BATCH record further on, or the next segment (which notes where this one ended), proves the
-place was synced. Damage names its group by the record's header, or by the gap it leaves in the groups' chains of
-records; groups that no later record proves complete count as damaged too, for a lost vote or acknowledged entry must
-never go unnoticed.
+The newest segment may end with the remains of an unsynced write, and is cut at the first bad record. A bad record
+anywhere else is corruption. A batch is written only when everything before it is durable, so a later intact BATCH
+record proves that a position was synced. So does the next segment, which records where this one ended.
+
+Corruption is attributed to a group by the record's header, or by the gap that it leaves in the group's chain of
+records. A group also counts as damaged if no later record proves that it is complete, because a lost vote or a lost
+acknowledged entry must never go unnoticed.
 """
 
 from __future__ import annotations
@@ -49,11 +50,11 @@ _WINDOW = MiB
 
 
 Owner = tuple[int, int]
-"""Sequence number and salt of a segment."""
+"""The sequence number and salt that identify the records of one segment."""
 
 
 class _Reader:
-    """A window onto one file, or its beginning."""
+    """Reads a segment file, optionally only up to offset `end`, through a sliding buffer."""
 
     def __init__(self, file: DiskFile, end: int | None = None) -> None:
         self._file = file
@@ -62,12 +63,12 @@ class _Reader:
         self._data = memoryview(b"")
 
     def view(self, offset: int, length: int) -> memoryview:
-        """Up to `length` bytes at `offset`, fewer at the end."""
+        """Return `length` bytes at `offset`, or fewer at the end of the file."""
         at = self._at(offset, length)
         return self._data[at : at + length]
 
     def _at(self, offset: int, length: int) -> int:
-        """Where `offset` is in the window, which then holds `length` bytes from there, or all up to the end."""
+        """Load `length` bytes at `offset` into the buffer, or all up to the end, and return where they start in it."""
         at = offset - self._start
         if at < 0 or at + length > len(self._data):
             end = min(offset + length, self.size)
@@ -78,7 +79,8 @@ class _Reader:
         return at
 
     def header(self, offset: int, owner: Owner | None) -> Record | None:
-        at = self._at(offset, HEADER_SIZE)  # every record of the log comes by here
+        # This avoids `view`, because it runs for every record in the WAL.
+        at = self._at(offset, HEADER_SIZE)
         record = unpack_header(self._data, at)
         if record is None or (owner is not None and (record.segment, record.salt) != owner):
             return None
@@ -90,7 +92,7 @@ class _Reader:
         return crc32c(self._data[at : at + length]) == record.data_crc
 
     def search(self, offset: int, owner: Owner | None) -> tuple[int, Record] | None:
-        """The first intact header at or after `offset`."""
+        """Return the offset and header of the first intact record header at or after `offset`."""
         while offset < self.size:
             chunk = bytes(self.view(offset, _WINDOW))
             at = chunk.find(MAGIC_BYTES)
@@ -107,7 +109,14 @@ class _Reader:
 
 @dataclass(slots=True)
 class Scanned:
-    """What the files hold. `segments` ascend; `free` files may be overwritten; `damage`: a sentence for each place."""
+    """The result of recovering the WAL.
+
+    Attributes:
+        groups: The recovered index of each group.
+        segments: The live segments, oldest first.
+        free: The files that may be overwritten.
+        damage: A description of each damaged place.
+    """
 
     groups: dict[int, GroupLog] = field(default_factory=dict)
     segments: list[Segment] = field(default_factory=list)
@@ -116,7 +125,12 @@ class Scanned:
 
 
 def scan(files: list[DiskFile], segment_file: SegmentFile) -> Scanned:
-    """Raises DiskFailed when a file cannot be read, NewerVersion for records that are not known here."""
+    """Classify the files as live segments or free files, and replay the live segments.
+
+    Raises:
+        DiskFailed: A file cannot be read.
+        NewerVersion: The WAL has a record that this version does not know.
+    """
     _refresh_unsynced(files)
     result = Scanned()
     live: list[tuple[Owner, DiskFile, int]] = []
@@ -126,7 +140,8 @@ def scan(files: list[DiskFile], segment_file: SegmentFile) -> Scanned:
         record = reader.header(0, None)
         if record is not None and record.type == SEGMENT:
             live.append(((record.segment, record.salt), file, record.position))
-        elif (start := bytes(reader.view(0, _WINDOW))) == bytes(len(start)):  # more than a page: a write may be lost
+        # Check more than the first page for zeros, because a lost write can leave that page empty.
+        elif (start := bytes(reader.view(0, _WINDOW))) == bytes(len(start)):
             result.free.append(file)
         else:
             doubtful.append(file)
@@ -143,7 +158,7 @@ def scan(files: list[DiskFile], segment_file: SegmentFile) -> Scanned:
             result.free.append(file)
     live.sort(key=lambda item: item[0])
     if len(live) > 1 and not _begun(live[-1]):
-        # The write that started it was torn: it does not exist yet, and the one before is still the newest.
+        # The write that started the newest segment was torn. Discard the segment; the previous one is still the newest.
         _, file, _ = live.pop()
         erase(file)
         file.sync()
@@ -153,10 +168,13 @@ def scan(files: list[DiskFile], segment_file: SegmentFile) -> Scanned:
 
 
 def _refresh_unsynced(files: list[DiskFile]) -> None:
-    """The last process may have ended in the middle of a write, or because it failed: what the page cache still shows
-    of it is not on the disk, and must not count as if it were. That may be the newest segment, every write before which
-    was synced, and a file that was being set free: it would be a segment again after a loss of power, with a gap behind
-    it when later ones are gone."""
+    """Sync and evict the files whose cached content may differ from the disk.
+
+    The previous process may have died during a write, or because a write failed. Data that exists only in the page
+    cache must not count as durable. This affects the newest segment (all earlier ones were synced) and any file that
+    was being recycled. After a power loss, such a file would be a live segment again, followed by a gap once later
+    segments are gone.
+    """
     newest: tuple[int, DiskFile] | None = None
     for file in files:
         record = unpack_header(file.read(0, HEADER_SIZE))
@@ -169,7 +187,7 @@ def _refresh_unsynced(files: list[DiskFile]) -> None:
 
 
 def _headless(reader: _Reader) -> Owner | None:
-    """Sequence number and salt of a segment whose first record is damaged, though it was synced."""
+    """Identify a segment whose first record is damaged although it was synced, or return None."""
     found = reader.search(ALIGN, None)
     while found is not None:
         place, record = found
@@ -180,8 +198,11 @@ def _headless(reader: _Reader) -> Owner | None:
 
 
 def _rotten(file: DiskFile, owner: Owner) -> bool:
-    """Whether one flipped bit is all that is wrong with the segment's first header: the oldest segment looks like a
-    file whose recycling, or whose next use, was cut by a crash. Those leave more bits wrong: `log_segment.erase`."""
+    """Return whether a single flipped bit explains the damage to the segment's first header.
+
+    This distinguishes a corrupt oldest segment from a file whose recycling or reuse was interrupted by a crash. Those
+    always differ in more than one bit; see `segment.erase`.
+    """
     head = bytearray(file.read(0, HEADER_SIZE))
     for bit in range(8 * len(head)):
         head[bit // 8] ^= 1 << bit % 8
@@ -193,7 +214,7 @@ def _rotten(file: DiskFile, owner: Owner) -> bool:
 
 
 def _begun(newest: tuple[Owner, DiskFile, int]) -> bool:
-    """Whether the start of the newest segment, with the state of every group, is complete or was synced."""
+    """Return whether the newest segment's initial state records are complete, or are known to have been synced."""
     owner, file, end_of_previous = newest
     if end_of_previous < 0:
         return True
@@ -211,7 +232,7 @@ def _begun(newest: tuple[Owner, DiskFile, int]) -> bool:
 
 
 def _was_synced(reader: _Reader, offset: int, record: Record | None, owner: Owner) -> bool:
-    """Whether a batch was written after the place: then everything before it was durable."""
+    """Return whether a later batch follows `offset`, which proves that the data there was durable."""
     found = reader.search(offset + (record.length if record else ALIGN), owner)
     while found is not None:
         place, later = found
@@ -222,8 +243,14 @@ def _was_synced(reader: _Reader, offset: int, record: Record | None, owner: Owne
 
 
 class _Copies:
-    """Entries of a group from `first` on that were written once more, see `log_copies`. sequence: of the segment that
-    they begin in; entries: of each term, place and length."""
+    """The relocated copies of a group's entries that recovery has read so far (see `relocation`).
+
+    Attributes:
+        first: The index of the first copy.
+        previous_term: The term of the entry before it.
+        sequence: The segment in which the copies begin.
+        entries: The (term, position, length) of each copy.
+    """
 
     __slots__ = ("entries", "first", "previous_term", "sequence")
 
@@ -239,13 +266,15 @@ class _Copies:
 
 
 class _Replay:
+    """Replays the records of the live segments to rebuild each group's index."""
+
     def __init__(self, result: Scanned, files: SegmentFile) -> None:
         self._result = result
         self._files = files
         self._proved: dict[int, int] = {}
-        """Number of damaged places before the group's last record that fitted its chain."""
+        """For each group, how many of the damaged places are known not to have cost it a record."""
         self._copies: dict[int, _Copies] = {}
-        """They do not count yet."""
+        """The copies of each group that no COPY_END record has confirmed yet."""
 
     def run(self, live: list[tuple[Owner, DiskFile, int]]) -> None:
         result = self._result
@@ -260,13 +289,13 @@ class _Replay:
         damages = len(result.damage)
         for group, log in result.groups.items():
             if self._proved.get(group, 0) < damages and not log.corrupt:
-                log.corrupt = "a damaged record may have been its last one: " + result.damage[-1]
+                log.corrupt = "the group's last record may have been lost: " + result.damage[-1]
 
     def _damaged(self, text: str, group: GroupLog | None = None) -> None:
         self._result.damage.append(text)
         if group is not None:
             group.corrupt = group.corrupt or text
-            # The other groups' records are not concerned.
+            # The damage belongs to a known group, so it casts no doubt on the others.
             for other in self._result.groups:
                 self._proved[other] = self._proved.get(other, 0) + 1
 
@@ -279,12 +308,14 @@ class _Replay:
                 seen.add(record.group)
             self._apply(segment, offset, record, header, first)
         if not first and damages == len(self._result.damage):
-            for group in before - seen:  # its REMOVE record was in a damaged place
+            # A group without a state record was removed, and its REMOVE record was in a damaged place.
+            for group in before - seen:
                 self._result.groups.pop(group, None)
                 self._forget(group)
 
     def _records(self, segment: Segment, limit: int | None, newest: bool) -> Iterator[tuple[int, Record, bytes]]:
-        size = segment.file.size  # whatever the configuration says by now
+        # Use the file's size, because the configured segment size may have changed.
+        size = segment.file.size
         end = size if limit is None or limit < 0 else min(limit, size)
         reader = _Reader(segment.file, end)
         owner = (segment.sequence, segment.salt)
@@ -314,7 +345,7 @@ class _Replay:
         segment.tail = offset
 
     def _clean(self, segment: Segment, reader: _Reader, offset: int) -> None:
-        """Overwrites what an unsynced write left behind the cut, lest new records make it look valid."""
+        """Zero the remains of an unsynced write after `offset`, so that they can never look valid later."""
         end = offset
         owner = (segment.sequence, segment.salt)
         found = reader.search(offset, owner)
@@ -335,7 +366,7 @@ class _Replay:
             raise NewerVersion(
                 f"the log has a record of type {record.type}, which is not known to this version",
                 where=f"{segment.file.name} offset {offset}",
-                todo="Run a newer chunkserver here",
+                todo="Start this server with the newer version that wrote the log",
             )
         group = record.group
         if record.type == REMOVE:
@@ -351,14 +382,14 @@ class _Replay:
                 log.load(unpack_state(header))
                 log.chain = record.chain
                 if not first:
-                    log.corrupt = log.corrupt or "its first records are damaged"
+                    log.corrupt = log.corrupt or "the group's first records are damaged"
                 return
             if record.type != CREATE:
-                log.corrupt = "its first records are damaged"
+                log.corrupt = "the group's first records are damaged"
                 log.chain = record.chain
                 return
             if known:
-                log.corrupt = "created twice"
+                log.corrupt = "the log has two creation records for the group"
         if record.type == STATE:
             state = unpack_state(header)
             if log.chain != record.chain or log.last_index != state.last_index:
@@ -405,7 +436,7 @@ class _Replay:
             self._forget(log.group)
 
     def _copy(self, segment: Segment, offset: int, record: Record, log: GroupLog) -> None:
-        """Raises Corruption, Internal."""
+        """Replay a COPY, COPIED or COPY_END record. Raises Corruption or Internal if it does not fit the log."""
         group, index = log.group, record.position
         copies = self._copies.get(group)
         if record.type == COPY:
@@ -416,7 +447,8 @@ class _Replay:
                 raise Corruption(f"the copy of entry {index} does not follow the one before it")
             copies.entries.append((record.term, segment.sequence << 32 | offset, record.length))
             segment.last[group] = max(segment.last.get(group, 0), index)
-        elif copies is not None:  # else they have left the log with the segments before
+        # If no copies were read, they were in segments that have been reclaimed.
+        elif copies is not None:
             del self._copies[group]
             if copies.next != index + 1:
                 raise Corruption(f"copies end with entry {copies.next - 1}, not with {index}")

@@ -1,8 +1,9 @@
-"""Entries that a group needs for long are written once more at the log's end, so that the segments they were in can go.
+"""Rewrite long-lived entries at the end of the write-ahead log (WAL), so that their old segments can be reclaimed.
 
-What fits one batch moves at once (`relocate`). More is copied over many batches and segments while the log goes on:
-`begin_copying`, `copy` as often as needed, `end_copying`. The copies count from the last record on, and when that is
-durable; a truncation, a snapshot or the removal of the group before it makes them void.
+Entries that fit into one batch are moved by `relocate`. Larger amounts are copied over many batches and segments while
+other appends continue: call `begin_copying`, then `copy` as often as needed, then `end_copying`. The copies replace the
+originals only when the final record is durable. A truncation, a snapshot or the removal of the group before that
+cancels the copy.
 """
 
 from __future__ import annotations
@@ -19,19 +20,24 @@ from curve_storage.consensus.wal.segment import release_copied
 
 
 class CopyingLog(LogEnd):
+    """Extends the WAL appender with the relocation of entries."""
+
     def __init__(self, disk: Disk, config: LogConfig, salt: Callable[[], int]) -> None:
         super().__init__(disk, config, salt)
         self.relocating: set[int] = set()
-        """Groups whose entries are elsewhere when a batch is durable."""
+        """The groups whose entries move to new positions when a pending batch becomes durable."""
         self._copyings: dict[int, Copying] = {}
 
     def relocate(self, log: GroupLog, entries: list[Entry]) -> bool:
-        """Writes the group's last entries, all of them durable, once more at the log's end: nothing before needs to
-        stay for them when the batch is durable. False: they are not its last ones (another leader's may have taken
-        their place since they were read), or there is no room.
+        """Rewrite the group's last entries, which must all be durable, at the end of the WAL in one batch.
 
-        A truncation makes the new ones count, and it is written last, into the gap left ahead of them: a crash leaves
-        either the old ones or the new ones, to every version that reads the log."""
+        A TRUNCATE record makes the new entries replace the old ones. It is written last, into a gap left in front of
+        them, so that after a crash every version recovers either the old entries or the new ones.
+
+        Returns:
+            False if there is no space, or if these are no longer the group's last entries (a new leader may have
+                replaced them since they were read).
+        """
         size = self._config.segment_size
         lengths = [record_length(len(entry.header), len(entry.payload)) for entry in entries]
         total = 3 * HEADER_SIZE + sum(lengths)
@@ -60,7 +66,8 @@ class CopyingLog(LogEnd):
         self._write(BATCH)
         self._write(TRUNCATE, chain=chain, group=log.group, term=log.term_at(first - 1), index=first)
         self._buffers, segment.tail = [], end
-        self._room(0)  # an intact batch further on: what was old and safe must not look like a torn write
+        # Start another batch after the entries, so that recovery never mistakes damage to them for a torn write.
+        self._room(0)
         self._lower(log.group, first - 1)
         segment.last[log.group] = log.last_index
         self._batch.moved.append((log, moves))
@@ -68,8 +75,10 @@ class CopyingLog(LogEnd):
         return True
 
     def begin_copying(self, log: GroupLog) -> Copying | None:
-        """From the first entry that may not leave the log, or where the last one stopped for want of room. None: the
-        group's entries are on their way to another place."""
+        """Start copying at the first entry that is still needed, or resume a copy that ran out of space.
+
+        Returns None if the group has been removed or is already being relocated.
+        """
         if log.group in self.relocating or self.groups.get(log.group) is not log:
             return None
         copying = self._copyings.get(log.group)
@@ -78,7 +87,10 @@ class CopyingLog(LogEnd):
         return copying
 
     def copy(self, copying: Copying, entries: list[Entry]) -> int:
-        """Writes the next entries, all of them durable, unless the copying is void; returns how many found room."""
+        """Append copies of the next entries, and return how many of them fit.
+
+        The entries must be durable, and the copy must not have been cancelled.
+        """
         log, group = copying.log, copying.log.group
         for count, entry in enumerate(entries):
             length = record_length(len(entry.header), len(entry.payload))
@@ -94,8 +106,10 @@ class CopyingLog(LogEnd):
         return len(entries)
 
     def end_copying(self, copying: Copying) -> bool:
-        """The copies take the place of the entries when the present batch is durable. Not when the copying is void.
-        False: there is no room."""
+        """Append the record that makes the copies replace the originals. Returns False if there is no space.
+
+        The copy must not have been cancelled. The change takes effect when the current batch is durable.
+        """
         log = copying.log
         if not self._put(log, COPY_END, index=copying.next - 1):
             return False
@@ -110,7 +124,7 @@ class CopyingLog(LogEnd):
             copying.void = True
 
     def _moved(self, batch: Batch) -> None:
-        """The batch is durable."""
+        """Point the index at the new positions of the entries that this durable batch relocated."""
         for log, moves in batch.moved:
             log.move(moves)
             self.relocating.discard(log.group)
@@ -120,8 +134,11 @@ class CopyingLog(LogEnd):
             self.relocating.discard(copying.log.group)
 
     def _lower(self, group: int, last: int) -> None:
-        """What the group has in the segments after `last` is void when the present batch is durable, and a copying at
-        once: a scan drops it, too."""
+        """Stop counting the group's entries after index `last` as keeping segments in use.
+
+        For older segments, this takes effect when the current batch is durable. A copy in progress is cancelled
+        immediately, because recovery would discard it too.
+        """
         self._drop_copying(group)
         for segment in self.segments:
             if segment.last.get(group, 0) > last:

@@ -1,10 +1,11 @@
-"""Segment files: live ones in order of their sequence numbers, and a pool of files ready to be written.
+"""Segment files of the write-ahead log (WAL), and the pool of preallocated files.
 
-A file in the pool is written out, so that a sync has no metadata to store, and its first record has no header, so that
-it is never taken for a live segment. Recycling erases the header durably before the file returns, and nothing else:
-torn, it leaves either the whole old segment or none.
+A file in the pool has been written in full, so syncing it later needs no metadata update. It has no valid first header,
+so it is never mistaken for a live segment. Recycling durably erases only that header, so a crash leaves either the
+whole old segment or a free file.
 
-One file may be kept in reserve. To make room in a full log takes room, and a full file system has none to give then.
+One file may be kept in reserve, because freeing space in a full WAL requires writing to it, and a full file system
+cannot provide a new file.
 """
 
 from __future__ import annotations
@@ -24,18 +25,24 @@ _NO_MAGIC: Final = bytes(len(MAGIC_BYTES))
 
 
 def erase(file: DiskFile) -> None:
-    """Makes the file a free one, once it is synced: no magic, and every other bit of the first header turned round.
+    """Mark a segment file as free by zeroing the magic and inverting the rest of its first header.
 
-    A crash may cut this write short, and later the one that starts a new segment here. What either leaves differs from
-    the old header in more than one bit wherever it was cut, so that the old segment comes back neither as a whole one
-    nor as one of whose header a bit has rotted. Of zeros and of a header like the old one that would not be true.
-    Raises DiskFailed."""
+    The caller must sync the file. A crash may tear this write, or the later write that starts a new segment in the
+    file. Wherever it is torn, the result differs from the old header in more than one bit, so recovery cannot mistake
+    it for the old segment, with or without a flipped bit. Zeroing the header would not guarantee that. Raises
+    DiskFailed.
+    """
     rest = file.read(len(MAGIC_BYTES), HEADER_SIZE - len(MAGIC_BYTES))
     file.write(0, [_NO_MAGIC + bytes(byte ^ 0xFF for byte in rest)])
 
 
 class Segment:
-    """`last`: the highest index of each group with entries in it; `tail`: where the next record goes."""
+    """A live WAL segment.
+
+    Attributes:
+        tail: The offset at which the next record is written.
+        last: The highest entry index of each group that has entries in this segment.
+    """
 
     __slots__ = ("file", "last", "salt", "sequence", "tail")
 
@@ -48,15 +55,20 @@ class Segment:
 
 
 def release_copied(segments: list[Segment], group: int, first: int, last: int, sequence: int) -> None:
-    """Entries first…last count in the copies that begin in segment `sequence`. What came before is not needed for them,
-    but for newer ones that it has, too."""
+    """Release older segments from holding the entries `first` to `last`, whose copies begin in segment `sequence`.
+
+    A segment that also has newer entries of the group stays in use.
+    """
     for segment in segments:
         if segment.sequence < sequence and first <= segment.last.get(group, 0) <= last:
             segment.last[group] = first - 1
 
 
 class SegmentPool:
-    """Files by number. `prepare` and `recycle` do I/O and may run in another thread; the rest never blocks."""
+    """Creates, recycles and hands out the numbered segment files.
+
+    `prepare` and `recycle` perform I/O and may run in another thread. Once the WAL is open, no other method blocks.
+    """
 
     def __init__(self, disk: Disk, config: LogConfig) -> None:
         self._disk = disk
@@ -70,8 +82,11 @@ class SegmentPool:
         self._reserve: DiskFile | None = None
 
     def keep_reserve(self) -> None:
-        """From now on one file is set aside for `prepare(beyond_limit=True)`: one of those that `max_size` holds, or a
-        fourth one. To other versions it is a free file."""
+        """Set one file aside for `prepare(beyond_limit=True)`.
+
+        The reserve counts towards `max_size`, unless that allows only the minimum of three segments. Other versions see
+        it as an ordinary free file.
+        """
         self._keeps_reserve = True
         self.max_files = max(FEWEST_SEGMENTS, self.max_files - 1)
         self._reserve = self.take()
@@ -81,7 +96,7 @@ class SegmentPool:
         return self._keeps_reserve and self._reserve is None
 
     def existing(self) -> list[DiskFile]:
-        """Opens every segment file found; the caller says which of them are free."""
+        """Open and return all segment files. The caller reports the free ones with `add_free`."""
         files = []
         for name in self._disk.names():
             match = _NAME.match(name)
@@ -104,17 +119,17 @@ class SegmentPool:
 
     @property
     def files(self) -> int:
-        """Live and free ones, without the reserve."""
+        """The number of live and free files, not counting the reserve."""
         return len(self._numbers) - (self._reserve is not None)
 
     @property
     def refused(self) -> bool:
-        """The disk had no room for the last file that was begun."""
+        """Whether the last attempt to create a file failed, usually because the disk is full."""
         return self._refused
 
     @property
     def limit(self) -> int:
-        """How many files there can be: `max_files`, or those there are while the disk has no room for another."""
+        """The maximum number of files: `max_files`, or the current number while no further file can be created."""
         return self.files if self._refused else self.max_files
 
     @property
@@ -125,8 +140,10 @@ class SegmentPool:
         return (len(self._free) < self._config.ready_segments or self._lacks_reserve) and self._may_grow
 
     def prepare(self, beyond_limit: bool = False) -> bool:
-        """Writes one more file out; False when the limit is reached. beyond_limit: the reserve becomes a free file, or
-        else a new one. Raises DiskFailed."""
+        """Preallocate one more file, or return False if the limit has been reached. Raises DiskFailed.
+
+        With `beyond_limit`, the limit is ignored, and the reserve is used if there is one.
+        """
         with self._lock:
             if beyond_limit and self._reserve is not None:
                 self._free.append(self._reserve)
@@ -158,7 +175,7 @@ class SegmentPool:
                 self._free.append(file)
 
     def recycle(self, file: DiskFile) -> None:
-        """Makes the file ready again, or removes it when there are more than the limit. Raises DiskFailed."""
+        """Return a file to the pool, or delete it if there are more files than the limit. Raises DiskFailed."""
         match = _NAME.match(file.name)
         with self._lock:
             surplus = match is not None and self.files > self.max_files + self._lacks_reserve

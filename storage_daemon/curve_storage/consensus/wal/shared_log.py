@@ -1,8 +1,10 @@
-"""The shared write-ahead log of a process: all groups, one sequence of pre-written segments, one sync per batch.
+"""The write-ahead log (WAL) that all Raft groups of a process share, with one sync per batch.
 
-Records get their places as they are appended; `take_batch` hands over everything appended since the last one, to be
-written and synced (`Batch.write`, usually in the sync thread), and `finish` reports it durable. Batches are strictly
-sequential. When a new segment is needed and none is ready, what is appended waits in order (`stalled`) until one is.
+A record is assigned its position in a preallocated segment when it is appended. `take_batch` returns everything
+appended since the previous batch, `Batch.write` writes and syncs it, and `finish` reports that it is durable. Batches
+are strictly sequential.
+
+If a new segment is needed and none is ready, the WAL is `stalled`: appends are queued in order until one is available.
 """
 
 from __future__ import annotations
@@ -39,11 +41,18 @@ def _random_salt() -> int:
 
 
 class SharedLog(CopyingLog):
+    """The shared WAL: recovery at startup, appends, batching and reclamation of segments.
+
+    Methods that append take a `token`, which is returned in `Batch.tokens` of the batch that makes the records durable.
+    """
+
     def __init__(self, disk: Disk, config: LogConfig, salt: Callable[[], int] = _random_salt) -> None:
         super().__init__(disk, config, salt)
         self._removing: set[int] = set()
         self.damage: list[str] = []
+        """A description of each damaged place found during recovery."""
         self._waiting: deque[Callable[[], bool]] = deque()
+        """Appends that are waiting for space. Each returns False if it still cannot proceed."""
         self._held = False
         self._synced = 0
         self._rested_at = self._sealed_at = (0, 0)
@@ -51,7 +60,7 @@ class SharedLog(CopyingLog):
     # --- start -----------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Reads what is there and makes the log ready to append. Raises DiskFailed."""
+        """Recover the existing segments and prepare for appending. Raises DiskFailed."""
         found = scan(self.pool.existing(), self._file)
         self.groups = found.groups
         self.segments = found.segments
@@ -70,7 +79,7 @@ class SharedLog(CopyingLog):
     def _file(self, sequence: int) -> DiskFile:
         found = self._files.get(sequence)
         if found is None:
-            raise NotFound(f"segment {sequence} has left the log", where="log")
+            raise NotFound(f"write-ahead log segment {sequence} has already been reclaimed", where="log")
         return found
 
     def close(self) -> None:
@@ -82,16 +91,21 @@ class SharedLog(CopyingLog):
 
     @property
     def max_entry(self) -> int:
-        """Bytes of header and payload that one entry may have."""
+        """The maximum size of one entry in bytes, header and payload together."""
         return self._config.segment_size // 2
 
     @property
     def stalled(self) -> bool:
+        """Whether appends are queued because no segment is free."""
         return bool(self._waiting)
 
     def create_group(self, group: int, membership: Membership, token: Any = None) -> GroupLog:
         if group in self.groups:
-            raise AlreadyExists(f"group {group} is in the log", where="log", todo="Remove it first")
+            raise AlreadyExists(
+                f"cannot create Raft group {group}: it already exists in the write-ahead log",
+                where="log",
+                todo="Remove the group first",
+            )
         log = GroupLog(group, self._file)
 
         def put() -> bool:
@@ -121,7 +135,7 @@ class SharedLog(CopyingLog):
         self._token(token)
 
     def save(self, log: GroupLog, hard: HardState | None, entries: list[Entry], token: Any) -> None:
-        """Appends what a Ready asks for; an entry at or below the last index replaces the suffix from there."""
+        """Append the hard state and entries of a `Ready`, truncating the log if the entries overlap it."""
         if hard is not None:
             self._do(lambda: self._put_hard(log, hard))
         waiting = self._waiting
@@ -131,11 +145,16 @@ class SharedLog(CopyingLog):
         self._token(token)
 
     def begin_restore(self, log: GroupLog, index: int, term: int, membership: Membership, token: Any) -> None:
-        """Durable before the state machine replaces its state, so that a crash between the two is understood."""
+        """Record that a snapshot is about to be installed.
+
+        This must be durable before the state machine replaces its state, so that recovery can finish an installation
+        that a crash interrupted.
+        """
 
         def put() -> bool:
             if self.groups.get(log.group) is not log:
-                return True  # removed: a record now would be one of a group that is no more, or of its successor
+                # The group has been removed. A record would refer to a missing group, or to a new one with the same ID.
+                return True
             if not self._put(log, RESTORE_BEGIN, term=term, index=index, header=pack_membership(membership)):
                 return False
             log.pending = (index, term, membership)
@@ -145,16 +164,18 @@ class SharedLog(CopyingLog):
         self._token(token)
 
     def restore(self, log: GroupLog, index: int, term: int, membership: Membership, token: Any) -> None:
-        """The state machine holds everything up to `index`: the group's entries are void."""
+        """Record that the state machine holds a snapshot up to `index`, which discards all of the group's entries."""
 
         def put() -> bool:
             if self.groups.get(log.group) is not log:
-                return True  # as above
+                # The group has been removed; see `begin_restore`.
+                return True
             if not self._put(log, RESTORE, term=term, index=index, header=pack_membership(membership)):
                 return False
             log.restore(index, term, membership)
             log.released = index
-            self._lower(log.group, 0)  # not what follows, which may be appended before this is durable
+            # Release only the entries written so far. Later ones may be appended before this record is durable.
+            self._lower(log.group, 0)
             return True
 
         self._do(put)
@@ -177,17 +198,17 @@ class SharedLog(CopyingLog):
         return True
 
     def resume(self) -> None:
-        """Appends what has waited, as far as there is room now."""
+        """Retry the queued appends in order, as far as there is space."""
         waiting = self._waiting
         while waiting and waiting[0]():
             waiting.popleft()
 
     def tell(self, done: Callable[[], None]) -> None:
-        """When everything appended so far is durable; what waits for room is not meant."""
+        """Call `done` when everything appended so far is durable. Appends queued for lack of space are not included."""
         self._batch.tokens.append(done)
 
     def hold(self) -> None:
-        """Everything but copies waits, until `let_go`: they make room, and need what is left of it."""
+        """Queue all appends until `allow_appends`, so that relocation copies get the remaining space."""
         if not self._held:
             self._held = True
             self._waiting.appendleft(lambda: not self._held)
@@ -223,11 +244,11 @@ class SharedLog(CopyingLog):
 
     @property
     def unwritten(self) -> bool:
-        """Records have their places and are in no batch yet."""
+        """Whether records have been appended that `take_batch` has not returned yet."""
         return bool(self._batch.parts)
 
     def take_batch(self) -> Batch | None:
-        """Everything appended since the last batch; the one before must have been finished."""
+        """Return everything appended since the previous batch, or None. The previous batch must be finished."""
         if not self._batch.parts and not self._batch.tokens:
             return None
         self._close_part()
@@ -237,8 +258,10 @@ class SharedLog(CopyingLog):
         return batch
 
     def finish(self, batch: Batch) -> None:
+        """Record that the batch is durable, and apply its relocations, truncations and removals to the index."""
         self._synced = batch.sequence
-        # Before truncations, or a segment would go whose entry a scan finds only in copies that it takes for obsolete.
+        # Relocations must be applied before truncations. Otherwise a segment could be reclaimed although its entry
+        # survives only in copies that recovery would consider obsolete.
         self._moved(batch)
         for segment, group, last in batch.lowered:
             segment.last[group] = min(segment.last.get(group, last), last)
@@ -247,19 +270,20 @@ class SharedLog(CopyingLog):
             for each in self.segments:
                 each.last.pop(group, None)
 
-    # --- proof of the end --------------------------------------------------------------------------------------------
+    # --- sealing the end ---------------------------------------------------------------------------------------------
 
     def seal_idle(self) -> bool:
-        """Appends an empty batch when nothing was appended since the last call; True: there is a batch to take.
+        """Append an empty batch if nothing has been appended since the previous call, and return whether it did.
 
-        A scan can tell a rotten bit from a torn write only by an intact batch further on. An empty one at the end of a
-        log at rest is that proof, so only what was written in the last moment before a crash goes without. The batch
-        before must have been finished."""
+        Recovery can distinguish corruption from a torn write only if an intact batch follows. An empty batch at the end
+        of an idle WAL provides that evidence, so only the writes just before a crash lack it. The previous batch must
+        be finished.
+        """
         place = (self._current.sequence, self._current.tail)
         if self._waiting or self._batch.parts or place == self._sealed_at:
             return False
         rested, self._rested_at = place == self._rested_at, place
-        # At the end of a segment the start of the next one is the proof.
+        # If the segment is full, the start of the next segment provides the evidence.
         if not rested or self._current.tail + 2 * HEADER_SIZE > self._config.segment_size:
             return False
         self._room(0)
@@ -267,7 +291,7 @@ class SharedLog(CopyingLog):
         return True
 
     def seal_end(self) -> None:
-        """The same, at once and written, before a stop. Raises DiskFailed."""
+        """Append and write the empty batch of `seal_idle` immediately, before shutdown. Raises DiskFailed."""
         self._rested_at = (self._current.sequence, self._current.tail)
         if self.seal_idle() and (batch := self.take_batch()) is not None:
             batch.write()
@@ -280,20 +304,24 @@ class SharedLog(CopyingLog):
 
     @property
     def kept(self) -> int:
-        """How many segments stay although no group here needs them: a member that was away finds its entries in them.
-        None of them while writes wait for room."""
+        """How many segments to keep even if no local group needs them; 0 while the WAL is stalled.
+
+        They allow a member that was unavailable to catch up from the log instead of a snapshot.
+        """
         return 0 if self.stalled else self.pool.limit * 3 // 4
 
     def needed(self) -> tuple[int, list[int]]:
-        """How many segments are still needed here, and the groups that need the oldest of them: their checkpoint has
-        not passed their last entry in it."""
+        """Return how many segments are still needed, and the groups that need the oldest of them.
+
+        A group needs a segment until its checkpoint covers its last entry in that segment.
+        """
         for at, segment in enumerate(self.segments):
             if groups := self._needing(segment):
                 return len(self.segments) - at, groups
         return 0, []
 
     def holding(self) -> list[int]:
-        """The groups that need the older half of what is needed, the oldest first."""
+        """Return the groups that need the older half of the needed segments, ordered by their oldest segment."""
         needed, _ = self.needed()
         older = self.segments[len(self.segments) - needed :][: (needed + 1) // 2]
         return list(dict.fromkeys(group for segment in older for group in self._needing(segment)))
@@ -306,8 +334,11 @@ class SharedLog(CopyingLog):
         ]
 
     def collect(self, keep: int = 0) -> tuple[list[DiskFile], dict[int, int]]:
-        """Drops segments that nobody needs while there are more than `keep`: their files, to be given to
-        `pool.recycle`, and the groups' new bases."""
+        """Drop the oldest segments that no group needs, as long as more than `keep` remain.
+
+        Returns:
+            The files of those segments, to be passed to `pool.recycle`, and the new base index of each affected group.
+        """
         files: list[DiskFile] = []
         bases: dict[int, int] = {}
         while (
@@ -322,7 +353,8 @@ class SharedLog(CopyingLog):
                     log.compact(last)
                     copying = self._copyings.get(group)
                     if copying is not None and copying.next <= log.base_index:
-                        self._drop_copying(group)  # a checkpoint has come, and what follows has left the log
+                        # A checkpoint has overtaken the copy, and the entries to be copied next have been discarded.
+                        self._drop_copying(group)
                     bases[group] = log.base_index
             del self._files[oldest.sequence]
             files.append(oldest.file)

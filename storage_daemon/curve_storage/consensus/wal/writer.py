@@ -1,7 +1,7 @@
-"""Writing log batches: one at a time, in order, each durable before the next.
+"""Write batches to the write-ahead log in order, each durable before the next.
 
-While the disk is quick the event loop waits for it, without the way to a thread and back. Large batches, and all while
-the disk is slow, go to a thread, one hop there and one back per batch.
+While the disk is fast, small batches are written directly on the event loop, which avoids two thread switches per
+batch. Large batches, and all batches while the disk is slow, are written by a dedicated thread.
 """
 
 from __future__ import annotations
@@ -19,17 +19,21 @@ from curve_storage.errors import CurveError, DiskFailed
 from curve_storage.units import KiB
 
 Finished = Callable[[Batch, CurveError | None, float], None]
+"""Callback for a finished batch: (batch, error or None, duration in seconds)."""
 
 _SMALL: Final = 256 * KiB
 QUICK: Final = 0.0005
-"""Seconds, on average: then the loop waits for the disk."""
+"""Batches are written on the event loop while their average duration is below this many seconds."""
 LONG: Final = 0.03
-"""One batch of so many seconds sends the next REST ones to the thread."""
+"""A batch that takes longer than this many seconds sends the next COOLDOWN_BATCHES batches to the thread."""
 REST: Final = 200
 
 
 class Pace:
-    """Whether the loop may wait, from what batches took. Starts with the thread, until the disk has shown its speed."""
+    """Estimates from recent batches whether the disk is fast enough to be written on the event loop.
+
+    The disk counts as slow until measurements show otherwise.
+    """
 
     def __init__(self) -> None:
         self._average = 2 * QUICK
@@ -48,7 +52,7 @@ class Pace:
 
 
 class LogWriter(Protocol):
-    """Writes batches, one at a time. `finished` of its maker: see LogSync."""
+    """Writes one batch at a time, and reports each to a `BatchCallback`. See `AdaptiveLogWriter`."""
 
     def start(self) -> None: ...
     def submit(self, batch: Batch) -> None: ...
@@ -57,7 +61,10 @@ class LogWriter(Protocol):
 
 
 class LogSync:
-    """`finished(batch, error, seconds)` is called in the event loop. After an error nothing is written any more."""
+    """A `LogWriter` that writes either on the event loop or in a thread, depending on the disk's latency.
+
+    `finished` is always called on the event loop. Nothing may be written after it has reported an error.
+    """
 
     def __init__(self, finished: Finished) -> None:
         self._finished = finished
@@ -72,7 +79,10 @@ class LogSync:
         self._worker.start()
 
     def submit(self, batch: Batch) -> None:
-        """Only when the one before is finished. What was sent to peers in this turn leaves first."""
+        """Start writing a batch. The previous batch must have finished.
+
+        An inline write is deferred with `call_soon`, so that pending messages to peers are sent first.
+        """
         if self._pace.quick and batch.size <= _SMALL:
             self._here = batch
             self._loop.call_soon(self.settle)
@@ -80,13 +90,13 @@ class LogSync:
             self._queue.put(batch)
 
     def settle(self) -> None:
-        """Writes now what the loop was to write next."""
+        """Write the batch that is scheduled on the event loop, if any, immediately."""
         batch, self._here = self._here, None
         if batch is not None:
             self._done(batch, *_write(batch))
 
     def stop(self) -> None:
-        """Ends the thread after what was submitted. Blocking; `settle` comes first."""
+        """Block until the thread has written its batch and exited. Call `write_pending` first."""
         if self._worker.is_alive():
             self._queue.put(None)
             self._worker.join(30)
@@ -98,7 +108,8 @@ class LogSync:
     def _run(self) -> None:
         while (batch := self._queue.get()) is not None:
             error, seconds = _write(batch)
-            with contextlib.suppress(RuntimeError):  # the loop is closed
+            # RuntimeError means that the event loop is closed.
+            with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._done, batch, error, seconds)
             if error is not None:
                 return
