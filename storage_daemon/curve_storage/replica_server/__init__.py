@@ -1,7 +1,14 @@
-"""The half of a daemon with replicated state machines that is the same whatever they hold.
+"""The parts that the chunkserver and the metaserver share: a server process that hosts Raft replicas on one disk.
 
-Bottom to top: `atomic_file`, `disk_error`, `disk_state`, `identity`, `metadata_mark`, `addresses` (small files on the
-disk); `exchange`, `copysets` (directories of replicas); `usage`, `reports`, `registration`, `heartbeat` (the MDS);
-`daemon` (the process). A daemon adds its state machine (`copysets.Machines`), what the MDS hears of its disk
-(`usage.Store`), and its requests.
+A concrete server supplies its state machines (`copysets.StateMachineFactory`), its view of the disk
+(`store.ReplicaStore`) and its request handlers. This package provides the rest:
+
+- `disk`: small files that identify the disk and record its state, and the classification of disk errors.
+- `copysets` and `snapshot_install`: the directories of the replicas, and their crash-safe replacement.
+- `heartbeat`: registration with the metadata service (MDS), reports to it, and execution of its orders.
+- `leader_handover`, `inventory` and `cluster_token`: requests and authentication that both servers need.
+- `daemon`, `config` and `entrypoint`: startup, shutdown and the command line.
+
+A damaged replica is never restarted empty under the same membership, because it would have forgotten its votes. After a
+disk failure the process exits without acknowledging anything further.
 """

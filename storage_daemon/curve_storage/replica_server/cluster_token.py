@@ -1,4 +1,4 @@
-"""The token with which chunkservers speak to each other, signed with the cluster's keyring and renewed in time."""
+"""The capability token with which servers authenticate to each other, signed with the cluster's keyring."""
 
 from __future__ import annotations
 
@@ -6,13 +6,18 @@ from curve_storage.clock import Clock
 from curve_storage.wire.token import CLUSTER_SCOPE, Keyring
 
 _VALID = 86400.0
-"""Long beside what clocks of machines differ by: a peer may not have heard of a new MDS's time yet."""
+"""Seconds for which a token is valid. This is generous, because a peer may not have a new MDS's time yet."""
 _RENEW = 600.0
+"""Seconds after which a new token is signed."""
 _SKEW = 60.0
+"""Seconds by which the clock may be set back before a new token is signed."""
 
 
 class ClusterToken:
-    """Calling it gives the token; the same object as long as it is good and signed with the active key."""
+    """A callable that returns the current cluster token, renewing it when it ages or the active key changes.
+
+    It returns the same bytes object until then.
+    """
 
     def __init__(self, keyring: Keyring, clock: Clock) -> None:
         self._keyring = keyring
@@ -24,7 +29,8 @@ class ClusterToken:
     def __call__(self) -> bytes:
         now = self._clock.wall()
         self._keyring.refresh()
-        # By the time of day, as its expiry: a token signed while the clock was wrong goes as soon as it is set right.
+        # Use the wall clock, as the expiry does, so that a token signed with a wrong clock is replaced as soon as the
+        # clock is corrected.
         fresh = self._signed - _SKEW <= now < self._signed + _RENEW
         if not self._token or not fresh or self._keyring.active != self._key:
             self._key = self._keyring.active

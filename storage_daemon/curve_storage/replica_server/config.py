@@ -1,4 +1,4 @@
-"""What the configuration files of all daemons with replicas have in common."""
+"""The configuration options that the chunkserver and the metaserver have in common."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from curve_storage.wire.messages import DEFAULT_MAX_META, MAX_PAYLOAD, MessageTy
 
 _LONGEST_WRITE: Final = MAX_PAYLOAD[MessageType.CHUNK_WRITE]
 LEAST_SEGMENT: Final = 2 * (_LONGEST_WRITE + DEFAULT_MAX_META)
-"""Bytes. The log takes no entry beyond half a segment: a longer write would wait for ever."""
+"""The smallest allowed segment in bytes. The largest write must fit into half a segment, or it never succeeds."""
 
 
 def as_size(value: Any) -> Any:
-    """Bytes of a number with a unit ("64Mi"); other values as they are. Raises ValueError."""
+    """Convert a size with a unit, such as "64Mi", to bytes. Values that are not strings are returned unchanged."""
     if isinstance(value, str):
         try:
             return parse_size(value)
@@ -42,15 +42,17 @@ class LogConfig(ConfigModel):
     def _is_possible(cls, value: int) -> int:
         if value < LEAST_SEGMENT:
             raise ValueError(
-                f"{value} bytes are too few. Choose at least {LEAST_SEGMENT // KiB}Ki: half a segment has to hold a "
-                f"write of {_LONGEST_WRITE // MiB} MiB"
+                f"a segment of {value} bytes is too small. Choose at least {LEAST_SEGMENT // KiB}Ki: half a segment "
+                f"has to hold a write of {_LONGEST_WRITE // MiB} MiB"
             )
         if value > LARGEST_SEGMENT:
-            raise ValueError(f"{value} bytes are too many. Choose at most {LARGEST_SEGMENT // GiB}Gi")
+            raise ValueError(f"a segment of {value} bytes is too large. Choose at most {LARGEST_SEGMENT // GiB}Gi")
         return value
 
 
 class DaemonConfig(ConfigModel):
+    """The configuration of a server that hosts replicas on one disk."""
+
     name: str = ""
     data: Path
     listen: str = "0.0.0.0:8200"
@@ -66,14 +68,20 @@ class DaemonConfig(ConfigModel):
     tls: TlsFiles | None = None
     keyring: Path | None = None
     heartbeat_interval: float = Field(default=1.0, gt=0)
-    full_report_every: int = Field(default=60, ge=1, description="beats; between them changes alone are reported")
+    full_report_every: int = Field(
+        default=60, ge=1, description="send a full report with every n-th heartbeat; the others report only changes"
+    )
     election_timeout_ms: int = Field(default=1000, ge=50)
     max_inflight: int = Field(default=4096, ge=1)
     max_connections: int = Field(
-        default=16384, ge=16, description="every attached volume has one to each chunkserver that it uses"
+        default=16384,
+        ge=16,
+        description="limit for data connections; each attached volume has one to every chunkserver that it uses",
     )
     trash_retention: float = Field(
         default=300.0, ge=0, description="seconds before a removed replica's space is reused"
     )
-    stop_timeout: float = Field(default=2.0, ge=0, description="seconds given to handing leaderships over at SIGTERM")
+    stop_timeout: float = Field(
+        default=2.0, ge=0, description="seconds allowed for transferring Raft leaderships after SIGTERM"
+    )
     log_level: str = "info"

@@ -1,14 +1,18 @@
-"""All copysets of this disk: loading at start, creating and removing by order of the MDS, trash.
+"""The replicas on this disk: loading them at startup, creating and removing them, and the trash.
 
-    copysets/<group>             a replica, <group> = 16 hex digits
-    copysets/<group>.incoming    a snapshot being received
-    copysets/<group>.ready, .old the two halves of installing one
-    copysets/<group>/damaged     marks a replica that must not serve again
-    trash/<group>.<seconds>      removed replicas, whose space is reused after a while
+The data directory contains these paths, where <group> is the group ID as 16 hex digits:
 
-A replica whose directory or log is damaged is never given an empty state under the same membership: it would vote as
-if it had forgotten what it promised. It stays out of service, is reported as corrupt, and the MDS replaces it.
-What a newer version has written is not damaged: it stays as it is, and its replica votes but applies nothing.
+    copysets/<group>             a replica
+    copysets/<group>.incoming    a Raft snapshot that is being received
+    copysets/<group>.ready       a complete snapshot that is being installed
+    copysets/<group>.old         the replica that the snapshot has replaced
+    copysets/<group>/damaged     marks a replica that must never serve again
+    trash/<group>.<seconds>      a removed replica, whose space is reused after the retention period
+
+A replica whose directory or log is damaged is never restarted empty under the same membership, because it would vote as
+if it had made no earlier promises. It stays out of service and is reported as corrupt, and the MDS replaces it.
+
+Data written by a newer version is not damage. It is left untouched, and its replica votes but applies nothing.
 """
 
 from __future__ import annotations
@@ -30,11 +34,10 @@ from curve_storage.telemetry import logs
 
 DAMAGED = "damaged"
 _LONG_AGO = 1_000_000
-"""Seconds since 1970. What has a smaller number in its name nobody wants back: it was on its way to the pool when the
-process ended."""
+"""Trash entries with a smaller Unix timestamp were already being deleted, so no retention applies to them."""
 _ATTEMPTS = 8
 _PAUSE = 0.25
-"""Seconds: the space of a deleted file is not free at once."""
+"""Seconds between attempts, because the space of a deleted file is not freed immediately."""
 
 log = logs.get("copysets")
 
@@ -43,27 +46,31 @@ MachineT = TypeVar("MachineT", bound=StateMachine)
 
 
 class Machines(Protocol[MachineT]):
-    """How the state machines of one kind are kept in directories."""
+    """Creates, loads and deletes one kind of state machine, each of which is stored in a directory."""
 
     def create(self, path: Path, group: int) -> None:
-        """An empty one, durably; its name too. Raises OSError."""
+        """Durably create the directory of an empty state machine. Raises OSError."""
         ...
 
     def load(self, path: Path, group: int) -> MachineT:
-        """As its last checkpoint left it. Raises Corruption, NewerVersion, OSError."""
+        """Load a state machine as of its last checkpoint. Raises Corruption, NewerVersion or OSError."""
         ...
 
     async def end(self, machine: MachineT, take_away: Callable[[], None]) -> None:
-        """Its replica is removed: `take_away` moves the directory, while nothing else touches that. Raises what it
-        raises."""
+        """Shut down a removed replica, and call `move_directory` while nothing else uses its directory.
+
+        Exceptions from `move_directory` are propagated.
+        """
         ...
 
     def discard(self, path: Path) -> None:
-        """Gives back the space of a directory, whole or not. Absent is fine. Raises OSError."""
+        """Free the space of a directory, which may be incomplete or absent. Raises OSError."""
         ...
 
 
 class Copysets(Generic[MachineT]):
+    """The replicas on one disk: those in service (`by_group`), damaged ones, and those of a newer version."""
+
     def __init__(self, data: Path, machines: Machines[MachineT], *, trash_retention: float) -> None:
         self.root = data / "copysets"
         self.trash = data / "trash"
@@ -72,10 +79,10 @@ class Copysets(Generic[MachineT]):
         self.by_group: dict[int, MachineT] = {}
         self.damaged: dict[int, str] = {}
         self.sealed: set[int] = set()
-        """Those whose files a newer version has written."""
+        """The groups whose files were written by a newer version."""
         self._removing: set[int] = set()
         self._thrown: dict[str, float] = {}
-        """What is in the trash, and since when this process knows it."""
+        """When this process first saw each trash entry, in monotonic seconds."""
         self.root.mkdir(parents=True, exist_ok=True)
         self.trash.mkdir(parents=True, exist_ok=True)
 
@@ -83,7 +90,7 @@ class Copysets(Generic[MachineT]):
         return self.root / f"{group:016x}"
 
     async def load(self, host: ConsensusHost) -> None:
-        """Brings every replica the log knows to life. Raises OSError."""
+        """Start every replica that the write-ahead log knows, and clean up incomplete ones. Raises OSError."""
         await self._with_room(self._finish_installs)
         known = set(host.known_groups())
         for group in sorted(known):
@@ -95,7 +102,11 @@ class Copysets(Generic[MachineT]):
                 await self._damage(group, str(error), host)
                 continue
             except NewerVersion as error:
-                log.error("the replica applies nothing until a newer version runs", group=group, what=str(error))
+                log.error(
+                    "replica was written by a newer version; it applies no entries until this server is upgraded",
+                    group=group,
+                    what=str(error),
+                )
                 self.sealed.add(group)
                 host.add_group(group, Sealed(error))
                 continue
@@ -104,7 +115,7 @@ class Copysets(Generic[MachineT]):
             named = _group_of(directory)
             if named is None:
                 log.error(
-                    "not a replica's directory, left alone", path=str(directory),
+                    "ignoring an unexpected entry in the copysets directory", path=str(directory),
                     todo="Keep it if a newer version has run here. A replica that is missing is rebuilt from its peers",
                 )  # fmt: skip
                 continue
@@ -112,7 +123,8 @@ class Copysets(Generic[MachineT]):
             if group in known:
                 continue
             if all(name.endswith(TEMPORARY) for name in os.listdir(directory)):
-                self._machines.discard(directory)  # a creation that did not get to its first checkpoint
+                # Creating this replica was interrupted before its first checkpoint.
+                self._machines.discard(directory)
                 continue
             try:
                 _refuse_marked(directory)
@@ -121,29 +133,37 @@ class Copysets(Generic[MachineT]):
                 await self._damage(group, str(error), None)
                 continue
             except NewerVersion as error:
-                log.error("a directory of a newer version, left alone", path=str(directory), what=str(error))
+                log.error(
+                    "ignoring a replica directory that was written by a newer version",
+                    path=str(directory),
+                    what=str(error),
+                )
                 self.sealed.add(group)
                 continue
             if index:
-                await self._damage(group, "the log knows nothing of it", None)
+                await self._damage(group, "the write-ahead log has no record of this replica", None)
             else:
-                self._machines.discard(directory)  # a creation that did not get to the log
+                # Creating this replica was interrupted before it was recorded in the write-ahead log.
+                self._machines.discard(directory)
 
     async def _damage(self, group: int, reason: str, host: ConsensusHost | None) -> None:
-        """Out of service for good, durably; the shared log need not keep its entries any longer."""
+        """Permanently take a replica out of service, and drop its entries from the write-ahead log."""
         self.damaged[group] = reason
         try:
             await self._with_room(lambda: _mark(self.path(group), reason))
         except OSError as error:
-            if error.errno not in NO_SPACE:  # else only the reason is lost: what the log does not know never serves
+            # On a full disk only the reason is lost, because a replica that the log does not know never serves.
+            if error.errno not in NO_SPACE:
                 raise
-        log.error("replica damaged, to be rebuilt from its peers", group=group, reason=reason)
+        log.error("replica is damaged and must be rebuilt from its peers", group=group, reason=reason)
         if host is not None:
             await host.remove_group(group)
 
     async def _with_room(self, step: Callable[[], None]) -> None:
-        """A repeatable step of the start: one replica's want of a few blocks must not keep all others down. Raises
-        OSError."""
+        """Run an idempotent startup step, retrying a few times if the disk is full. Raises OSError.
+
+        One replica that lacks a few blocks must not prevent all others from starting.
+        """
         for _ in range(_ATTEMPTS):
             try:
                 return step()
@@ -155,7 +175,7 @@ class Copysets(Generic[MachineT]):
         return step()
 
     def _make_room(self) -> None:
-        """For kinds that hold space which they can do without. Raises OSError."""
+        """Free space that the server can do without. Subclasses that hold such space override this."""
 
     def _finish_installs(self) -> None:
         for directory in sorted(self.root.iterdir()):
@@ -168,7 +188,7 @@ class Copysets(Generic[MachineT]):
                 self._machines.discard(directory)
 
     def create(self, group: int, membership: Membership, host: ConsensusHost) -> bool:
-        """A new empty replica, durably; False when there is one (or a damaged one to be removed first)."""
+        """Durably create and start an empty replica. Returns False if the group already has one in any state."""
         if group in self.by_group or group in self.damaged or group in self.sealed or group in self._removing:
             return False
         path = self.path(group)
@@ -184,7 +204,7 @@ class Copysets(Generic[MachineT]):
         return True
 
     async def remove(self, group: int, host: ConsensusHost) -> None:
-        """Ends the replica; its directory goes to the trash. Idempotent. Raises DiskFailed."""
+        """Stop the replica and move its directory to the trash. This is idempotent. Raises DiskFailed."""
         if group in self._removing:
             return
         self._removing.add(group)
@@ -213,15 +233,18 @@ class Copysets(Generic[MachineT]):
             raise disk_failed(error, path) from error
 
     def _free_name(self, name: str) -> Path:
-        stamp = max(int(time.time()), _LONG_AGO)  # for people; a clock that was set back may give it twice
+        # The timestamp is meant for administrators. It can repeat if the clock has been set back.
+        stamp = max(int(time.time()), _LONG_AGO)
         while (self.trash / f"{name}.{stamp}").exists():
             stamp += 1
         return self.trash / f"{name}.{stamp}"
 
     def empty_trash(self, now: float, *, urgent: bool) -> int:
-        """Recycles what this process has seen there for longer than the retention (everything when urgent): the time of
-        day may be wrong, and a replica gone too early is gone. now: monotonic seconds. Returns how many. What has no
-        name of a removed replica was not put there by this version, and stays."""
+        """Delete expired trash entries, or all of them if `urgent`, and return how many were deleted.
+
+        Retention is measured in monotonic seconds (`now`) from when this process first saw the entry, because the wall
+        clock may be wrong and deletion is irreversible. Entries that are not named like a removed replica are kept.
+        """
         emptied = 0
         found = sorted(self.trash.iterdir())
         self._thrown = {directory.name: self._thrown.get(directory.name, now) for directory in found}
@@ -240,7 +263,7 @@ class Copysets(Generic[MachineT]):
 
 
 def _group_of(directory: Path) -> int | None:
-    """None: this is no name of ours (it may have rotted)."""
+    """Return the group ID in a replica directory's name, or None if the name is foreign or corrupted."""
     try:
         group = int(directory.name, 16)
     except ValueError:

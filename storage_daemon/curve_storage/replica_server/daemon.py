@@ -1,7 +1,7 @@
-"""The half of a daemon that is the same whatever its replicas hold: directory, ports, MDS, raft host, heartbeats.
+"""The lifecycle that chunkserver and metaserver share: data directory, ports, MDS, Raft host and heartbeats.
 
-The other half composes it. The steps of a start, in this order: `open`, `connect`, `join`, `make_host`, `serve`,
-`replay`, `beat`, `started`; `stop` undoes them, whichever was the last.
+A server calls the startup steps in this order: `open`, `connect`, `join`, `create_host`, `serve`, `replay`,
+`start_heartbeats` and `started`. `stop` undoes the steps that have run.
 """
 
 from __future__ import annotations
@@ -54,8 +54,14 @@ log = logs.get("daemon")
 
 
 class Daemon:
-    """title: what it calls itself to others. kind: of the pools it serves. missing: what its own half still waits for,
-    None when nothing. on_failed: the disk cannot be trusted any more; called on the event loop, once."""
+    """The shared components of a running chunkserver or metaserver.
+
+    Args:
+        title: The kind of server as it appears in messages, such as "chunkserver".
+        kind: The kind of pool that it serves.
+        missing: Returns what the concrete server is still waiting for, or None if it is ready.
+        on_failed: Called once, on the event loop, when the disk can no longer be trusted.
+    """
 
     def __init__(
         self,
@@ -73,18 +79,18 @@ class Daemon:
         self.clock = clock or SystemClock()
         self.cluster_clock = ClusterClock(self.clock)
         self.level = FeatureLevel()
-        """The cluster's: what its leaders may propose, and what may be written."""
+        """The cluster's feature level, which limits what leaders may propose and what may be written to disk."""
         self.failure: CurveError | None = None
         self.mds = MdsClient(config.mds, tls=config.tls)
         self.address = ""
         self.http_port = 0
         self._introducing = False
         self.status = "starting"
-        """Why it does not serve yet, or any more; empty while it does."""
+        """Why the server is not serving, or an empty string while it is."""
         self.host: Host | None = None
         self.heartbeat: Heartbeat | None = None
         self.closing = contextlib.AsyncExitStack()
-        """Ended in reverse order by `stop`."""
+        """Cleanup callbacks, which `stop` runs in reverse order."""
         self._last_word: LastWord | None = None
         self._missing = missing
         self._on_failed = on_failed
@@ -94,7 +100,10 @@ class Daemon:
     # ---- start
 
     async def open(self) -> None:
-        """Raises CurveError: a foreign or used directory, an address in use."""
+        """Lock the data directory, load the disk's identity and start the HTTP endpoint.
+
+        Raises CurveError if the directory has foreign content or is locked, or if the address is in use.
+        """
         config = self.config
         self.loop = asyncio.get_running_loop()
         self.identity = identity_file.peek(config.data)
@@ -111,11 +120,12 @@ class Daemon:
         self.closing.callback(self.io.shutdown, wait=True, cancel_futures=True)
         self.mark = MetadataMark(config.data / METADATA_MARK, self.io)
         if self.mark.now_ms:
-            # No MDS may answer for long: what was good then stays good.
+            # The MDS may be unavailable for a long time. Resume from its last known time, so that tokens that were
+            # valid stay valid.
             self.cluster_clock.hear(self.mark.now_ms / 1000)
 
     async def connect(self) -> None:
-        """The data port is bound and refuses everybody yet. Raises CurveError."""
+        """Bind the data port, which rejects all requests as unavailable for now. Raises CurveError."""
         config = self.config
         keyring = Keyring.load(config.keyring) if config.keyring is not None else None
         self.server = Server(
@@ -138,8 +148,10 @@ class Daemon:
         self.closing.push_async_callback(self.mds.close)
 
     async def join(self, capacity: Callable[[], int]) -> None:
-        """A new disk gets its id; one that has it tells its address in the background. capacity: bytes. Raises
-        CurveError: the MDS refuses."""
+        """Register with the MDS: wait for an ID if the disk is new, otherwise update its address in the background.
+
+        `capacity` returns the disk's capacity in bytes. Raises CurveError if the MDS rejects a new disk.
+        """
         self._capacity = capacity
         if not self.identity.registered:
             self.status = "waiting for the MDS to register this disk"
@@ -148,7 +160,10 @@ class Daemon:
             self.start(self._register_again())
 
     def make_host(self, on_fatal: Callable[[CurveError], None]) -> Host:
-        """No await from here to `serve`: requests find either no route or all of them."""
+        """Create the Raft host.
+
+        Do not await between this call and `serve`, so that requests find either no handlers or all of them.
+        """
         config = self.config
         self.book = AddressBook(config.data / ADDRESSES)
         former_ms = self.mark.election_timeout_ms
@@ -173,11 +188,11 @@ class Daemon:
         return self.host
 
     def serve(self) -> None:
-        """All routes are there, but for those that need the log."""
+        """Register the last of the request handlers that do not need the write-ahead log."""
         self.server.handle(MessageType.REPORT, self._report, scope="cluster")
 
     async def replay(self, copysets: Copysets[Any]) -> None:
-        """Every replica comes to life. Raises CurveError, OSError."""
+        """Recover the write-ahead log and start every replica. Raises CurveError or OSError."""
         assert self.host is not None
         self.status = "replaying the log"
         await self.host.start()
@@ -187,6 +202,7 @@ class Daemon:
         await copysets.load(self.host)
 
     def beat(self, copysets: Copysets[Any], store: Store) -> None:
+        """Start the background tasks for heartbeats to the MDS and for disk housekeeping."""
         assert self.host is not None
         self.heartbeat = Heartbeat(
             self.mds, self.identity, self.address, self.host, copysets, store, self.book, self.mark, self.cluster_clock,
@@ -201,6 +217,7 @@ class Daemon:
         self.start(self.heartbeat.keep_house())
 
     def started(self, copysets: Copysets[Any]) -> None:
+        """Mark startup as complete."""
         self.status = ""
         log.info(
             "serving", address=self.address, chunkserver=self.identity.chunkserver_id,
@@ -208,18 +225,18 @@ class Daemon:
         )  # fmt: skip
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """In the background until it ends or the daemon stops."""
+        """Run a coroutine in the background until it finishes or the server stops."""
         task = self.loop.create_task(work)
         task.add_done_callback(self._ended)
         self._tasks.append(task)
 
     def publish(self, gauges: Collector) -> None:
-        """On the metrics page, as long as this daemon runs."""
+        """Export a collector's metrics until the server stops."""
         metrics.registry().register(gauges)
         self.closing.callback(metrics.registry().unregister, gauges)
 
     async def _keep_timeout(self, former_ms: int) -> None:
-        """A shorter one only when nothing runs any more that was given by the former one."""
+        """Schedule the election timeout to be stored, waiting first until leases from a longer one have expired."""
         if self.config.election_timeout_ms < former_ms:
             await asyncio.sleep(former_ms / 1000)
         self.mark.election_timeout_ms = self.config.election_timeout_ms
@@ -232,7 +249,7 @@ class Daemon:
         )  # fmt: skip
 
     def _report(self, request: Request) -> None:
-        """A new MDS waits for a word of this disk. While the log is replayed there are no heartbeats yet."""
+        """Handle a new MDS's request for a report. Before heartbeats have started, register again instead."""
         if self.heartbeat is not None:
             self.heartbeat.report()
         else:
@@ -240,13 +257,16 @@ class Daemon:
         request.reply()
 
     def _introduce(self) -> None:
-        """Once at a time. Refusals show in the heartbeats."""
+        """Register again because the MDS does not know this disk, unless that is already in progress.
+
+        A rejection is logged only at debug level, because the failing heartbeats already show it.
+        """
 
         async def introduce() -> None:
             try:
                 await self._register()
             except CurveError as error:
-                log.debug("not registered anew", error=str(error))
+                log.debug("failed to register again with the MDS", error=str(error))
             finally:
                 self._introducing = False
 
@@ -262,22 +282,23 @@ class Daemon:
         except FailedPrecondition as error:
             self.failed(error)
         except CurveError as error:
-            log.error(f"the MDS refuses this {self.title}", error=str(error))
+            log.error(f"the MDS rejected the registration of this {self.title}", error=str(error))
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
-            log.error("a background task ended", exc_info=task.exception())
+            log.error("a background task failed", exc_info=task.exception())
 
     # ---- state
 
     def failed(self, error: CurveError) -> None:
+        """Record a fatal disk error and notify the server. Only the first error counts."""
         if self.failure is None:
             self.failure = error
             if self._on_failed is not None:
                 self._on_failed(error)
 
     def say_last_word(self, error: CurveError) -> None:
-        """Before this process ends with `error`: blocks for half a second at most, if the disk is to blame."""
+        """Report `error` before the process exits, if the disk caused it. Blocks for at most half a second."""
         if self._last_word is not None and blames_disk(error):
             self._last_word.say(error, self.identity, self.address, self.mds)
 
@@ -296,7 +317,7 @@ class Daemon:
     # ---- stop
 
     async def stop(self) -> None:
-        """Hands leaderships over (bounded in time), then ends everything. Safe after a failed start."""
+        """Transfer leaderships for up to `stop_timeout` seconds, then shut down. Safe after a failed start."""
         if self._stopping:
             return
         self._stopping = True
@@ -331,5 +352,5 @@ class Daemon:
 
 
 def _reachable(host: str) -> str:
-    """What to advertise for a wildcard address."""
+    """Return the host name to advertise, which is the machine's name if `host` is a wildcard address."""
     return socket.gethostname() if host in ("", "0.0.0.0", "::") else host

@@ -1,5 +1,8 @@
-"""A daemon with replicas as a program: `curve-<name> --config FILE`. Exit codes: 0 stopped by a signal, 1 could not
-start, 74 the disk failed, 78 the configuration is wrong."""
+"""The command-line entry point of the chunkserver and the metaserver: `curve-<name> --config FILE`.
+
+The exit code is 0 after SIGTERM or SIGINT, 74 if the disk failed, 78 if the configuration is invalid, and 1 after other
+errors.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,8 @@ EXIT_CONFIG = 78
 
 
 class Server(Protocol):
+    """A chunkserver or metaserver, as the entry point runs it."""
+
     daemon: Daemon
 
     async def start(self) -> None: ...
@@ -37,7 +42,10 @@ class Server(Protocol):
 
 
 def run(name: str, description: str, model: type[DaemonConfig], make: Callable[..., Server]) -> None:
-    """Does not return. make: called with the configuration and `on_failed`, see `Daemon`."""
+    """Run a server until it is stopped, then exit the process.
+
+    `create_server` is called with the configuration and `on_failed` (see `ReplicaDaemon`).
+    """
     parser = argparse.ArgumentParser(prog=f"curve-{name}", description=description)
     parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/install.md")
     arguments = parser.parse_args()
@@ -70,7 +78,8 @@ async def _run(name: str, config: DaemonConfig, make: Callable[..., Server]) -> 
         if starting.done():
             _check_start(server, starting, config.data)
             gc.collect()
-            gc.freeze()  # what is there now stays: never to be searched for garbage again
+            # Objects created during startup live as long as the process, so exclude them from garbage collection.
+            gc.freeze()
             await waiting
         else:
             starting.cancel()
@@ -82,7 +91,7 @@ async def _run(name: str, config: DaemonConfig, make: Callable[..., Server]) -> 
 
 
 def _check_start(server: Server, starting: asyncio.Task[None], data: Path) -> None:
-    """Raises what the start has failed with."""
+    """Re-raise the error with which startup failed, if any, after reporting it if the disk caused it."""
     try:
         starting.result()
     except CurveError as error:
@@ -94,7 +103,7 @@ def _check_start(server: Server, starting: asyncio.Task[None], data: Path) -> No
 
 
 def _die(name: str, server: Server, error: CurveError) -> None:
-    """At once and without cleaning up: nothing may be acknowledged any more."""
+    """Exit without cleanup, so that nothing more is acknowledged after a fatal error."""
     _complain(name, error)
     server.daemon.say_last_word(error)
     sys.stderr.flush()

@@ -1,4 +1,7 @@
-"""Answers INVENTORY: by the leader alone, with everything that was acknowledged before the request."""
+"""Serve INVENTORY requests, with which a restored MDS learns what a copyset contains.
+
+Only the leader replies, and its reply includes everything that was acknowledged before the request.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ log = logs.get("inventory")
 
 
 class InventoryService(Generic[MachineT]):
-    """take: looks into one replica; raises CurveError."""
+    """The INVENTORY handler. `take` collects the inventory of one replica and may raise CurveError."""
 
     def __init__(
         self,
@@ -44,7 +47,7 @@ class InventoryService(Generic[MachineT]):
         except CurveError as error:
             request.fail(error)
         except Exception as error:
-            log.exception("no inventory", group=wish.group)
+            log.exception("failed to collect the inventory of a copyset", group=wish.group)
             request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
 
     async def _inventory(self, wish: InventoryRequest) -> Inventory:
@@ -53,7 +56,7 @@ class InventoryService(Generic[MachineT]):
         self._machine(wish.group)
         leader = host.status(wish.group).leader
         if leader != host.node_id:
-            raise NotLeader("another one leads this copyset", leader=str(leader or ""))
+            raise NotLeader("this replica is not the leader of the copyset", leader=str(leader or ""))
         await host.read_barrier(wish.group)
         found = await self._take(self._machine(wish.group), wish)
         found.level = self._daemon.level.number
@@ -61,5 +64,5 @@ class InventoryService(Generic[MachineT]):
 
     def _machine(self, group: int) -> MachineT:
         if group not in self._groups:
-            raise Unavailable("there is no such replica here", where=f"copyset {group:#x}")
+            raise Unavailable("this server has no replica of the copyset", where=f"copyset {group:#x}")
         return self._groups[group]

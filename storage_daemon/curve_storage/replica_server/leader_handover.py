@@ -1,9 +1,9 @@
-"""Leadership for clients that do not reach a copyset's leader: one broken link between two machines.
+"""Move a copyset's leadership to a member that clients can reach, when the link to its leader is broken.
 
-Such a client tells every member that it reaches which ones those are (REACH), and again now and then while the link is
-broken. Members pass it on to the leader, which hands over when another member is reached by more of the clients that
-have spoken lately. Each handover makes that number grow, so clients with different broken links cannot make the
-leadership go back and forth.
+A client that cannot reach the leader sends REACH, with the list of members that it can reach, to each of them, and
+repeats this while the link is broken. Followers relay the report to the leader. The leader transfers leadership if more
+of the recently reporting clients reach another member. Each transfer increases that number, so clients with different
+broken links cannot make the leadership oscillate.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
 LASTS = 150.0
-"""Seconds for which a client's word counts; clients repeat it every minute."""
+"""Seconds for which a client's report is valid. Clients repeat it every minute."""
 _MAX_CLIENTS = 256
 _RELAY_TIMEOUT = 2.0
 _BETWEEN = 2.0
-"""Seconds from one attempt to hand a copyset over to the next."""
+"""Minimum seconds between two leadership transfers of one copyset."""
 
 NONE: frozenset[int] = frozenset()
 
@@ -34,8 +34,13 @@ log = logs.get("handover")
 
 
 class ReachMeta(msgspec.Struct):
-    """Meta of REACH. client: a name that is the same in all of its words; reached: chunkserver ids, all members again
-    when the link works; relayed: by another member."""
+    """The metadata of a REACH request.
+
+    Attributes:
+        client: A name that identifies the client across its reports.
+        reached: The IDs of the members that it can reach; all of them once the link works again.
+        relayed: Another member forwarded this report.
+    """
 
     group: int
     client: str
@@ -44,7 +49,7 @@ class ReachMeta(msgspec.Struct):
 
 
 class Reached:
-    """What clients have said of one copyset lately. Times in monotonic seconds."""
+    """The recent reachability reports of clients for one copyset. Times are in monotonic seconds."""
 
     def __init__(self) -> None:
         self._said: dict[str, tuple[frozenset[int], float]] = {}
@@ -56,17 +61,19 @@ class Reached:
         self._said[client] = frozenset(reached), now + LASTS
 
     def forget_old(self, now: float) -> bool:
-        """False when nothing is left."""
+        """Drop expired reports, and return whether any remain."""
         self._said = {client: said for client, said in self._said.items() if said[1] > now}
         return bool(self._said)
 
     def unreached(self, members: Collection[int]) -> frozenset[int]:
-        """Members that some client does not reach."""
+        """Return the members that at least one client cannot reach."""
         return frozenset(m for m in members if any(m not in reached for reached, _ in self._said.values()))
 
     def heir(self, leader: int, voters: Collection[int], match: Mapping[int, int]) -> int:
-        """The voter to hand over to: reached by the most clients and more than the leader, then the one that lags
-        least. 0: the leadership stays."""
+        """Return the voter that the most clients reach, or 0 if it is no better than the leader.
+
+        Ties go to the voter with the highest match index.
+        """
 
         def rank(member: int) -> tuple[int, int]:
             return sum(member in reached for reached, _ in self._said.values()), match.get(member, 0)
@@ -76,6 +83,8 @@ class Reached:
 
 
 class Handover:
+    """Handles REACH requests, and transfers leadership when another member is more reachable."""
+
     def __init__(self, host: ConsensusHost, channels: ChannelPool, addresses: Addresses, clock: Clock) -> None:
         self._host = host
         self._channels = channels
@@ -94,7 +103,7 @@ class Handover:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def reach(self, request: Request) -> None:
-        """Raises NotFound: no such copyset here."""
+        """Handle a REACH request. Raises NotFound if this server has no replica of the copyset."""
         meta = msgspec.msgpack.decode(request.meta, type=ReachMeta)
         status = self._host.status(meta.group)
         self._hear(meta, status)
@@ -107,7 +116,7 @@ class Handover:
             task.add_done_callback(self._tasks.discard)
 
     def unreached(self, status: GroupStatus) -> frozenset[int]:
-        """Members that should not lead, for the leader's report: some client does not reach them."""
+        """Return the voters that some client cannot reach and that should not lead. Empty unless this member leads."""
         said = self._said.get(status.group) if self._said else None
         if said is None or status.role is not Role.LEADER or not said.forget_old(self._clock.monotonic()):
             return NONE
@@ -115,7 +124,8 @@ class Handover:
 
     def _hear(self, meta: ReachMeta, status: GroupStatus) -> None:
         now = self._clock.monotonic()
-        said = self._said[meta.group] = self._said.pop(meta.group, Reached())  # the newest last
+        # Reinsert the entry, so that the dict stays ordered from the oldest report to the newest.
+        said = self._said[meta.group] = self._said.pop(meta.group, Reached())
         said.forget_old(now)
         said.hear(meta.client[:256], meta.reached, now)
         while not self._said[oldest := next(iter(self._said))].forget_old(now):
@@ -131,11 +141,19 @@ class Handover:
             return
         self._tried[group] = now
         pool, copyset = split_group(group)
-        log.warning("clients do not reach this leader, another member takes over", copyset=f"{pool}/{copyset}", to=heir)
+        log.warning(
+            "clients cannot reach this leader; transferring leadership to another member",
+            copyset=f"{pool}/{copyset}",
+            to=heir,
+        )
         try:
             self._host.transfer_leader(group, heir)
         except CurveError as error:
-            log.warning("leadership not handed over", copyset=f"{pool}/{copyset}", error=str(error))
+            log.warning(
+                "failed to transfer leadership to a member that clients can reach",
+                copyset=f"{pool}/{copyset}",
+                error=str(error),
+            )
 
     async def _relay(self, meta: ReachMeta, leader: int) -> None:
         address = self._addresses.address(leader)
@@ -145,4 +163,4 @@ class Handover:
         try:
             await self._channels.channel(address).call(MessageType.REACH, relayed, timeout=_RELAY_TIMEOUT)
         except CurveError as error:
-            log.info("the leader was not told what a client reaches", leader=leader, error=str(error))
+            log.info("failed to relay a client's reachability report to the leader", leader=leader, error=str(error))

@@ -1,8 +1,8 @@
-"""A received replica takes the place of the old one, in steps that a crash may interrupt.
+"""Replace a replica's directory with a received Raft snapshot, in steps that are safe to interrupt by a crash.
 
-`<group>.incoming` is being filled; the rename to `<group>.ready`, after everything in it is on the disk, is the moment
-from which it counts; `<group>.old` is what it has replaced. When only the difference was sent, the file `unchanged` in
-it names what is taken over from the old replica then.
+The snapshot is received into `<group>.incoming`. Once all of it is durable, renaming it to `<group>.ready` commits the
+installation. It then takes the place of `<group>`, which is renamed to `<group>.old`. If only a difference was sent,
+the snapshot's `unchanged` file lists the files to take over from the old replica.
 """
 
 from __future__ import annotations
@@ -33,8 +33,13 @@ class _Open(Protocol):
 
 
 def make_ready(target: Path, received: Sequence[_Open], files: Mapping[str, bytes]) -> None:
-    """`<group>.incoming` counts from here on. received: its large files; files: small ones to be added. Raises
-    OSError."""
+    """Make `<group>.incoming` durable and commit it by renaming it to `<group>.ready`. Raises OSError.
+
+    Args:
+        target: The replica's directory.
+        received: The open data files of the snapshot, which are synced.
+        files: Small files to add to the snapshot, by name.
+    """
     incoming = target.with_name(target.name + INCOMING)
     for each in received:
         os.fsync(each.fd)
@@ -45,7 +50,7 @@ def make_ready(target: Path, received: Sequence[_Open], files: Mapping[str, byte
 
 
 def complete(target: Path) -> Path | None:
-    """Puts `<group>.ready` in the place of `<group>`; repeatable after a crash. Returns where the old one is."""
+    """Replace `<group>` with `<group>.ready`, and return the old replica's path, if any. This is idempotent."""
     ready = target.with_name(target.name + READY)
     old = target.with_name(target.name + OLD)
     if ready.exists():
@@ -58,8 +63,10 @@ def complete(target: Path) -> Path | None:
 
 
 async def with_space(target: Path, step: Callable[[], Awaitable[_T]]) -> _T:
-    """A repeatable step after `make_ready`, from where there is no way back. Even a new name may need space: that is
-    waited for. Raises OSError."""
+    """Run an idempotent installation step, retrying indefinitely while the disk is full. Raises OSError.
+
+    The installation cannot be undone after `make_ready`, and even a rename may need space.
+    """
     told = False
     while True:
         try:
@@ -68,13 +75,20 @@ async def with_space(target: Path, step: Callable[[], Awaitable[_T]]) -> _T:
             if error.errno not in NO_SPACE:
                 raise
         if not told:
-            log.warning("a received replica waits for space", path=str(target), todo="Free space on its file system")
+            log.warning(
+                "cannot finish installing a Raft snapshot because the disk is full; retrying",
+                path=str(target),
+                todo="Free space on its file system",
+            )
             told = True
         await asyncio.sleep(_PAUSE)
 
 
 def _take_over(target: Path, ready: Path) -> None:
-    """Moves, not links: no version that goes on from here after a crash may find a file in both."""
+    """Move the files that the snapshot lists as unchanged from the old replica into the new one.
+
+    They are moved instead of hard-linked, so that no version recovering from a crash finds a file in both.
+    """
     names = ready / UNCHANGED
     if not names.exists():
         return

@@ -1,4 +1,4 @@
-"""What a daemon's own part says of its disk, and does for it."""
+"""The interface through which the heartbeat loop inspects and maintains a server's disk."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ from curve_storage.proto import mds_pb2
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """For one heartbeat. message: why `state` is not normal; capacity, used: bytes; rates: per second, since the last
-    one."""
+    """The state of the disk for one heartbeat.
+
+    `message` explains an abnormal `state`. `capacity` and `used` are in bytes. Rates are per second since the previous
+    heartbeat.
+    """
 
     state: mds_pb2.DiskState.ValueType
     message: str
@@ -26,17 +29,19 @@ class Usage:
 
 
 class Store(Protocol):
-    """Implemented by each kind of daemon."""
+    """The storage of one server, as implemented by the chunkserver and the metaserver."""
 
     def usage(self) -> Usage:
-        """Asked at every beat: cheap."""
+        """Return the current disk usage. This is called for every heartbeat and must be cheap."""
         ...
 
     async def housekeeping(self) -> None:
-        """Once a second: a look at free space, removed replicas recycled. Raises DiskFailed, other CurveErrors for what
-        can wait."""
+        """Check free space and recycle removed replicas. This is called once per second.
+
+        DiskFailed is fatal. After any other CurveError, the next call tries again.
+        """
         ...
 
     def failed(self, error: CurveError) -> None:
-        """The disk is not to be trusted any more."""
+        """Handle an error after which the disk can no longer be trusted."""
         ...

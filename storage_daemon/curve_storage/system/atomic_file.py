@@ -1,6 +1,7 @@
-"""Small files that are whole or absent: temporary file, fsync, rename, fsync of the directory.
+"""Write small files atomically: write a temporary file, fsync it, rename it, and fsync the directory.
 
-A sealed file is magic (8 bytes), body length and CRC32C of the body (u32 each, little-endian), body.
+A file can also be sealed, so that corruption is detected. A sealed file consists of an 8-byte magic value, the body's
+length and CRC32C (little-endian u32 each), and the body.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _SEAL = Struct("<8sII")
 
 
 def fsync_directory(path: Path) -> None:
-    """Makes the names in `path` durable. Raises OSError."""
+    """Make the entries of the directory `path` durable. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -28,7 +29,7 @@ def fsync_directory(path: Path) -> None:
 
 
 def write_atomic(path: Path, data: bytes, *, mode: int = 0o600) -> None:
-    """Replaces `path` by `data`, durably. Raises OSError; the old file is then untouched."""
+    """Atomically and durably replace the file at `path`. If writing raises OSError, the old file is unchanged."""
     temporary = path.with_name(path.name + TEMPORARY)
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
     try:
@@ -46,11 +47,12 @@ def write_atomic(path: Path, data: bytes, *, mode: int = 0o600) -> None:
 
 
 def seal(magic: bytes, body: bytes) -> bytes:
+    """Return `body` prefixed with the magic value, its length and its checksum."""
     return _SEAL.pack(magic, len(body), crc32c(body)) + body
 
 
 def unseal(magic: bytes, data: bytes, *, where: str) -> bytes:
-    """The body of a sealed file. Raises Corruption."""
+    """Verify a sealed file and return its body. Raises Corruption, with `where` as the location."""
     if len(data) < _SEAL.size:
         raise Corruption("the file is too short", where=where, todo="The replica must be rebuilt")
     found, length, checksum = _SEAL.unpack_from(data)

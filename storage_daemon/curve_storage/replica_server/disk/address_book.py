@@ -1,6 +1,8 @@
-"""Where the other chunkservers are, as the MDS says in its heartbeat replies; kept on the disk, so that copysets find
-their peers after a restart also while no MDS can be asked. The file has a checksum: one wrong digit would be a good
-address too."""
+"""The addresses of the peer servers, as reported by the MDS in its heartbeat replies.
+
+They are stored on disk, so that replicas can find their peers after a restart even if no MDS is available. The file has
+a checksum, because a corrupted digit would still give a valid address.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +19,10 @@ log = logs.get("addresses")
 
 
 class AddressBook:
-    """Implements consensus.api.Addresses."""
+    """Maps member IDs to addresses. Implements `consensus.api.AddressResolver`."""
 
     def __init__(self, path: Path | None = None) -> None:
-        """path: the file to keep it in; None: memory only."""
+        """Load the addresses stored at `path`. If `path` is None, they are kept only in memory."""
         self._path = path
         self._known: dict[int, str] = {}
         if path is not None and path.exists():
@@ -29,14 +31,19 @@ class AddressBook:
                     int(node): str(address) for node, address in mirrored_file.decode(path.read_bytes()).items()
                 }
             except ValueError as error:
-                log.warning("the stored addresses are not readable, the MDS will tell them", error=str(error))
+                log.warning(
+                    "the stored peer addresses are unreadable; waiting for the MDS to send them", error=str(error)
+                )
 
     def address(self, node: int) -> str | None:
         return self._known.get(node)
 
     def update(self, addresses: Mapping[int, str]) -> None:
-        """Adds and replaces; unknown ones stay, since an MDS that has just started may not name everybody yet. An
-        address belongs to the node that has it now: nobody else is looked for there any more."""
+        """Merge the given addresses into the book and store it.
+
+        Members that are not mentioned are kept, because an MDS that has just started may not know all of them yet. A
+        member is dropped only if its address now belongs to another.
+        """
         owners = {address: node for node, address in addresses.items()}
         known = {node: at for node, at in {**self._known, **addresses}.items() if owners.get(at, node) == node}
         if known == self._known:
@@ -46,4 +53,4 @@ class AddressBook:
             try:
                 write_atomic(self._path, mirrored_file.encode({str(node): at for node, at in known.items()}))
             except OSError as error:
-                log.warning("the addresses are not stored", error=str(error))
+                log.warning("failed to store the peer addresses; they are kept in memory only", error=str(error))

@@ -1,4 +1,4 @@
-"""What an error of the file system means for this process."""
+"""Classify file system errors as a full disk, a failed disk, or a problem that is not the disk's fault."""
 
 from __future__ import annotations
 
@@ -14,30 +14,33 @@ _NOT_THE_DISK: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EACCES, 
 
 
 def blames_disk(error: CurveError) -> bool:
-    """Whether the process ends because of its disk, and not because the disk is full, the machine refused it something,
-    or it has a defect of its own."""
+    """Return whether `error` indicates a faulty disk, not a full disk, a resource limit, permissions or a bug."""
     cause = error.__cause__
     refused = isinstance(cause, OSError) and cause.errno in (*_NOT_THE_DISK, *NO_SPACE)
     return isinstance(error, DiskFailed) and (cause is None or isinstance(cause, OSError)) and not refused
 
 
 def disk_failed(error: OSError, path: Path) -> CurveError:
-    """DiskFailed, after which the process ends; only a lack of space is StoreReadOnly, which passes."""
+    """Convert an OSError to StoreReadOnly if the disk is full, which is temporary, otherwise to fatal DiskFailed."""
     if error.errno in NO_SPACE:
         return StoreReadOnly(
             "the file system is full",
             where=str(path),
-            todo="Free space on that daemon's file system; it becomes writable by itself",
+            todo="Free space on that daemon's file system; it becomes writable again automatically",
         )
     return data_lost(error, path)
 
 
 def data_lost(error: OSError, path: Path) -> DiskFailed:
-    """What was written is not on the disk: only the log still has it, so this process ends and the next one replays."""
+    """Return the fatal error for written data that did not reach the disk.
+
+    Only the write-ahead log still has the data, so the process must exit and replay it on the next start.
+    """
     failed = DiskFailed(
         f"the disk failed: {error.strerror}",
         where=str(path),
         todo="Check the kernel's log and replace the disk; its replicas are rebuilt from the others",
     )
-    failed.__cause__ = error  # also for who is told of it before it is raised
+    # Set the cause here, because callbacks may inspect the error before it is raised.
+    failed.__cause__ = error
     return failed

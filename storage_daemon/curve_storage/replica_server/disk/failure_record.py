@@ -1,8 +1,8 @@
-"""What a process says when its disk has failed, before it ends: to the MDS, and to its next life by a file on the disk.
+"""Report a disk failure just before the process exits: to the MDS, and in a file for the next process.
 
-Its event loop stands still meanwhile, for half a second at most, so nothing is acknowledged any more. What is lost, the
-file on a disk that takes no writes or the call while no MDS leads, reaches the MDS by the other way: each heartbeat of
-the next life shows the failure that the file has.
+The event loop is blocked meanwhile, for at most half a second, so nothing more is acknowledged. Either way can fail:
+the disk may refuse the file, or no MDS may be leading. If only the file is written, the next process includes the
+failure in every heartbeat.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ from curve_storage.telemetry import logs
 
 FILE = "failure.json"
 PATIENCE = 0.5
-"""Seconds for both."""
+"""Seconds allowed for writing the file and reporting to the MDS together."""
 _LONGEST = 500
 
 log = logs.get("last_word")
 
 
 class LastWord:
-    """clock: the cluster's, whose time of day tells failures apart."""
+    """Records and reports a fatal disk error. Failures are told apart by their time on the cluster's `clock`."""
 
     def __init__(self, path: Path, clock: Clock, tls: TlsFiles | None) -> None:
-        """failure: the last one of this disk, empty when there was none or its file cannot be read."""
+        """Load the disk's previous failure into `failure`, which stays empty if there is none or it is unreadable."""
         self._path = path
         self._clock = clock
         self._tls = tls
@@ -51,14 +51,18 @@ class LastWord:
         except FileNotFoundError:
             pass
         except (OSError, ValueError, KeyError, TypeError) as error:
-            log.warning("the last failure of this disk is not readable", error=str(error))
+            log.warning("ignoring the unreadable record of this disk's previous failure", error=str(error))
 
     def say(self, error: CurveError, identity: Identity, address: str, mds: MdsClient) -> bool:
-        """Blocks. Whether the MDS has heard it. A disk without an identity is nobody's yet, and must stay empty."""
+        """Record and report the failure, blocking the caller, and return whether the MDS received it.
+
+        Nothing is written to a disk without an identity, because it must stay empty.
+        """
         if not identity.uuid:
             return False
         self.failure = mds_pb2.DiskFailure(at_ms=int(self._clock.wall() * 1000), message=str(error)[:_LONGEST])
-        writing = threading.Thread(target=self._write, daemon=True)  # it may hang with the disk
+        # Write in a thread, because the write may hang on the failed disk.
+        writing = threading.Thread(target=self._write, daemon=True)
         writing.start()
         request = mds_pb2.HeartbeatRequest(
             chunkserver_id=identity.chunkserver_id,
@@ -80,10 +84,10 @@ class LastWord:
         try:
             write_atomic(self._path, mirrored_file.encode(body))
         except OSError as error:
-            log.warning("the failure is not noted on the disk", error=str(error))
+            log.warning("failed to record the disk failure on the disk", error=str(error))
 
     def _report(self, request: mds_pb2.HeartbeatRequest, addresses: dict[str, None]) -> bool:
-        """To all MDSs at once: the leader takes it."""
+        """Send the report to all MDS instances concurrently, and return whether the leader accepted it."""
         calls = [
             mds_pb2_grpc.HeartbeatStub(blocking_channel(address, self._tls)).Report.future(request, timeout=PATIENCE)
             for address in addresses

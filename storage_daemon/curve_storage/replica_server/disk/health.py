@@ -1,4 +1,4 @@
-"""Whether the disk can be trusted and written to, whatever it holds."""
+"""Track whether the server's disk is healthy, full or failed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ log = logs.get("disk")
 
 
 class DiskState:
-    """on_failed: called once, with the error after which the disk is not trusted."""
+    """The state of one disk. `on_failed` is called once, with the error after which it is no longer trusted."""
 
     def __init__(self, directory: Path, on_failed: Callable[[CurveError], None]) -> None:
         self._directory = directory
@@ -27,14 +27,14 @@ class DiskState:
         self.failure: CurveError | None = None
 
     def exhausted(self, what: str) -> StoreReadOnly:
-        """Small files cannot be written for want of space: the store is read-only from now on."""
+        """Make the store read-only because the disk has no space even for small files, and return the error."""
         if not self._exhausted:
-            log.error("the file system is full, the store is read-only", reason=what)
+            log.error("the file system is full; the store is now read-only", reason=what)
         self._exhausted = what
         return self.store_read_only()
 
     def look_again(self) -> None:
-        """Writable again when a small file can be written."""
+        """If the store is read-only, write a probe file, and make the store writable again if that succeeds."""
         if not self._exhausted:
             return
         probe = self._directory / PROBE
@@ -51,22 +51,22 @@ class DiskState:
     def failed(self, error: CurveError) -> None:
         if self.failure is None:
             self.failure = error
-            log.critical("this daemon ends", error=str(error), code=error.code)
+            log.critical("exiting after a fatal error", error=str(error), code=error.code)
             self._on_failed(error)
 
     @property
     def read_only(self) -> bool:
-        """Nothing at all may be written."""
+        """Whether all writes must be refused because the file system is full."""
         return bool(self._exhausted)
 
     def store_read_only(self) -> StoreReadOnly:
         return StoreReadOnly(
             f"the store is read-only: the file system is full ({self._exhausted})",
-            todo="Free space on that daemon's file system; it becomes writable by itself",
+            todo="Free space on that daemon's file system; it becomes writable again automatically",
         )
 
     def state(self) -> tuple[mds_pb2.DiskState.ValueType, str]:
-        """The state for a heartbeat with a sentence on why it is not normal."""
+        """Return the disk state for a heartbeat, and an explanation if it is not normal."""
         if self.failure is not None:
             return mds_pb2.DISK_STATE_ERROR, str(self.failure)
         if self._exhausted:

@@ -1,7 +1,8 @@
-"""Who this disk is: UUID and secret, never its address. `identity` in the data directory, and a second one beside it.
+"""The identity of a disk: its UUID, ID and secret, independent of the server's address.
 
-A first start writes the file with id 0 before it registers, so that a crash right after the registration leads to the
-same UUID and the MDS answers with the same id again.
+It is stored in the file `identity` in the data directory, and in a copy beside it. The first start writes the file with
+ID 0 before registering. After a crash during registration, the server therefore presents the same UUID, and the MDS
+returns the same ID.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ log = logs.get("identity")
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """chunkserver_id 0: not registered yet; secret and cluster_id are then empty."""
+    """Identifies a disk to the MDS. Before registration, `chunkserver_id` is 0 and the other IDs are empty."""
 
     uuid: str
     chunkserver_id: int = 0
@@ -40,20 +41,23 @@ class Identity:
         return self.chunkserver_id != 0
 
     def registered_as(self, chunkserver_id: int, secret: str, cluster_id: str, *, where: str) -> Identity:
-        """This identity with what the MDS answered. Raises FailedPrecondition when the disk belongs elsewhere."""
+        """Return this identity with the values that the MDS assigned.
+
+        Raises FailedPrecondition if the disk is already registered with another cluster or under another ID.
+        """
         if self.registered and self.cluster_id != cluster_id:
             raise FailedPrecondition(
-                f"this disk belongs to cluster {self.cluster_id}, the MDS is of cluster {cluster_id}",
+                f"this disk belongs to cluster {self.cluster_id}, but the MDS belongs to cluster {cluster_id}",
                 where=where,
-                todo="Correct `mds` in the configuration. If the cluster's etcd was lost, bring back its data and keep "
-                "this disk as it is. Empty only a disk whose data nobody needs",
+                todo="Correct `mds` in the configuration. If the cluster's etcd was lost, restore its data and "
+                "leave this disk unchanged. Wipe the disk only if its data is no longer needed",
             )
         if self.registered and self.chunkserver_id != chunkserver_id:
             raise FailedPrecondition(
-                f"this disk is chunkserver {self.chunkserver_id}, the MDS calls it {chunkserver_id}",
+                f"this disk is chunkserver {self.chunkserver_id}, but the MDS assigned it the ID {chunkserver_id}",
                 where=where,
-                todo="The MDS has lost or replaced its state: bring back the newest data of its etcd, and keep this "
-                "disk as it is",
+                todo="The MDS has lost or replaced its state. Restore the newest data of its etcd, and leave "
+                "this disk unchanged",
             )
         return replace(self, chunkserver_id=chunkserver_id, secret=secret or self.secret, cluster_id=cluster_id)
 
@@ -63,8 +67,10 @@ def save(directory: Path, identity: Identity) -> None:
 
 
 def peek(directory: Path) -> Identity:
-    """What the files say, without a change to the disk; nobody when they cannot be read. To name a disk that cannot
-    even be locked any more."""
+    """Read the identity without writing to the disk, or return an empty one if neither file is readable.
+
+    This identifies a disk that has failed so badly that it cannot even be locked.
+    """
     for path in (directory / FILE, mirrored_file.copy_of(directory / FILE)):
         try:
             body = mirrored_file.decode(path.read_bytes())
@@ -76,10 +82,13 @@ def peek(directory: Path) -> Identity:
 
 
 def load(directory: Path) -> Identity:
-    """The identity of the disk; a new one in an empty (or absent) directory. A damaged file is written anew from its
-    copy.
+    """Load the disk's identity, or create one if the directory is empty or absent.
 
-    Raises FailedPrecondition for a directory with foreign content, Corruption when both files are damaged.
+    A damaged file is repaired from its copy.
+
+    Raises:
+        FailedPrecondition: The directory has foreign content, or the file has an unknown format.
+        Corruption: Both files are damaged.
     """
     directory.mkdir(parents=True, exist_ok=True)
     path = directory / FILE
@@ -91,12 +100,15 @@ def load(directory: Path) -> Identity:
         intact = peek(directory)
         if error.errno not in NO_SPACE or not intact.uuid:
             raise
-        log.warning("no space to write a damaged identity file anew: left to the scrub", path=str(path))
+        log.warning(
+            "no space to repair a damaged identity file; using its intact copy until the scrub repairs it",
+            path=str(path),
+        )
         return intact
     except ValueError as error:
         raise _damaged(path) from error
     for sentence in repaired:
-        log.warning("identity repaired", what=sentence)
+        log.warning("repaired a damaged identity file from its copy", what=sentence)
     version = body.pop("version", None)
     if version != VERSION:
         raise FailedPrecondition(
@@ -125,7 +137,7 @@ def _new(directory: Path) -> Identity:
 
 
 def check(directory: Path, identity: Identity) -> list[str]:
-    """Compares the files with what this process knows, and writes anew what has rotted. Raises OSError."""
+    """Rewrite the identity files that differ from `identity`, and return their paths. Raises OSError."""
     expected = mirrored_file.encode({"version": VERSION, **asdict(identity)})
     repaired = []
     for path in (directory / FILE, mirrored_file.copy_of(directory / FILE)):
@@ -139,13 +151,13 @@ def _damaged(path: Path) -> Corruption:
     return Corruption(
         "the identity file and its copy are damaged",
         where=str(path),
-        todo="Empty the directory and start again: the disk joins as a new one. Then let the old one be rebuilt "
-        "elsewhere: curve chunkserver drain ID",
+        todo="Empty the directory and restart, so that the disk joins as a new one. Then rebuild the old disk's "
+        "replicas elsewhere: curve chunkserver drain ID",
     )
 
 
 def lock(directory: Path) -> int:
-    """Holds the directory for this process; the descriptor must stay open. Raises InUse."""
+    """Lock the data directory and return the descriptor, which must stay open. Raises InUse if it is locked."""
     directory.mkdir(parents=True, exist_ok=True)
     descriptor = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -153,6 +165,8 @@ def lock(directory: Path) -> int:
     except OSError as error:
         os.close(descriptor)
         raise InUse(
-            "another chunkserver uses this directory", where=str(directory), todo="Stop it, or give another `data`"
+            "another chunkserver uses this directory",
+            where=str(directory),
+            todo="Stop the other process, or configure a different `data` directory",
         ) from error
     return descriptor

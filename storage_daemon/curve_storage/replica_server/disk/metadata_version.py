@@ -1,6 +1,9 @@
-"""The newest mark of the MDS's metadata that this disk was told, kept on it: an MDS on older metadata is known by it
-(see `curve_storage.mds.topology.metadata_version`). With it what the next start must know: the time of day that the MDS told, as none may
-answer then, and the election timeout, as leases that were given by it may still run."""
+"""Store on this disk the newest version mark of the MDS's metadata that the server has received.
+
+The mark reveals an MDS that runs on older metadata (see `curve_storage.mds.topology.metadata_version`). The file also
+holds two values that the next start needs: the MDS's last known time, because no MDS may be available then, and the
+election timeout, because leases based on it may still be running.
+"""
 
 from __future__ import annotations
 
@@ -16,29 +19,34 @@ from curve_storage.telemetry import logs
 
 FILE = "metadata.json"
 _KEEP_TIME_EVERY = 600_000
-"""Milliseconds: tokens are good for longer."""
+"""Milliseconds between updates of the stored time. Tokens are valid for longer than this."""
 
 log = logs.get("metadata_mark")
 
 
 class MetadataMark:
-    """io: threads for writing the file."""
+    """The content of the metadata version file, which is written on the executor `io`."""
 
     def __init__(self, path: Path, io: Executor) -> None:
-        """A file that cannot be read shows nothing: the other chunkservers have theirs. Raises OSError."""
+        """Load the file. A damaged one counts as empty, since other servers have the mark too. Raises OSError."""
         self._path = path
         self._io = io
         self.shown = mds_pb2.MetadataMark()
         self.now_ms = 0
-        """0: not known."""
+        """The MDS's last stored Unix time in milliseconds, or 0 if it is unknown."""
         self.kept_ms = 0
-        """The age of what is on this disk (`curve_storage.mds.topology.disk_rollback`): it begins as `now_ms`, and goes forward with
-        that, but never back."""
+        """A timestamp of this disk's content, which reveals a rollback (see `mds.topology.disk_rollback`).
+
+        It starts as `now_ms` and advances with it, but never goes back.
+        """
         self.unjudged = 0
-        """Registrations that show this age and are not answered yet. It stays until then: a newer one in heartbeats
-        would hide that the disk was set back, or make a sound one look so when its registration comes late."""
+        """The number of unanswered registrations that carry `kept_ms`, which must not change until they are answered.
+
+        A newer value in heartbeats would hide a rollback of this disk, or would make a healthy disk look rolled back if
+        its registration arrived late.
+        """
         self.election_timeout_ms = 0
-        """To be kept; at first what the last start has left, 0: not known."""
+        """The election timeout to store. Initially it is that of the previous process, or 0 if that is unknown."""
         self._writing = False
         try:
             body = mirrored_file.decode(path.read_bytes())
@@ -49,17 +57,17 @@ class MetadataMark:
         except FileNotFoundError:
             pass
         except (ValueError, KeyError, TypeError) as error:
-            log.warning("the mark of the metadata is not readable, the MDS will tell a new one", error=str(error))
+            log.warning("the stored metadata version is unreadable; waiting for the MDS to send it", error=str(error))
         self._kept_timeout_ms = self.election_timeout_ms
 
     def wants(self, told: mds_pb2.MetadataMark, now_ms: int = 0) -> bool:
-        """Whether it is news, and the last news are on the disk. An MDS of an older version tells none."""
+        """Return whether the file is out of date and not being written. An older MDS sends no mark at all."""
         late = bool(now_ms) and not self.unjudged and abs(now_ms - self.now_ms) >= _KEEP_TIME_EVERY
         late = late or self.election_timeout_ms != self._kept_timeout_ms
         return bool(told.term) and (told != self.shown or late) and not self._writing
 
     async def keep(self, told: mds_pb2.MetadataMark, now_ms: int = 0) -> None:
-        """Durable when it returns, but for a full file system. Raises DiskFailed."""
+        """Durably store the mark, unless the file system is full. Raises DiskFailed."""
         self._writing = True
         now_ms = self.now_ms if self.unjudged or not now_ms else now_ms
         kept_ms = self.kept_ms + max(0, now_ms - self.now_ms)
@@ -75,7 +83,7 @@ class MetadataMark:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise disk_failed(error, self._path) from error
-            log.warning("the mark of the metadata is not stored", error=str(error))
+            log.warning("failed to store the metadata version because the disk is full; will retry", error=str(error))
             return
         finally:
             self._writing = False

@@ -1,5 +1,8 @@
-"""Voters that store nothing any more, as their leaders see it. Their heartbeats may go on: the disk hangs, or the link
-to the leader is broken. Without this word their copysets would count as healthy, and another member be restarted."""
+"""Detect voters that have stopped storing entries, from the point of view of their leader.
+
+Such a voter may still send heartbeats to the MDS, for example if its disk hangs or its link to the leader is broken.
+Without this report its copysets would count as healthy, and another of their members might be restarted.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +12,21 @@ from typing import Final
 from curve_storage.consensus.api import GroupStatus
 
 BEHIND_AFTER: Final = 15.0
-"""Seconds."""
+"""Seconds without progress after which a voter that lacks committed entries is reported."""
 
 
 class Stragglers:
+    """Tracks for how long each lagging voter's match index has stayed the same."""
+
     def __init__(self) -> None:
         self._since: dict[int, dict[tuple[int, int], float]] = {}
-        """Group → (voter, the index that it has) → since when that is too little."""
+        """For each group, maps (voter, match index) to the time since which the voter has lagged at that index."""
 
     def look(self, status: GroupStatus, now: float) -> tuple[int, ...]:
-        """The voters that lack committed entries and have got none for `BEHIND_AFTER`; only a leader knows any. now:
-        monotonic seconds."""
+        """Return the voters that lack committed entries and have made no progress for `LAG_TIMEOUT_SECONDS`.
+
+        The result is empty unless this member is the leader. `now` is in monotonic seconds.
+        """
         before = self._since.pop(status.group, {})
         lacking = {
             (node, match): before.get((node, match), now)

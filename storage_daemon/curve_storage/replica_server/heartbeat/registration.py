@@ -1,4 +1,4 @@
-"""Makes this disk known to the MDS; also tells it a new address after a restart."""
+"""Register this disk with the MDS, or update its address after a restart."""
 
 from __future__ import annotations
 
@@ -33,11 +33,18 @@ async def register(
     kept_ms: int,
     patience: float | None,
 ) -> Identity:
-    """Registers and stores what the MDS assigned. mark: the one this disk was told last. kind: of the pools it can
-    serve. kept_ms: `MetadataMark.kept_ms` of the disk. patience: seconds of retrying while no MDS answers, None = for
-    ever.
+    """Register the disk, store the identity that the MDS assigns, and return it.
 
-    Raises FailedPrecondition (disk of another cluster), or what the MDS refuses with."""
+    Args:
+        mark: The newest metadata version that this disk has stored.
+        kind: The kind of pool that the server can serve.
+        kept_ms: The disk's `MetadataVersionFile.kept_ms`.
+        timeout: Seconds to retry while no MDS is available, or None to retry indefinitely.
+
+    Raises:
+        FailedPrecondition: The disk belongs to another cluster.
+        CurveError: The MDS rejected the registration.
+    """
     request = mds_pb2.RegisterChunkServerRequest(
         uuid=identity.uuid,
         secret=identity.secret,
@@ -65,7 +72,7 @@ async def register(
         except CurveError as error:
             if not error.retryable or (deadline is not None and loop.time() >= deadline):
                 raise
-            log.warning("registration waits for the MDS", error=str(error))
+            log.warning("failed to register with the MDS; will retry", error=str(error))
             await asyncio.sleep(_PAUSE)
     registered = identity.registered_as(
         reply.chunkserver_id, reply.secret, reply.cluster_id, where=str(Path(config.data).absolute())

@@ -1,4 +1,4 @@
-"""Pure parts of the heartbeat: copyset reports and what has changed in them; orders and what they ask for."""
+"""Build copyset reports for heartbeats, and translate the MDS's orders into memberships. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -20,8 +20,13 @@ _CHANGES = {
 def report(
     status: GroupStatus, unreached: Collection[int] = (), halted_ms: int = 0, behind: tuple[int, ...] = ()
 ) -> mds_pb2.CopysetReport:
-    """unreached: members that some client does not reach. halted_ms: `status.halted_since` as time of day. behind:
-    see `Stragglers`."""
+    """Build the heartbeat report of one replica.
+
+    Args:
+        unreached: The members that some client cannot reach.
+        halted_ms: `status.halted_since` as Unix time in milliseconds.
+        behind: The voters that have stopped making progress (see `LaggingVoters`).
+    """
     pool, copyset = split_group(status.group)
     return mds_pb2.CopysetReport(
         pool_id=pool,
@@ -43,13 +48,16 @@ def report(
 
 
 def damaged(group: int) -> mds_pb2.CopysetReport:
+    """Build the report of a replica that is too damaged to be loaded."""
     pool, copyset = split_group(group)
     return mds_pb2.CopysetReport(pool_id=pool, copyset_id=copyset, corrupt=True)
 
 
 def signature(status: GroupStatus, unreached: Collection[int] = (), behind: tuple[int, ...] = ()) -> tuple[object, ...]:
-    """What makes a report worth sending: everything but the applied index. Cheap: made of every copyset at every
-    beat."""
+    """Return the reported values whose change calls for a new report: all but the applied index.
+
+    This must be cheap, because it may run for every copyset at every heartbeat.
+    """
     membership = status.membership
     return (
         status.role is Role.LEADER, status.term, membership.epoch, membership.voters, membership.learners,
@@ -58,19 +66,20 @@ def signature(status: GroupStatus, unreached: Collection[int] = (), behind: tupl
 
 
 DAMAGED: tuple[object, ...] = ("damaged",)
-"""The signature of what cannot be loaded."""
+"""The signature of a replica that cannot be loaded."""
 
 
 def founding_membership(order: mds_pb2.CopysetOrder) -> Membership:
-    """For CREATE. A node that is not among the members joins an existing copyset: it waits as a learner."""
+    """Return the membership for a CREATE order. A server that is not in it joins the copyset as a learner."""
     voters = tuple(sorted(order.members))
     return Membership(voters=voters, epoch=max(1, order.epoch))
 
 
 def voters_after(order: mds_pb2.CopysetOrder, membership: Membership) -> tuple[int, ...] | None:
-    """The voters that ADD_PEER, REMOVE_PEER or CHANGE_PEER ask for; None when they are that already.
+    """Return the voters that an ADD_PEER, REMOVE_PEER or CHANGE_PEER order asks for, or None if nothing changes.
 
-    Raises FailedPrecondition for an order that does not fit the membership."""
+    Raises FailedPrecondition if no voter would remain.
+    """
     voters = set(membership.voters)
     wanted = set(voters)
     if order.kind == mds_pb2.CopysetOrder.ADD_PEER:
@@ -81,7 +90,8 @@ def voters_after(order: mds_pb2.CopysetOrder, membership: Membership) -> tuple[i
         wanted.discard(order.old)
         wanted.add(order.target)
     leftover = order.kind == mds_pb2.CopysetOrder.REMOVE_PEER and order.target in membership.learners
-    if wanted == voters and not leftover:  # learners go with any change, to the same voters too
+    # Any change removes leftover learners, even a change to the same voters.
+    if wanted == voters and not leftover:
         return None
     if not wanted:
         raise FailedPrecondition("the order would leave no voter", where=f"copyset {order.pool_id}/{order.copyset_id}")

@@ -1,7 +1,10 @@
-"""The beat to the MDS: what this disk and its copysets are, and the orders that come back.
+"""Send heartbeats with the state of the disk and its copysets to the MDS, and execute the orders in its replies.
 
-Reports go on change, in full every n-th time, after a failed beat, and when the MDS asks. Orders are level-triggered:
-one that does not fit (another epoch, a change under way) is dropped, and comes again if it still holds.
+A heartbeat normally reports only the copysets that have changed. A full report is sent with every n-th heartbeat, after
+a failed one, after a replica was removed, and when the MDS requests it.
+
+Orders are level-triggered. One that does not apply, for example because of a different epoch or a change in progress,
+is dropped; the MDS repeats it if it is still needed.
 """
 
 from __future__ import annotations
@@ -32,12 +35,14 @@ from curve_storage.wire.messages import group_id
 
 _Order = mds_pb2.CopysetOrder
 HUNG_AFTER = 600.0
-"""Seconds for one write until the disk counts as failed: as long as the MDS waits for a silent one."""
+"""Seconds after which a hung write marks the disk as failed. The MDS waits as long for missing heartbeats."""
 
 log = logs.get("heartbeat")
 
 
 class Heartbeat:
+    """The heartbeat loop of one server."""
+
     def __init__(
         self,
         mds: MdsClient,
@@ -54,7 +59,7 @@ class Heartbeat:
         full_every: int,
         level: FeatureLevel | None = None,
     ) -> None:
-        """level: told what the MDS says of the cluster's."""
+        """Create the sender. It updates `level` and `clock` from the replies of the MDS."""
         self._mds = mds
         self._identity = identity
         self._address = address
@@ -65,13 +70,13 @@ class Heartbeat:
         self._mark = mark
         self._clock = clock
         self.unreached: Callable[[GroupStatus], frozenset[int]] = lambda _: frozenset()
-        """Members of a copyset led here that some client does not reach."""
+        """Returns the members of a copyset led by this server that some client cannot reach."""
         self.on_unknown: Callable[[], None] = lambda: None
-        """The MDS does not know this disk: its metadata may be from a backup."""
+        """Called when the MDS does not know this disk, for example because it was restored from a backup."""
         self.disk_wait = DiskWait(clock.monotonic, lambda: False)
-        """Shared with the log, where there is one."""
+        """Detects hung writes. The daemon replaces it with the Raft host's, which also covers the write-ahead log."""
         self.failure = mds_pb2.DiskFailure()
-        """The disk's last one, of an earlier life."""
+        """The most recent failure of this disk, as recorded by an earlier process."""
         self._interval = interval
         self._full_every = full_every
         self._quiet = 0.0
@@ -79,7 +84,8 @@ class Heartbeat:
         self._want_full = True
         self._wanted = asyncio.Event()
         self._last: mds_pb2.HeartbeatRequest | None = None
-        self._sent: dict[int, tuple[object, ...]] = {}  # group → what the MDS has acknowledged
+        # The signature of the last report that the MDS has acknowledged for each group.
+        self._sent: dict[int, tuple[object, ...]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.last_success: float | None = None
         self.problem = ""
@@ -88,11 +94,12 @@ class Heartbeat:
         self._level = level or FeatureLevel()
 
     async def run(self) -> None:
-        """Beats until cancelled."""
+        """Send heartbeats until cancelled."""
         try:
             while True:
                 wanted = self._wanted.is_set()
-                self._wanted.clear()  # before the beat: who asks meanwhile gets another one
+                # Clear the event first, so that a request made during this heartbeat triggers another one.
+                self._wanted.clear()
                 await self.beat(sparing=not wanted)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(to_next(self._interval, self._clock.monotonic())):
@@ -103,12 +110,14 @@ class Heartbeat:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def report(self) -> None:
-        """The next beat comes at once."""
+        """Send the next heartbeat immediately."""
         self._wanted.set()
 
     async def beat(self, *, sparing: bool = False) -> bool:
-        """One exchange; False when the MDS did not take it. sparing: left out without news, where the MDS can wait for
-        the next one."""
+        """Send one heartbeat, execute the orders in the reply, and return whether the MDS accepted it.
+
+        With `may_skip`, a heartbeat without changes is omitted if the MDS can wait for the next one.
+        """
         request, signatures = self._request()
         if sparing and request == self._last and self._can_wait():
             return True
@@ -118,13 +127,13 @@ class Heartbeat:
         except CurveError as error:
             self._want_full = True
             if str(error) != self.problem:
-                log.warning("heartbeat failed", error=str(error))
+                log.warning("failed to send a heartbeat to the MDS; will retry", error=str(error))
             self.problem = str(error)
             if isinstance(error, NotFound):
                 self.on_unknown()
             return False
         if self.problem:
-            log.info("heartbeat works again")
+            log.info("heartbeats to the MDS have resumed")
             self.problem = ""
         self.last_success = self._clock.monotonic()
         if reply.now_ms:
@@ -132,7 +141,8 @@ class Heartbeat:
         self._level.hear(reply.cluster_level)
         self._want_full = reply.want_full
         self._quiet = reply.quiet_ms / 1000
-        request.ClearField("now_ms")  # no news
+        # The timestamp must not count as a change when the next request is compared with this one.
+        request.ClearField("now_ms")
         self._last = request
         self._sent = signatures
         if reply.retired and not self.retired:
@@ -148,7 +158,10 @@ class Heartbeat:
                 self._store.failed(error)
             except CurveError as error:
                 log.warning(
-                    "order not carried out", order=order.kind, group=(order.pool_id, order.copyset_id), error=str(error)
+                    "failed to execute an order from the MDS",
+                    order=order.kind,
+                    group=(order.pool_id, order.copyset_id),
+                    error=str(error),
                 )
         return True
 
@@ -213,7 +226,10 @@ class Heartbeat:
     def _carry_out(self, order: mds_pb2.CopysetOrder) -> None:
         group = group_id(order.pool_id, order.copyset_id)
         if order.kind not in _Order.Kind.values():
-            raise NewerVersion(f"order {order.kind} is not known to this version", todo="Run a newer version here")
+            raise NewerVersion(
+                f"the MDS sent an order of kind {order.kind}, which is not known to this version",
+                todo="Upgrade this server",
+            )
         if order.kind == _Order.CREATE:
             self._copysets.create(group, reports.founding_membership(order), self._host)
             return
@@ -236,16 +252,20 @@ class Heartbeat:
             return
         voters = reports.voters_after(order, status.membership)
         if voters is not None:
-            log.info("membership change ordered", group=group, voters=voters)
+            log.info("starting a membership change ordered by the MDS", group=group, voters=voters)
             self._host.change_members(group, voters)
 
     def _remove(self, group: int, epoch: int) -> None:
-        """Purges a replica that is no member any more. One that knows a newer configuration than the order stays."""
+        """Remove a replica that has left its group, unless it knows a newer epoch or is leading as a voter."""
         if group in self._copysets.by_group:
             status = self._host.status(group)
             newer = epoch and epoch < status.membership.epoch
             if newer or (status.role is Role.LEADER and self._host.node_id in status.membership.voters):
-                log.warning("removal refused: this replica is a member", group=group, epoch=status.membership.epoch)
+                log.warning(
+                    "ignoring an order to remove a replica that is still a member of its group",
+                    group=group,
+                    epoch=status.membership.epoch,
+                )
                 return
         elif group not in self._copysets.damaged and group not in self._copysets.sealed:
             return
@@ -257,10 +277,10 @@ class Heartbeat:
         except DiskFailed as error:
             self._store.failed(error)
         except CurveError as error:
-            log.warning("replica not removed", group=group, error=str(error))
+            log.warning("failed to remove a replica", group=group, error=str(error))
 
     async def keep_house(self, interval: float = 1.0) -> None:
-        """Until cancelled."""
+        """Run the store's housekeeping every `interval` seconds until cancelled."""
         while True:
             await asyncio.sleep(to_next(interval, self._clock.monotonic()))
             try:
@@ -268,7 +288,7 @@ class Heartbeat:
             except DiskFailed as error:
                 self._store.failed(error)
             except CurveError as error:
-                log.warning("the disk is not kept in order", error=str(error))
+                log.warning("disk housekeeping failed; will retry", error=str(error))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
