@@ -1,6 +1,6 @@
-"""The keys of an election's candidates, read once for everybody in this process who wants to know.
+"""List the candidates of an election, sharing each listing among all interested tasks of this process.
 
-The readings count; the watch only makes the next one happen at once, since it may hang on a broken connection.
+Only listings are authoritative. The watch merely triggers the next one early, since it can hang on a broken connection.
 """
 
 from __future__ import annotations
@@ -15,18 +15,21 @@ from curve_storage.coordination.watch import watch
 from curve_storage.errors import CurveError
 
 PATIENCE = 2.5
+"""Seconds to wait for another task's listing before reading the candidates directly."""
 _PAUSE = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """The candidates' keys, the leader's first, as of a revision."""
+    """The candidates' keys at one revision, with the leader's first."""
 
     keys: list[KeyValue]
     revision: int
 
 
 class Roll:
+    """Reads the candidates' keys from etcd and passes each listing to the tasks waiting for one."""
+
     def __init__(self, client: EtcdClient, prefix: bytes) -> None:
         self._client = client
         self._prefix = prefix
@@ -43,15 +46,17 @@ class Roll:
         return reading
 
     async def next(self) -> Reading:
-        """The next reading that anybody makes, or an own one if there is none for `PATIENCE` seconds. May be of an
-        earlier revision than one seen before. Raises what `read` does."""
+        """Return the next listing that any task reads, or read one after `POLL_SECONDS`.
+
+        It may have an earlier revision than a previous listing. Errors of `read` are propagated.
+        """
         if self._next is None:
             self._next = asyncio.get_running_loop().create_future()
         done, _ = await asyncio.wait([self._next], timeout=PATIENCE)
         return done.pop().result() if done else await self.read()
 
     async def follow(self) -> None:
-        """Reads at each change, without end."""
+        """List the candidates after every change, until cancelled."""
         while True:
             with suppress(CurveError):
                 start = (await self.read()).revision + 1

@@ -1,16 +1,16 @@
-"""Which of several processes is the leader, by leases in etcd.
+"""Leader election among processes, based on etcd leases.
 
-Every candidate holds a key `<key>/<lease id>` that vanishes with its lease; the one with the smallest create revision
-leads, the others wait until theirs is the smallest. A winner reads its own key once more before it acts, since no key
-before it may also mean that all leases have expired, its own included.
+Each candidate creates the key `<key>/<lease id>`, which is deleted when its lease expires. The candidate whose key has
+the lowest create revision is the leader. Before acting, a winner reads its own key again, because the absence of
+earlier keys may also mean that all leases have expired, including its own.
 
-Two things keep a second leader out: a leader counts its time from the moment it *sent* its last successful renewal, so
-it stops before etcd can let the lease expire; and its writes are transactions guarded by the create revision of its key
-(see guarded.py), so that even a process that was paused after its last check changes nothing.
+Two mechanisms exclude a second leader. A leader measures its lease from the moment it sent its last successful renewal,
+so it stops before etcd can expire the lease. In addition, its writes are conditional on the create revision of its key
+(see `fenced_store`), so even a process that was paused after its last check cannot change anything.
 
-A leader that has stopped so is *in doubt*: often only the answers were late, or etcd had no leader of its own, after
-which it gives every lease its full time again. It does nothing but ask. A lease that is renewed has never expired, so
-nobody else has led, and the same term goes on with all that the process holds in memory.
+A leader that has stopped for this reason is *in doubt*, and does nothing but try to renew. Often the replies were
+merely late, or etcd had no leader and has since reset all leases to their full duration. A successful renewal proves
+that the lease never expired and that no one else has led, so the same term continues with its in-memory state.
 """
 
 from __future__ import annotations
@@ -30,17 +30,27 @@ from curve_storage.telemetry import logs, metrics
 
 _PAUSE = 0.25
 DOUBT = 2
-"""For so many times its lease a candidate stays in doubt. Others wait for that only if its renewals reach etcd."""
+"""For how many lease durations a candidate stays in doubt before it gives up.
+
+This delays other candidates only if its renewals still reach etcd.
+"""
 _leader_gauge = metrics.gauge("curve_election_leader", "1 while this process is the leader")
 _won = metrics.counter("curve_election_won_total", "Times this process became the leader")
-_resumed = metrics.counter("curve_election_resumed_total", "Times the leader went on after its lease was in doubt")
+_resumed = metrics.counter(
+    "curve_election_resumed_total", "Times the leader resumed after a late renewal confirmed its etcd lease"
+)
 
 log = logs.get("coordination.election")
 
 
 class Candidate(msgspec.Struct, frozen=True):
-    """value: what the candidate wants others to know, e.g. its address. term: grows with every new leader. level: the
-    feature level it knows, 0 when it does not say."""
+    """A participant in an election.
+
+    Attributes:
+        value: Information for the other participants, such as an address.
+        term: The create revision of its key, which is higher for every later leader.
+        level: The highest feature level that it supports, or 0 if it does not report one.
+    """
 
     name: str
     value: str
@@ -49,8 +59,12 @@ class Candidate(msgspec.Struct, frozen=True):
 
 
 class Election:
-    """One candidate. ttl, margin in seconds: the lease, and how long before its end the leader stops by itself.
-    `on_resumed` is told the seconds of a doubt that has ended well, before anything else goes on."""
+    """One process's participation in a leader election.
+
+    `ttl` is the lease duration, and `margin` is how long before the lease expires the leader stops acting, both in
+    seconds. When a period of doubt ends successfully, `on_resumed` is called with its length before any other work
+    continues.
+    """
 
     def __init__(
         self,
@@ -79,24 +93,26 @@ class Election:
         self._lease: Lease | None = None
         self._own = b""
         self._revision = 0
-        self._deadline = 0.0  # monotonic; before it the lease cannot have expired
+        # The lease cannot have expired before this monotonic time.
+        self._deadline = 0.0
         self._leading = False
         self._lost = asyncio.Event()
         self._lost_reason = ""
-        self._news = asyncio.Event()  # of the lease
+        # Set when the lease is confirmed or lost.
+        self._news = asyncio.Event()
         self.on_resumed: Callable[[float], None] = lambda seconds: None
         self._renewing: asyncio.Task[None] | None = None
         self._checking: asyncio.Task[None] | None = None
         self._following: asyncio.Task[None] | None = None
         self._roll = Roll(client, self._key + b"/")
 
-    # ---- the leader's view
+    # ---- leadership state
 
     def is_leader(self) -> bool:
         return self._leading and self._clock.monotonic() < self._deadline
 
     async def settled(self) -> None:
-        """Waits while the leader is in doubt; afterwards it leads, or has lost."""
+        """Wait while the leader is in doubt. Afterwards this process either leads or has lost its leadership."""
         while self._leading and not self.is_leader():
             self._news.clear()
             await self._news.wait()
@@ -107,34 +123,34 @@ class Election:
 
     @property
     def term(self) -> int:
-        """The create revision of the own key: higher for every later leader. 0 when not a candidate."""
+        """The create revision of this candidate's key, which is higher for every later leader; 0 if it has none."""
         return self._revision
 
     @property
     def key(self) -> bytes:
-        """The own key in etcd while a candidate."""
+        """This candidate's key in etcd."""
         return self._own
 
     def commit_key(self, slot: int) -> bytes:
-        """Where GuardedStore keeps the mark of a commit slot: beside the candidates' keys, under the same lease."""
+        """Return the key of a `FencedStore` commit slot, which is attached to this candidate's lease."""
         return self._key + b".commit/%016x/%d" % (self.lease_id, slot)
 
     @property
     def guard(self) -> Compare:
-        """True in etcd exactly as long as this candidate leads. Raises NotLeader when it certainly does not."""
+        """A transaction condition that holds as long as this candidate leads. Raises NotLeader if it does not."""
         if not self.is_leader():
-            raise NotLeader("this process is not the leader", todo="Ask the leader")
+            raise NotLeader("this process is not the leader", todo="Send the request to the leader")
         return Compare.created(self._own, self._revision)
 
     async def wait_lost(self) -> str:
-        """Returns the reason, in a sentence, when leadership is lost (at once when it is not held)."""
+        """Wait until leadership is lost and return the reason. Returns immediately if it is not held."""
         if not self._leading:
             return self._lost_reason or "not elected"
         await self._lost.wait()
         return self._lost_reason
 
     def abandon(self, reason: str) -> None:
-        """Stops leading at once, without waiting for etcd; `resign` or `campaign` clean up."""
+        """Stop leading immediately, without contacting etcd. `resign` or `campaign` revokes the lease later."""
         if self._leading:
             _leader_gauge.set(0)
             log.warning("leadership lost", name=self._name, term=self._revision, reason=reason)
@@ -147,7 +163,7 @@ class Election:
     # ---- campaigning
 
     async def campaign(self) -> None:
-        """Returns when this candidate leads. Waits without end, through failures of etcd; cancel it to give up."""
+        """Wait until this candidate is the leader, retrying indefinitely if etcd fails. Cancel the call to give up."""
         if self._leading:
             await self.resign()
         while True:
@@ -156,7 +172,9 @@ class Election:
                     log.info("elected", name=self._name, term=self._revision)
                     return
             except CurveError as error:
-                log.warning("campaign interrupted", name=self._name, error=str(error))
+                log.warning(
+                    "leader election was interrupted by an etcd error; will retry", name=self._name, error=str(error)
+                )
                 await self._withdraw("the campaign was interrupted")
                 await asyncio.sleep(_PAUSE)
             except BaseException:
@@ -183,22 +201,24 @@ class Election:
         )
         if result.succeeded:
             self._revision = result.revision
-        else:  # an earlier attempt of this very transaction took effect
+        # An earlier attempt of this same transaction has taken effect.
+        else:
             mine = result.found[0]
             assert mine is not None
             self._revision = mine.create_revision
         self._following = asyncio.get_running_loop().create_task(self._roll.follow())
         while not self._lost.is_set():
             reading = await self._roll.next()
-            # A reading that was under way when the own key was made need not show who came just before.
+            # A listing that began before our key was created may miss a candidate that came just before us.
             if reading.revision >= self._revision and not self._behind(reading):
                 break
-        # Winning may only mean that every lease has expired, this one included: look at the own key again.
+        # Winning may only mean that all leases have expired, including ours, so read our key again.
         mine = await self._client.get(self._own)
         if mine is None or mine.create_revision != self._revision or self._lost.is_set():
             return False
         self._leading = True
-        if not self.is_leader():  # the answers took longer than the lease
+        # The replies took longer than the lease.
+        if not self.is_leader():
             self._leading = False
             return False
         _leader_gauge.set(1)
@@ -211,7 +231,7 @@ class Election:
     # ---- renewing
 
     async def _renew(self, lease: Lease) -> None:
-        """Renews the lease every third of it; every other time the own key is checked."""
+        """Renew the lease three times per duration, and check after every second renewal that our key exists."""
         clock = self._clock
         least, most = lease.ttl / 5, lease.ttl / 2
         interval, attempt, renewed = lease.ttl / 3, least, 0
@@ -225,8 +245,9 @@ class Election:
             try:
                 ttl = await self._client.renew(lease.id, deadline=attempt, attempt=attempt)
             except CurveError as error:
-                log.info("lease not renewed yet", name=self._name, error=str(error))
-                # Short at first, to leave a member that is gone. But where all are slow, haste hears no answer at all.
+                log.info("failed to renew the etcd election lease; will retry", name=self._name, error=str(error))
+                # Start with a short timeout, to move away from a dead etcd member quickly. Then increase it, because
+                # short timeouts never succeed if all members are slow.
                 interval, attempt = min(0.1, lease.ttl / 10), min(most, 2 * attempt)
                 continue
             if ttl <= 0:
@@ -239,30 +260,42 @@ class Election:
                 self._checking = asyncio.get_running_loop().create_task(self._check(lease))
 
     def _renewals_ended(self, task: asyncio.Task[None]) -> None:
-        """After a defect nobody would end the doubt."""
+        """Give up leadership if the renewal task has crashed, since nothing else would end the period of doubt."""
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("the lease is not renewed any more", name=self._name, exc_info=error)
+            log.error(
+                "the task that renews the etcd election lease failed; giving up leadership",
+                name=self._name,
+                exc_info=error,
+            )
             self.abandon(f"the renewal of the lease has failed with {error!r}")
 
     def _given_up(self, lease: Lease) -> bool:
         return self._lost.is_set() or self._clock.monotonic() >= self._deadline + DOUBT * lease.ttl
 
     def _extend(self, deadline: float) -> bool:
-        """Whether this ends a leader's doubt."""
+        """Extend the lease to `deadline`, and return whether this ends a leader's period of doubt."""
         now = self._clock.monotonic()
-        if deadline <= now:  # such answers must not draw the doubt out
+        # A reply that is already out of date must not prolong the period of doubt.
+        if deadline <= now:
             return False
         doubted, self._deadline = now - self._deadline, max(self._deadline, deadline)
         if doubted < 0 or not self._leading:
             return False
-        log.warning("the lease was in doubt, and has held", name=self._name, seconds=round(doubted, 3))
+        log.warning(
+            "the etcd election lease was renewed late but had not expired; resuming as leader",
+            name=self._name,
+            seconds=round(doubted, 3),
+        )
         _resumed.inc()
         self.on_resumed(doubted)
         self._news.set()
         return True
 
     async def _check(self, lease: Lease) -> None:
-        """Reads the candidates, for all who want to know. Beside the renewals: a read waits for etcd's disks."""
+        """List the candidates, and give up leadership if our key is gone.
+
+        This runs separately from the renewals, because a read may have to wait for etcd's disks.
+        """
         led = self._leading
         with suppress(CurveError):
             reading = await self._roll.read(deadline=lease.ttl)
@@ -272,7 +305,7 @@ class Election:
     # ---- leaving
 
     async def resign(self) -> None:
-        """Stops leading (or waiting) and lets the next candidate lead at once. Stop serving before calling this."""
+        """Leave the election, so that the next candidate leads immediately. Stop serving before calling this."""
         await self._withdraw("resigned")
 
     async def _withdraw(self, reason: str) -> None:
@@ -283,22 +316,27 @@ class Election:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         self._renewing = self._checking = self._following = None
-        lease = self._lease  # kept until it is revoked: this may be cancelled and then called again
+        # Keep the lease until it is revoked, because this call may be cancelled and repeated.
+        lease = self._lease
         if lease is not None:
             try:
                 await self._client.revoke(lease.id, deadline=min(2.0, lease.ttl))
-            except CurveError as error:  # it expires by itself
-                log.info("lease not revoked", name=self._name, error=str(error))
+            except CurveError as error:
+                log.info(
+                    "failed to revoke the etcd election lease; it will expire automatically",
+                    name=self._name,
+                    error=str(error),
+                )
             self._lease = None
 
-    # ---- everyone's view
+    # ---- listing candidates
 
     async def candidates(self) -> list[Candidate]:
-        """All candidates, the leader first."""
+        """Return all candidates, with the leader first."""
         return [_candidate(kv) for kv in (await self._roll.read()).keys]
 
     async def next_candidates(self) -> list[Candidate]:
-        """The same once more, at a change or after `roll.PATIENCE` seconds."""
+        """Return the candidates after the next change, or after at most `candidates.POLL_SECONDS`."""
         return [_candidate(kv) for kv in (await self._roll.next()).keys]
 
 

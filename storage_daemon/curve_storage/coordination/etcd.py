@@ -1,7 +1,7 @@
-"""etcd for the rest of the system: deadlines on everything, failover between members, CurveErrors only.
+"""An etcd client with deadlines on all operations and failover between members. It raises only CurveErrors.
 
-It speaks through aetcd's generated stubs over channels of its own, since aetcd's client knows neither TLS nor several
-endpoints, nor limits of range reads. Keys are bytes below the configured prefix, which callers never see.
+It uses aetcd's generated gRPC stubs over its own channels, because aetcd's client supports neither TLS, nor several
+endpoints, nor limits on range reads. Keys are bytes. The configured prefix is added and removed transparently.
 """
 
 from __future__ import annotations
@@ -35,15 +35,17 @@ from curve_storage.telemetry import metrics
 from curve_storage.units import MiB
 
 MAX_TXN_OPERATIONS = 128
-"""etcd's default --max-txn-ops."""
+"""The default of etcd's --max-txn-ops."""
 _PAGE = 1000
 _FIRST_PAUSE = 0.05
 _LAST_PAUSE = 0.5
-METADATA = (("hasleader", "true"),)  # a member without a quorum answers an error instead of nothing
+# With this metadata, a member without a quorum returns an error instead of blocking.
+METADATA = (("hasleader", "true"),)
 _OPTIONS: tuple[tuple[str, int | str], ...] = (
     ("grpc.max_receive_message_length", 64 * MiB),
     ("grpc.max_send_message_length", 64 * MiB),
-    ("grpc.keepalive_time_ms", 6000),  # etcd refuses pings more frequent than every 5 s
+    # etcd rejects pings that are less than 5 s apart.
+    ("grpc.keepalive_time_ms", 6000),
     ("grpc.keepalive_timeout_ms", 3000),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -56,12 +58,12 @@ _OPTIONS: tuple[tuple[str, int | str], ...] = (
 )
 
 
-_seconds = metrics.histogram("curve_etcd_seconds", "Duration of etcd operations that were answered")
-_failures = metrics.counter("curve_etcd_failures_total", "Attempts that etcd answered with an error, or not at all")
+_seconds = metrics.histogram("curve_etcd_seconds", "Duration of successful etcd operations")
+_failures = metrics.counter("curve_etcd_failures_total", "Requests to an etcd member that failed or timed out")
 
 
 class Stubs:
-    """The stubs of one member's channel."""
+    """The gRPC channel and stubs for one etcd member. `stamp` identifies the TLS files that it uses."""
 
     def __init__(self, address: str, channel: aio.Channel, stamp: object) -> None:
         self.address = address
@@ -74,7 +76,11 @@ class Stubs:
 
 
 class EtcdClient:
-    """deadline: seconds an operation may take over all attempts; attempt: seconds one member may take to answer."""
+    """A client for an etcd cluster.
+
+    `deadline` is the default time limit for an operation including its retries, and `attempt` is the limit for one
+    request to one member, both in seconds.
+    """
 
     def __init__(self, config: EtcdConfig, *, deadline: float = 5.0, attempt: float = 1.5) -> None:
         self._config = config
@@ -101,7 +107,7 @@ class EtcdClient:
         return self._config.endpoints
 
     def follow(self, endpoints: list[str]) -> None:
-        """These are the members from now on; connections to those that stay are kept. Raises InvalidArgument."""
+        """Replace the endpoints, keeping the connections to those that remain. Raises InvalidArgument."""
         targets = [_parse_endpoint(endpoint, self._config) for endpoint in endpoints]
         before = dict(zip(self._targets, self._members, strict=True))
         current = self._targets[self._current]
@@ -115,7 +121,7 @@ class EtcdClient:
     # ---- reads
 
     async def get(self, key: bytes, *, deadline: float | None = None) -> KeyValue | None:
-        """Linearizable."""
+        """Read one key with a linearizable read, or return None if it does not exist."""
         request = rpc.RangeRequest(key=self._prefix + key)
         reply = await self.call(lambda stubs: stubs.kv.Range, request, deadline=deadline)
         return self._key_value(reply.kvs[0]) if reply.kvs else None
@@ -123,10 +129,13 @@ class EtcdClient:
     async def get_prefix(
         self, prefix: bytes, *, page: int = _PAGE, deadline: float | None = None
     ) -> tuple[list[KeyValue], int]:
-        """Everything below `prefix` in key order, as of one revision, which is returned too (watch from the next).
+        """Return all keys under `prefix` in key order, and the revision at which they were read.
 
-        Read in pages, each with the operation's deadline. Raises Aborted when etcd compacted that revision meanwhile,
-        Corruption when a key has rotted so that the next page cannot be told; the next read asks another member.
+        To follow later changes, watch from the next revision. The keys are read in pages, each with its own deadline.
+
+        Raises:
+            Aborted: etcd compacted the revision during the read.
+            Corruption: A corrupt key makes it impossible to find the next page. The next read uses another member.
         """
         start = self._prefix + prefix
         end = prefix_end(start)
@@ -147,15 +156,16 @@ class EtcdClient:
             start = last + b"\0"
 
     async def get_from_each(self, key: bytes) -> list[tuple[str, KeyValue]]:
-        """The key as every member has it on its own disk, with the member's address. Those that do not answer, or do
-        not have it, are left out."""
+        """Return each member's address and its own copy of the key, omitting those that lack it or do not reply."""
         request = rpc.RangeRequest(key=self._prefix + key)
         replies = await asyncio.gather(*(self._ask(position, request) for position in range(len(self._targets))))
         return [(address, self._key_value(kv)) for address, reply in replies if reply is not None for kv in reply.kvs]
 
     async def count_on_each(self, prefix: bytes, revision: int, expected: int) -> dict[str, int]:
-        """How many keys below `prefix` the members had at a revision, by address. Does not wait for the others once
-        more than half of all members have the expected number: one whose machine is gone costs no time."""
+        """Return how many keys under `prefix` each member had at `revision`, by address.
+
+        The call returns as soon as a majority reports the `expected` count, so an unreachable member causes no delay.
+        """
         start = self._prefix + prefix
         request = rpc.RangeRequest(key=start, range_end=prefix_end(start), revision=revision, count_only=True)
         asked = [asyncio.ensure_future(self._ask(position, request)) for position in range(len(self._targets))]
@@ -174,8 +184,11 @@ class EtcdClient:
         return found
 
     async def _ask(self, position: int, request: Any) -> tuple[str, Any]:
-        """A range read by this very member, None when it does not answer. Linearizable: it answers from its own copy,
-        but not before that has caught up, so that none is older than another."""
+        """Send a range read to one member, and return its address with the reply or None.
+
+        The read is linearizable: the member replies from its own copy, but only after catching up, so no reply is
+        stale.
+        """
         stubs = self.member(position)
         try:
             return stubs.address, await stubs.kv.Range(request, timeout=self._attempt, metadata=METADATA)
@@ -197,11 +210,12 @@ class EtcdClient:
         repeatable: bool = False,
         deadline: float | None = None,
     ) -> TxnResult:
-        """Puts and deletes if all compares hold; else nothing, and the keys of `otherwise_get` are returned.
+        """Apply the puts and deletes if all compares hold; otherwise read the keys in `otherwise_get`.
 
-        lease: attached to all puts. repeatable: the caller can tell by the compares when an earlier attempt took
-        effect, so the transaction may be sent again; without it an attempt without an answer raises Aborted (outcome
-        unknown).
+        Args:
+            lease: The lease to attach to all puts.
+            repeatable: The transaction may be resent, because the compares reveal whether an earlier attempt took
+                effect. Otherwise a request without a reply raises Aborted, as its outcome is unknown.
         """
         operations = [
             rpc.RequestOp(request_put=rpc.PutRequest(key=self._prefix + key, value=value, lease=lease))
@@ -236,9 +250,11 @@ class EtcdClient:
         repeatable: bool = False,
         deadline: float | None = None,
     ) -> TxnResult:
+        """Run a transaction like `txn`, with operations built by `put_operation` and `delete_operation`."""
         if len(operations) > MAX_TXN_OPERATIONS or len(compares) > MAX_TXN_OPERATIONS:
             raise InvalidArgument(
-                f"a transaction of {len(operations)} operations", todo=f"etcd takes {MAX_TXN_OPERATIONS}: split it"
+                f"an etcd transaction of {len(operations)} operations is too large",
+                todo=f"Split it into transactions of at most {MAX_TXN_OPERATIONS} operations",
             )
         request = rpc.TxnRequest(
             compare=[_compare(self._prefix, compare) for compare in compares],
@@ -254,7 +270,7 @@ class EtcdClient:
         return TxnResult(bool(reply.succeeded), int(reply.header.revision), found)
 
     async def put(self, key: bytes, value: bytes, *, lease: int = 0, deadline: float | None = None) -> int:
-        """Returns the revision. Raises Aborted when the outcome is unknown."""
+        """Store a value and return the new revision. Raises Aborted if the outcome is unknown."""
         return (await self.txn(puts={key: value}, lease=lease, deadline=deadline)).revision
 
     async def delete(self, key: bytes, *, deadline: float | None = None) -> None:
@@ -263,13 +279,13 @@ class EtcdClient:
     # ---- leases
 
     async def grant(self, ttl: float, *, deadline: float | None = None) -> Lease:
-        """ttl in seconds, whole ones; etcd may grant more (its least is 1.5 × its election timeout)."""
+        """Create a lease for `ttl` seconds, rounded. etcd grants at least 1.5 times its election timeout."""
         request = rpc.LeaseGrantRequest(TTL=max(1, round(ttl)))
         reply = await self.call(lambda stubs: stubs.lease.LeaseGrant, request, deadline=deadline)
         return Lease(int(reply.ID), float(reply.TTL))
 
     async def renew(self, lease: int, *, deadline: float | None = None, attempt: float | None = None) -> float:
-        """Seconds the lease lives from the moment this was sent at the earliest; 0 when it is gone."""
+        """Renew a lease and return its minimum lifetime in seconds from the time of sending, or 0 if it is gone."""
 
         def once(stubs: Stubs) -> Callable[..., Any]:
             return partial(self._renewals.renew, stubs.lease)
@@ -279,7 +295,7 @@ class EtcdClient:
         return float(reply.TTL)
 
     async def revoke(self, lease: int, *, deadline: float | None = None) -> None:
-        """Deletes the lease and its keys at once. Raises NotFound when it is gone already."""
+        """Delete a lease and its keys immediately. Raises NotFound if it is already gone."""
         await self.call(lambda stubs: stubs.lease.LeaseRevoke, rpc.LeaseRevokeRequest(ID=lease), deadline=deadline)
 
     # ---- members
@@ -293,7 +309,7 @@ class EtcdClient:
         deadline: float | None = None,
         attempt: float | None = None,
     ) -> Any:
-        """One operation on any member: the last good one first, then the next ones, until the deadline."""
+        """Send a request to the last working member, and fail over to the others until the deadline."""
         loop = asyncio.get_running_loop()
         limit = self._deadline if deadline is None else deadline
         longest = self._attempt if attempt is None else attempt
@@ -316,13 +332,16 @@ class EtcdClient:
                 unsent = "failed to connect" in (raised.details() or "").lower()
             except Unavailable as raised:
                 error, again, unsent = raised, True, False
-            except aio.UsageError as raised:  # the channel was closed under the call
+            # The channel was closed during the call.
+            except aio.UsageError as raised:
                 error, again, unsent = Unavailable(str(raised), where=f"etcd {stubs.address}"), not self._closed, True
             if not again:
                 raise error
             if not repeatable and not unsent:
                 raise Aborted(
-                    f"etcd gave no answer, the outcome is unknown ({error.what})", where=error.where, todo="Read again"
+                    f"etcd did not reply, so the outcome of the write is unknown ({error.what})",
+                    where=error.where,
+                    todo="Read again",
                 )
             self.leave(position)
             failures += 1
@@ -331,7 +350,7 @@ class EtcdClient:
                 raise Unavailable(
                     f"etcd did not answer within {limit:g} s ({error.what})",
                     where=", ".join(target[0] for target in self._targets),
-                    todo="Check that a majority of etcd's members run and that their addresses are right",
+                    todo="Check that a majority of the etcd members are running and that their addresses are correct",
                 )
             if failures % len(self._targets) == 0:
                 await asyncio.sleep(min(rest, pause * random.uniform(0.5, 1.0)))
@@ -342,9 +361,11 @@ class EtcdClient:
         return self._current
 
     def member(self, position: int) -> Stubs:
+        """Return the stubs for the member at `position`, reconnecting if the TLS files have changed."""
         if self._closed:
             raise Unavailable("the etcd client is closed")
-        position %= len(self._targets)  # there may be fewer by now
+        # The list of endpoints may have become shorter.
+        position %= len(self._targets)
         address, secure = self._targets[position]
         tls = self._config.tls
         stamp = tls_stamp(tls) if tls is not None else None
@@ -352,8 +373,8 @@ class EtcdClient:
         if stubs is not None and stubs.stamp == stamp:
             return stubs
         for place, old in enumerate(self._members):
-            # Certificates were rotated. All old channels go, once their calls have ended: one that is not asked again
-            # would try its old certificates every second.
+            # The certificates were rotated. Close all old channels once their calls have finished, because an unused
+            # one would keep reconnecting every second with its old certificates.
             if old is not None and old.stamp != stamp:
                 self._members[place] = None
                 self._retire(old)
@@ -370,13 +391,13 @@ class EtcdClient:
         return stubs
 
     def _retire(self, stubs: Stubs) -> None:
-        """Calls on its channel may finish."""
+        """Close a member's channel in the background, allowing its calls to finish."""
         task = asyncio.get_running_loop().create_task(stubs.channel.close(grace=10))
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 
     def leave(self, position: int) -> None:
-        """The member at `position` did not answer: go on with the next, unless someone moved on already."""
+        """Switch from the failed member at `position` to the next, unless another call has already switched."""
         if self._current == position:
             self._current = (position + 1) % len(self._targets)
 
@@ -406,7 +427,7 @@ _TRY_ANOTHER = (
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The end of the range of keys beginning with `prefix`; b"\\0" (all keys from there on) when there is none."""
+    """Return the end of the key range with this prefix, or a NUL byte (etcd's "no limit") if it has no end."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else b"\0"
 

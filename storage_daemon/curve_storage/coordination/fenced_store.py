@@ -1,13 +1,15 @@
-"""Writes that only the leader can make, each exactly once.
+"""etcd transactions that only the current leader can commit, each at most once.
 
-A commit is one etcd transaction with two conditions: the leader's key still has its create revision, and the commit's
-slot still holds the id of the slot's previous commit. The transaction itself puts the new id there. So it may be sent
-again when an answer is lost: a second execution, even a late one, fails the second condition, and what it then reads
-from the slot tells whether the first one took effect. The slots' keys live under the leader's lease and vanish with it.
+A commit is one transaction with three conditions:
 
-A third condition is that the newest commit which was answered is still there. So none gets into an etcd that was set
-back under this leader, to a backup or with its machines: what this process holds in memory must not be mixed with older
-records.
+1. The leader's election key still has its create revision.
+2. The commit's slot still holds the ID of the previous commit in that slot, which the transaction replaces with its own
+   ID. A commit can therefore be resent after a lost reply: a second execution, however late, fails this condition, and
+   the slot then shows whether the first one took effect.
+3. The newest acknowledged commit is still present. This stops commits to an etcd that has been rolled back under this
+   leader, by restoring a backup or its machines. The leader's in-memory state must not be mixed with older records.
+
+The slot keys are attached to the leader's lease and are deleted with it.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ MAX_COMMIT_OPERATIONS = MAX_TXN_OPERATIONS - 1
 
 
 class GuardedStore:
-    """Commits by `election`'s candidate while it leads; up to 64 at a time, others wait their turn."""
+    """Commits transactions while `election` is the leader. Up to 64 run concurrently, and further ones wait."""
 
     def __init__(self, client: EtcdClient, election: Election, *, deadline: float = 5.0) -> None:
         self._client = client
@@ -37,7 +39,7 @@ class GuardedStore:
         self._turn = asyncio.Semaphore(_SLOTS)
         self._count = 0
         self._newest = (0, 0)
-        """Revision and slot of the newest commit of this term that was answered; revision 0: none."""
+        """The revision and slot of this term's newest acknowledged commit. The revision is 0 if there is none."""
 
     async def commit(
         self,
@@ -47,18 +49,20 @@ class GuardedStore:
         delete_prefixes: Sequence[bytes] = (),
         compares: Sequence[Compare] = (),
     ) -> int:
-        """All or nothing; returns the revision. At most 127 operations, a prefix deletion counting as one.
+        """Apply up to 127 operations atomically and return the revision. A prefix deletion counts as one.
 
-        Raises NotLeader when the guard fails (nothing was written), Aborted when one of
-        `compares` fails, or when the outcome stayed unknown: then leadership is given up, since what this process
-        holds in memory may no longer be what etcd holds.
+        Raises:
+            NotLeader: This process is not the leader, and nothing was written.
+            Aborted: One of `compares` failed, or the outcome is unknown. In the latter case leadership is given up,
+                because the in-memory state may no longer match etcd.
         """
         operations = [self._client.put_operation(key, value) for key, value in (puts or {}).items()]
         operations += [self._client.delete_operation(key) for key in deletes]
         operations += [self._client.delete_operation(key, prefix=True) for key in delete_prefixes]
         if len(operations) > MAX_COMMIT_OPERATIONS:
             raise InvalidArgument(
-                f"a commit of {len(operations)} operations", todo=f"Split it into parts of {MAX_COMMIT_OPERATIONS}"
+                f"an etcd commit of {len(operations)} operations is too large",
+                todo=f"Split it into parts of {MAX_COMMIT_OPERATIONS}",
             )
         async with self._turn:
             slot = self._free.pop()
@@ -90,30 +94,35 @@ class GuardedStore:
                 repeatable=True,
                 deadline=self._deadline,
             )
-        except NotFound as error:  # the lease is gone, and with it the leader key
+        # The lease has expired, which also deleted the leader's key.
+        except NotFound as error:
             election.abandon("the lease has expired")
             raise Aborted(
-                "leadership was lost during the commit, the outcome is unknown", todo="Ask the new leader"
+                "leadership was lost during the commit, the outcome is unknown",
+                todo="Send the request to the new leader",
             ) from error
         except (Unavailable, asyncio.CancelledError) as error:
-            election.abandon("a commit stayed without an answer")
+            election.abandon("etcd did not reply to a commit")
             if isinstance(error, CurveError):
                 raise Aborted(
-                    f"the outcome of a commit is unknown ({error.what})", where=error.where, todo="Ask the new leader"
+                    f"the outcome of a commit is unknown ({error.what})",
+                    where=error.where,
+                    todo="Send the request to the new leader",
                 ) from error
             raise
         if result.succeeded:
             return self._done(term, slot, identity, result.revision)
         leader, mine = result.found
-        if mine is not None and mine.value == identity:  # an attempt whose answer was lost
+        # An earlier attempt took effect, but its reply was lost.
+        if mine is not None and mine.value == identity:
             return self._done(term, slot, identity, mine.mod_revision)
         if leader is None or leader.create_revision != term:
             election.abandon("the leader key is gone")
-            raise NotLeader("this process is no longer the leader", todo="Ask the leader")
+            raise NotLeader("this process is no longer the leader", todo="Send the request to the leader")
         if compares:
-            raise Aborted("what the commit depends on has changed", todo="Read again")
-        election.abandon("the commit slots were changed by someone else, or etcd was set back")
-        raise NotLeader("this process is no longer the only writer", todo="Ask the leader")
+            raise Aborted("a record that the etcd commit depends on has changed", todo="Read again")
+        election.abandon("the commit slots were changed by another writer, or etcd was rolled back")
+        raise NotLeader("this process is no longer the only writer", todo="Send the request to the leader")
 
     def _done(self, term: int, slot: int, identity: bytes, revision: int) -> int:
         if self._term == term:

@@ -1,4 +1,4 @@
-"""Renewal of leases through one stream that stays open: opening one costs both sides more than the renewal."""
+"""Renew etcd leases over one long-lived stream, because opening a stream costs more than a renewal."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from curve_storage.errors import Unavailable
 
 
 class Renewals:
-    """At most one renewal is under way, so that an answer belongs to it. After any failure the stream is a new one."""
+    """A lease keep-alive stream, which is reopened after any failure.
+
+    Only one renewal is in flight at a time, so that each reply can be matched to its request.
+    """
 
     def __init__(self) -> None:
         self._turn = asyncio.Lock()
@@ -19,7 +22,7 @@ class Renewals:
         self._stream: Any = None
 
     async def renew(self, stub: Any, request: Any, *, timeout: float, metadata: Any) -> Any:
-        """stub: of the member to ask. Raises Unavailable, or what the stream raises."""
+        """Send one renewal through a member's lease `stub`. Raises Unavailable or the stream's gRPC error."""
         try:
             async with asyncio.timeout(timeout), self._turn:
                 if self._stream is None or self._stub is not stub:
@@ -34,10 +37,11 @@ class Renewals:
                     self.close()
                     raise
                 return reply
-        except asyncio.InvalidStateError as error:  # what gRPC raises for a write to a stream that has ended meanwhile
+        # gRPC raises this for a write to a stream that has already ended.
+        except asyncio.InvalidStateError as error:
             raise Unavailable("the keep-alive stream ended") from error
         except TimeoutError as error:
-            raise Unavailable(f"no renewal within {timeout:.1f} s") from error
+            raise Unavailable(f"etcd did not confirm the lease renewal within {timeout:.1f} s") from error
 
     def close(self) -> None:
         stream, self._stream = self._stream, None

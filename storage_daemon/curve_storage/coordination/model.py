@@ -1,4 +1,4 @@
-"""What is read from and compared in etcd."""
+"""The data types of the etcd client: keys, leases, transaction conditions and watch events."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:
+    """A key with its value and etcd's revision metadata."""
+
     key: bytes
     value: bytes
     create_revision: int
@@ -18,7 +20,7 @@ class KeyValue:
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """ttl: seconds granted, which may be more than asked for."""
+    """An etcd lease. `ttl` is the granted duration in seconds, which may be longer than requested."""
 
     id: int
     ttl: float
@@ -52,7 +54,7 @@ class Compare:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """found: what the keys of `otherwise_get` hold, in their order, when a compare failed; empty on success."""
+    """The result of a transaction. If a compare failed, `found` holds the keys of `otherwise_get`, in order."""
 
     succeeded: bool
     revision: int
@@ -61,7 +63,7 @@ class TxnResult:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A change seen by a watch. kv.value is empty in a deletion."""
+    """A change reported by a watch. For a deletion, `kv.value` is empty."""
 
     kind: Literal["put", "delete"]
     kv: KeyValue

@@ -1,7 +1,8 @@
-"""etcd's snapshot: taken from a member, and read without etcd.
+"""Take an etcd snapshot from a member, and read the keys in one without running etcd.
 
-The file is a bbolt database followed by its SHA-256. Its bucket `key` has one entry per change, by revision: the pair
-as protobuf, or a tombstone. No library for bbolt is kept for Python; what a reader needs of it is the walk below.
+The file is a bbolt database followed by its SHA-256. Its `key` bucket has one entry for each change, ordered by
+revision, which holds either a protobuf key-value pair or a tombstone. There is no maintained bbolt library for Python,
+so this module implements the little that a reader needs.
 """
 
 from __future__ import annotations
@@ -19,24 +20,29 @@ from curve_storage.coordination.etcd import METADATA, EtcdClient
 from curve_storage.errors import Corruption, Unavailable
 
 _TIME = 1800.0
-"""Seconds for a whole snapshot."""
+"""Seconds allowed for transferring a whole snapshot."""
 _DIGEST = 32
 _MAGIC, _VERSION = 0xED0CDAED, 2
-_PAGE = struct.Struct("<QHHI")  # id, flags, elements, further pages
-_META = struct.Struct("<IIIIQQQQQQ")  # magic, version, page size, flags, root, sequence, free list, pages, txn, sum
-_BRANCH_ELEMENT = struct.Struct("<IIQ")  # position, key size, page
-_LEAF_ELEMENT = struct.Struct("<IIII")  # flags, position, key size, value size
-_BUCKET = struct.Struct("<QQ")  # root (0: its one page follows), sequence
+# Page header: ID, flags, element count, overflow pages.
+_PAGE = struct.Struct("<QHHI")
+# Meta page: magic, version, page size, flags, root, sequence, free list, pages, transaction, checksum.
+_META = struct.Struct("<IIIIQQQQQQ")
+# Branch element: position, key size, child page.
+_BRANCH_ELEMENT = struct.Struct("<IIQ")
+# Leaf element: flags, position, key size, value size.
+_LEAF_ELEMENT = struct.Struct("<IIII")
+# Bucket: root page (0 if its only page follows inline), sequence.
+_BUCKET = struct.Struct("<QQ")
 _BRANCH, _LEAF = 1, 2
 _REVISION = 17
-"""Bytes of a key in that bucket; a tombstone's has one more."""
+"""The size of a key in the `key` bucket, in bytes. The key of a tombstone is one byte longer."""
 _DEEPEST = 32
 
 File = bytes | mmap
 
 
 async def take(client: EtcdClient) -> AsyncGenerator[bytes]:
-    """The file in pieces, from a member that has a quorum and all that was committed. Raises Unavailable."""
+    """Yield a snapshot in pieces, from a member that has a quorum and all committed data. Raises Unavailable."""
     await client.get(b"snapshot")
     stubs = client.member(client.current)
     call = stubs.maintenance.Snapshot(rpc.SnapshotRequest(), timeout=_TIME, metadata=METADATA)
@@ -45,19 +51,23 @@ async def take(client: EtcdClient) -> AsyncGenerator[bytes]:
             yield bytes(reply.blob)
     except (aio.AioRpcError, aio.UsageError) as error:
         said = error.details() if isinstance(error, aio.AioRpcError) else error
-        raise Unavailable(f"no snapshot: {said}", where=f"etcd {stubs.address}", todo="Repeat it") from error
+        raise Unavailable(
+            f"failed to take an etcd snapshot: {said}", where=f"etcd {stubs.address}", todo="Retry the backup"
+        ) from error
     finally:
         call.cancel()
 
 
 def read(file: File, prefix: bytes, *, where: str, checksum: bool = True) -> dict[bytes, bytes]:
-    """The keys that begin with `prefix`, with their last values. checksum: False for a member's own `db`, which has
-    none. Raises Corruption."""
+    """Return the keys that start with `prefix`, with their latest values. Raises Corruption.
+
+    Pass `checksum=False` for a member's own `db` file, which has no trailing checksum.
+    """
     try:
         return _pairs(file, prefix, checksum)
     except (ValueError, struct.error, DecodeError) as error:
-        why = str(error) if isinstance(error, ValueError) else "its pages are damaged"
-        raise Corruption(f"this is no whole snapshot of etcd: {why}", where=where, todo="Take another backup") from None
+        why = str(error) if isinstance(error, ValueError) else "the database pages are damaged"
+        raise Corruption(f"not a valid etcd snapshot: {why}", where=where, todo="Use another backup") from None
 
 
 def _pairs(file: File, prefix: bytes, checksum: bool) -> dict[bytes, bytes]:
@@ -66,7 +76,7 @@ def _pairs(file: File, prefix: bytes, checksum: bool) -> dict[bytes, bytes]:
     size, root = _newest_meta(file)
     bucket = next((value for key, value in _walk(file, size, root * size) if key == b"key"), None)
     if bucket is None:
-        raise ValueError("it has no keys")
+        raise ValueError("the database has no key bucket")
     page = _BUCKET.unpack_from(bucket)[0]
     found: dict[bytes, bytes] = {}
     for revision, value in _walk(file, size, page * size) if page else _walk(bucket, size, _BUCKET.size):
@@ -80,14 +90,14 @@ def _pairs(file: File, prefix: bytes, checksum: bool) -> dict[bytes, bytes]:
 
 def _verify(file: File) -> None:
     if len(file) % 512 != _DIGEST:
-        raise ValueError("it does not end with a checksum, it may have been cut short")
+        raise ValueError("the file does not end with a checksum and may be truncated")
     with memoryview(file) as whole, whole[:-_DIGEST] as database:
         if hashlib.sha256(database).digest() != file[-_DIGEST:]:
-            raise ValueError("its checksum does not match")
+            raise ValueError("the checksum does not match")
 
 
 def _newest_meta(file: File) -> tuple[int, int]:
-    """Page size and root page, of the later one of the first two pages that is whole."""
+    """Return the page size and root page from the newer of the two meta pages that is intact."""
     size = _META.unpack_from(file, _PAGE.size)[2]
     metas = []
     for start in (_PAGE.size, size + _PAGE.size):
@@ -95,10 +105,10 @@ def _newest_meta(file: File) -> tuple[int, int]:
         if (magic, version, stored) == (_MAGIC, _VERSION, _fnv(file[start : start + _META.size - 8])):
             metas.append((transaction, root, pages))
     if not metas:
-        raise ValueError("it does not begin as one does")
+        raise ValueError("the file has no valid bbolt header")
     _, root, pages = max(metas)
     if pages * size > len(file):
-        raise ValueError("it was cut short")
+        raise ValueError("the file is truncated")
     return size, root
 
 
@@ -110,10 +120,10 @@ def _fnv(data: bytes) -> int:
 
 
 def _walk(file: File, size: int, start: int, depth: int = 0) -> Iterator[tuple[bytes, bytes]]:
-    """The pairs of the tree whose page begins at `start`, in order."""
+    """Yield, in order, the key-value pairs of the tree whose root page is at offset `start`."""
     _, flags, count, _ = _PAGE.unpack_from(file, start)
     if flags not in (_BRANCH, _LEAF) or depth > _DEEPEST:
-        raise ValueError("its pages are damaged")
+        raise ValueError("the database pages are damaged")
     for number in range(count):
         at = start + _PAGE.size + number * _LEAF_ELEMENT.size
         if flags == _BRANCH:

@@ -1,4 +1,4 @@
-"""Watching a key or prefix: changes in order of revision, across failures of members."""
+"""Watch an etcd key or prefix, delivering changes in revision order even when members fail."""
 
 from __future__ import annotations
 
@@ -19,10 +19,13 @@ _PAUSE = 0.2
 async def watch(
     client: EtcdClient, key: bytes, *, prefix: bool = False, start_revision: int = 0
 ) -> AsyncGenerator[list[Event], None]:
-    """Batches of events from `start_revision` on (0: from now on). Reconnects without end, missing nothing.
+    """Yield batches of events from `start_revision` on (0 means now), reconnecting without missing any.
 
-    Raises Aborted when etcd compacted what has not been delivered yet: read everything again and watch from there. A
-    member cut off from the network is noticed only by keepalive (up to 9 s): who cannot wait polls as well.
+    An unreachable member is detected only by keepalive, after up to 9 s. Callers that cannot wait so long must also
+    poll.
+
+    Raises:
+        Aborted: etcd has compacted events that were not delivered yet. Read all keys again and watch from there.
     """
     revision = start_revision
     full = client.full_key(key)
@@ -46,7 +49,7 @@ async def watch(
                 if reply.canceled:
                     raise Unavailable(reply.cancel_reason or "the watch was cancelled")
                 if reply.created:
-                    # From here on a reconnection must not skip what happens between the two connections.
+                    # Fix the start revision now, so that a reconnect does not skip the events in between.
                     revision = revision or int(reply.header.revision) + 1
                     continue
                 if reply.events:
@@ -56,7 +59,8 @@ async def watch(
         except (aio.AioRpcError, aio.UsageError, Unavailable, asyncio.InvalidStateError):
             client.leave(position)
             await asyncio.sleep(_PAUSE * random.uniform(0.5, 1.0))
-        except asyncio.CancelledError:  # also how gRPC says that the channel was closed under the stream
+        # gRPC also raises this when the channel is closed while the stream is open.
+        except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is None or task.cancelling() or not stream.cancelled():
                 raise
