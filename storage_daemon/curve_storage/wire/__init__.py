@@ -1,0 +1,14 @@
+"""The data-plane protocol: framed requests over TCP, with optional mutual TLS and capability tokens.
+
+It carries block and file I/O as well as Raft traffic, and is designed to avoid copying payloads. The control plane uses
+gRPC instead (see `curve_storage.rpc`). A frame consists of a fixed header, a small "meta" section with the request's
+parameters, and a payload.
+
+- `frame`, `messages`, `handshake`, `inventory` and `status`: the formats of frames, requests and errors.
+- `connection` and `buffers`: framing and buffer management, which both ends share.
+- `channel`: the client side. It reconnects, but leaves retries to its caller.
+- `server` and `metrics`: the server side, with authorization and admission control.
+- `token` and `tls`: capability tokens and TLS contexts.
+
+Message type numbers, status numbers and field layouts are part of the protocol between versions and must not change.
+"""

@@ -1,8 +1,8 @@
-"""Page-aligned receive buffers that are recycled once nobody looks at them any more.
+"""A pool of page-aligned receive buffers, each of which is reused once it is no longer referenced.
 
-A fresh mapping of 1 MiB costs hundreds of microseconds of page faults, a recycled one nothing, so large payloads are
-received into pooled anonymous mappings. A buffer is free again when the pool holds the only reference to it: every
-memoryview (and every system call under way) keeps its mapping referenced, so a caller just drops its views.
+A new 1 MiB mapping costs hundreds of microseconds in page faults, so large payloads are received into pooled anonymous
+mappings. Every memoryview and every system call in progress holds a reference to its mapping. A buffer is therefore
+free when only the pool references it, and callers release it simply by dropping their views.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from curve_storage.units import KiB, MiB
 
 _SMALLEST = 64 * KiB
 _LARGEST = 4 * MiB
-_FREE = 2  # references to an unused buffer: the list's and getrefcount's argument
+# An unused buffer has two references: the pool's list and the argument of getrefcount.
+_FREE = 2
 
 
 def _allocate(size: int) -> mmap.mmap:
@@ -22,7 +23,7 @@ def _allocate(size: int) -> mmap.mmap:
 
 
 class BufferPool:
-    """Keeps up to `limit` bytes of buffers, in power-of-two classes of 64 KiB to 4 MiB."""
+    """Keeps up to `limit` bytes of buffers, in power-of-two size classes from 64 KiB to 4 MiB."""
 
     def __init__(self, limit: int = 32 * MiB) -> None:
         self._limit = limit
@@ -34,14 +35,14 @@ class BufferPool:
         return self._held
 
     def take(self, size: int) -> memoryview:
-        """A writable view of exactly `size` bytes, page-aligned, of unspecified content."""
+        """Return a writable, page-aligned view of exactly `size` bytes, with unspecified content."""
         if size > _LARGEST:
             return memoryview(_allocate(size))[:size]
         capacity = _SMALLEST if size <= _SMALLEST else 1 << (size - 1).bit_length()
         pool = self._classes.setdefault(capacity, [])
         for position in range(len(pool)):
             if getrefcount(pool[position]) == _FREE:
-                # Move it to the end, so that the scan meets the longest unused buffers first.
+                # Move the buffer to the end, so that later scans check the least recently used buffers first.
                 buffer = pool.pop(position)
                 pool.append(buffer)
                 return memoryview(buffer)[:size]

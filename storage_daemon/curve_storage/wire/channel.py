@@ -1,7 +1,7 @@
-"""The client's end: channels that connect when first used, reconnect by themselves and give every call a deadline.
+"""The client side of the data plane: channels that connect on demand, reconnect, and enforce call deadlines.
 
-A channel fails what was in flight when its connection breaks (the outcome is then unknown to the caller) and refuses
-at once while the address is known not to answer; whether and where to try again is the caller's decision.
+When a connection breaks, its calls in flight fail and their outcome is unknown. While a channel is backing off from an
+unreachable address, new calls fail immediately. The caller decides whether and where to retry.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Reply:
-    """payload stays valid as long as it is referenced."""
+    """A successful reply. `payload` stays valid for as long as it is referenced."""
 
     __slots__ = ("meta", "payload")
 
@@ -44,8 +44,10 @@ class Reply:
 
 
 class Answer:
-    """What a call may be given in place of a future: `ended(reply, error)` is called once, within the turn of the event
-    loop in which the reply arrives (or the call fails, which may be before it returns), and not a turn later."""
+    """A replacement for a future that calls `on_complete(reply, error)` without a further event loop iteration.
+
+    The callback runs exactly once, when the reply arrives or the call fails, which may be before the call returns.
+    """
 
     __slots__ = ("_done", "_ended")
 
@@ -64,15 +66,17 @@ class Answer:
 
     def _end(self, reply: Reply | None, error: BaseException | None) -> None:
         self._done = True
-        ended, self._ended = self._ended, _told  # what it refers to usually refers to this answer
+        # Drop the callback to break the reference cycle, since it usually refers back to this object.
+        ended, self._ended = self._ended, _told
         try:
             ended(reply, error)
-        except Exception:  # it must not end the connection, which serves others, too
-            log.exception("the end of a call failed")
+        # A failing callback must not close the connection, which other calls share.
+        except Exception:
+            log.exception("the completion callback of a data-plane call raised an exception")
 
 
 def _told(reply: Reply | None, error: BaseException | None) -> None:
-    """In place of a callback that has been called."""
+    """Do nothing. This replaces a callback that has already run."""
 
 
 Outcome = asyncio.Future[Reply] | Answer
@@ -95,7 +99,8 @@ class _Link(FrameConnection):
         if found is None:
             if request_id == 0 and status:
                 self.error = decode_error(status, meta)
-            return  # the caller gave up on it, or a HELLO was accepted
+            # The call has timed out or been cancelled, or this is the reply to a HELLO.
+            return
         future = found[0]
         if future.done():
             return
@@ -115,7 +120,7 @@ class _Link(FrameConnection):
 
 
 class _Connector:
-    """Keeps one connection to an address: connects on demand, queues calls meanwhile, expires them."""
+    """Maintains one connection to an address: connects on demand, queues calls meanwhile, and times them out."""
 
     def __init__(
         self,
@@ -210,7 +215,7 @@ class _Connector:
         if link is not None and link.transport is not None:
             link.flush()
             link.transport.close()
-            # Queued one-way messages get a moment to leave; a peer that does not read cannot hold us up.
+            # Give queued one-way messages a moment to be sent, but do not wait for a peer that is not reading.
             for _ in range(20):
                 if self._link is None:
                     break
@@ -224,7 +229,7 @@ class _Connector:
     # ---- connecting
 
     def _begin_connecting(self) -> CurveError | None:
-        """Starts an attempt unless one runs; the error to answer with when it is too early for another."""
+        """Start connecting unless already doing so. If the channel is closed or backing off, return the error."""
         if self._closed:
             return Unavailable("the channel is closed", where=self.address)
         if self._connecting is not None:
@@ -252,8 +257,9 @@ class _Connector:
         except CurveError as error:
             self._attempt_failed(error, link)
         except TimeoutError:
-            self._attempt_failed(self._unreachable("no answer to the connection attempt"), link)
-        except OSError as error:  # ssl.SSLError is one
+            self._attempt_failed(self._unreachable("the connection attempt timed out"), link)
+        # This includes ssl.SSLError.
+        except OSError as error:
             reason = getattr(error, "reason", None) or error.strerror or str(error)
             self._attempt_failed(self._unreachable(str(reason)), link)
         except Exception as error:
@@ -264,8 +270,9 @@ class _Connector:
             self._established(link, token)
 
     def _established(self, link: _Link, token: bytes) -> None:
-        if link.transport is None:  # lost again before this task ran
-            self._attempt_failed(link.error or self._unreachable("connection closed at once"), link)
+        # The connection was lost again before this task ran.
+        if link.transport is None:
+            self._attempt_failed(link.error or self._unreachable("the connection was closed immediately"), link)
             return
         self._link = link
         self._hello(link, token)
@@ -303,18 +310,18 @@ class _Connector:
         self._link = None
         self._sent_token = None
         if link.error is not None:
-            # The server said why it closes (or this side found the stream unusable): do not hammer it.
+            # The server gave a reason for closing, or the stream was invalid. Back off before reconnecting.
             self._back_off(link.error)
             reason: CurveError = link.error
         else:
-            # Connections that work and then break are re-made at once.
+            # A connection that had been working is re-established without delay.
             self._failures = 0 if link.received else self._failures
             reason = Unavailable(
                 f"connection lost{f': {error}' if error else ''}", where=self.address, todo="Retry the request"
             )
         self._fail_all(reason)
 
-    # ---- ends of calls
+    # ---- failing calls
 
     def _fail_all(self, error: CurveError) -> None:
         pending, self.pending = self.pending, {}
@@ -330,7 +337,7 @@ class _Connector:
         self._sweeper = self._loop.call_at(at, self._sweep)
 
     def _sweep(self) -> None:
-        """Ends the calls whose time is up. One timer serves all: equal timeouts cost no timer per call."""
+        """Fail the calls whose deadline has passed. A single timer serves all calls, which avoids one per call."""
         now = self._loop.time() + 0.001
         nearest = float("inf")
         late: list[int] = []
@@ -347,7 +354,11 @@ class _Connector:
                 self._waiting_bytes -= len(queued[1]) + _size(queued[2])
             if not future.done():
                 future.set_exception(
-                    DeadlineExceeded("no reply in time", where=self.address, todo="Retry, or ask another replica")
+                    DeadlineExceeded(
+                        "the request timed out without a reply",
+                        where=self.address,
+                        todo="Retry, or use another replica",
+                    )
                 )
         if nearest < self._sweep_at:
             self._arm(nearest)
@@ -357,17 +368,24 @@ class _Connector:
 
     def _overloaded(self) -> CurveError:
         return Overloaded(
-            f"more than {_MAX_QUEUED // MiB} MiB wait to be sent", where=self.address, todo="Retry in a moment"
+            f"the send queue is full: more than {_MAX_QUEUED // MiB} MiB are waiting",
+            where=self.address,
+            todo="Retry in a moment",
         )
 
     def _unreachable(self, reason: str) -> CurveError:
         return Unavailable(
-            f"cannot connect: {reason}", where=self.address, todo="Check that the daemon there runs and is reachable"
+            f"cannot connect: {reason}",
+            where=self.address,
+            todo="Check that the daemon at this address is running and reachable",
         )
 
 
 class Channel:
-    """Calls to one address over one or more connections. Made by ChannelPool; never raises, futures fail instead."""
+    """Sends calls to one address over one or more connections. Obtain channels from a `ChannelPool`.
+
+    Calls report errors through their future instead of raising them.
+    """
 
     def __init__(self, connectors: Sequence[_Connector]) -> None:
         self._connectors = connectors
@@ -382,10 +400,11 @@ class Channel:
     def call(
         self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer] = b"", *, timeout: float
     ) -> asyncio.Future[Reply]:
-        """Fails with the peer's CurveError, Unavailable, Overloaded or DeadlineExceeded (timeout in seconds).
+        """Send a request and return a future for the reply. `timeout` is in seconds.
 
-        Buffers (of bytes: format "B") must stay unchanged until the future is done. A buffer may still wait in a
-        send queue after DeadlineExceeded or a cancellation: requests must be safe to repeat.
+        The future fails with the peer's CurveError, or with Unavailable, Overloaded or DeadlineExceeded. The buffers
+        must have format "B" and must not change until it is done. A request can still be in the send queue after a
+        timeout or a cancellation, so requests must be idempotent.
         """
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self.begin(type, meta, payload, timeout=timeout, answer=future)
@@ -394,22 +413,22 @@ class Channel:
     def begin(
         self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer], *, timeout: float, answer: Outcome
     ) -> None:
-        """The same, and `answer` learns of its end."""
+        """Send a request like `call`, but deliver the result to the given future or callback."""
         connector = self._only
         if connector is None:
             connector = self._choose()
         connector.call(type, meta, payload, timeout, answer)
 
     def post(self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer] = b"") -> bool:
-        """One-way. False when it was not sent: not connected (yet), or the peer reads too slowly.
+        """Send a one-way message. Returns False if it was dropped because the peer is disconnected or too slow.
 
-        Raises InvalidArgument when it is over the size limit of its type.
-
-        All one-way messages of a channel use its first connection: they arrive in order."""
+        All one-way messages use the channel's first connection, so they arrive in order. Raises InvalidArgument if the
+        message exceeds the size limit of its type.
+        """
         return self._connectors[0].post(type, meta, payload)
 
     def flush(self) -> None:
-        """What was sent leaves now, not a turn of the event loop later."""
+        """Write queued frames to the socket now, instead of in the next iteration of the event loop."""
         for connector in self._connectors:
             connector.flush()
 
@@ -423,8 +442,14 @@ class Channel:
 
 
 class ChannelPool:
-    """Channels by address. token: called for the token to present, again before every request, so it must be cheap and
-    return the same object while nothing changed. client: a name for the server's log."""
+    """Creates and caches one channel per address.
+
+    Args:
+        token: Returns the capability token. It is called before every request, so it must be cheap and should return
+            the same object until the token changes.
+        client: The name of this client in the server's log.
+        connections: The number of connections per channel.
+    """
 
     def __init__(
         self,
@@ -443,7 +468,7 @@ class ChannelPool:
         self._channels: dict[str, Channel] = {}
 
     def channel(self, address: str) -> Channel:
-        """The channel to host:port. Must be called on the running event loop."""
+        """Return the channel to host:port. Must be called on the running event loop."""
         found = self._channels.get(address)
         if found is None:
             loop = asyncio.get_running_loop()
@@ -454,7 +479,7 @@ class ChannelPool:
         return found
 
     async def drop(self, address: str, only: Channel | None = None) -> None:
-        """Closes the channel to an address that is not needed any more. only: this one, not one made since."""
+        """Close the channel to an address. If `only` is given, do so only if that is still the current channel."""
         if only is not None and self._channels.get(address) is not only:
             return
         channel = self._channels.pop(address, None)
@@ -468,7 +493,7 @@ class ChannelPool:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """("host", port) of "host:port" or "[v6]:port"; raises InvalidArgument."""
+    """Split "host:port" or "[IPv6]:port" into host and port. Raises InvalidArgument."""
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdigit() or not 0 <= int(port) < 65536 or not host:
         raise InvalidArgument(f"{address!r} is not an address", todo="Use host:port")
@@ -480,6 +505,6 @@ def _size(payload: Buffer | Sequence[Buffer]) -> int:
 
 
 def _copy(error: CurveError) -> CurveError:
-    """A separate instance for each future: a shared one would collect all their tracebacks."""
+    """Return a copy of the error for one future, because a shared instance would accumulate all tracebacks."""
     copy = type(error)(error.what, where=error.where, todo=error.todo)
     return copy

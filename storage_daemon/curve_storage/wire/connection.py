@@ -1,9 +1,11 @@
-"""Both ends of a connection share this: frames out of the byte stream, and frames coalesced into few writes.
+"""Framing for both ends of a data-plane connection: parse frames from the stream and coalesce outgoing ones.
 
-Receiving: small frames are cut out of one fixed buffer; a payload of 32 KiB or more is received straight into a buffer
-of its own. Lengths are checked against the limits of the frame's type before anything is allocated, and the header's
-checksum before the frame is acted on. Sending: everything queued during one turn of the event loop goes out in one
-write, in which small pieces are joined and large payloads are passed on without a copy.
+Small frames are parsed from one fixed receive buffer, and a payload of 32 KiB or more is received directly into its own
+buffer. Lengths are checked against the limits of the message type before anything is allocated, and the header's
+checksum is verified before a frame is acted on.
+
+All frames queued during one iteration of the event loop are written together. Small pieces are joined, and large
+payloads are passed to the transport without a copy.
 """
 
 from __future__ import annotations
@@ -34,8 +36,9 @@ from curve_storage.wire.messages import DEFAULT_MAX_META
 
 RECEIVE_BUFFER: Final = 128 * KiB
 LARGE: Final = 32 * KiB
-"""From this size on a payload is received into, and sent from, a buffer of its own."""
+"""Payloads of at least this many bytes are received into, and sent from, their own buffer."""
 _LEAST_ROOM: Final = RECEIVE_BUFFER - HEADER_SIZE - DEFAULT_MAX_META - LARGE
+"""The receive buffer is compacted when fewer bytes than this remain at its end."""
 WRITE_HIGH: Final = 8 * MiB
 
 SHARED_POOL: Final = BufferPool()
@@ -43,16 +46,17 @@ Header = tuple[int, int, int, int, int, int, int, int, int]
 
 
 class FrameConnection(asyncio.BufferedProtocol):
-    """Subclasses implement `admit`, `deliver`, `violated` and `closed`."""
+    """The base protocol of a connection. Subclasses implement `admit`, `deliver`, `on_violation` and `closed`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, pool: BufferPool = SHARED_POOL) -> None:
         self._loop = loop
         self._pool = pool
-        self._buffer = bytearray()  # made with the connection: attempts to reach a dead peer need none
+        # The buffer is allocated in `connection_made`, so that failed connection attempts cost no memory.
+        self._buffer = bytearray()
         self._view = memoryview(self._buffer)
         self._start = 0
         self._end = 0
-        # A frame too large for the buffer: its meta or payload being filled. `_rest` is None when there is none.
+        # The unfilled part of the meta or payload of a frame that is too large for the buffer, if there is one.
         self._rest: memoryview | None = None
         self._body: memoryview | None = None
         self._discard = 0
@@ -71,18 +75,19 @@ class FrameConnection(asyncio.BufferedProtocol):
     # ---- for subclasses
 
     def admit(self, kind: int, flags: int, request_id: int, meta_length: int, payload_length: int) -> bool:
-        """Decides on a request before memory for its payload is taken; False: the payload is read and thrown away."""
+        """Return whether to accept a frame, before memory is allocated for its payload. If not, it is discarded."""
         raise NotImplementedError
 
     def may_allocate(self, kind: int) -> bool:
-        """Whether a meta above the default limit may be received now."""
+        """Return whether a meta section larger than the default limit may be received now."""
         return True
 
     def deliver(self, kind: int, flags: int, status: int, request_id: int, meta: Buffer, payload: memoryview) -> None:
+        """Handle a complete frame that `admit` has accepted."""
         raise NotImplementedError
 
     def violated(self, error: CurveError, request_id: int, kind: int) -> None:
-        """The peer broke the protocol: close. request_id 0: the frame is damaged, it cannot be told whose it was."""
+        """Close the connection after a protocol violation. `request_id` is 0 if the frame was too damaged to tell."""
         raise NotImplementedError
 
     def closed(self, error: Exception | None) -> None:
@@ -129,7 +134,8 @@ class FrameConnection(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         if self.broken:
             return
-        self._flush_due = True  # what this input brings forth leaves at its end, not a turn of the loop later
+        # Replies to this input are flushed at the end of this call, so no separate flush needs to be scheduled.
+        self._flush_due = True
         try:
             self._take(nbytes)
         finally:
@@ -170,7 +176,7 @@ class FrameConnection(asyncio.BufferedProtocol):
                     self._receive_large_meta(header)
                     return
                 break
-            # Slices of a bytearray are copies, and cheaper to make than views.
+            # Slicing the bytearray copies it, which is cheaper for small sizes than creating a view.
             checksum = crc32c(buffer[start : start + PREFIX_SIZE])
             meta: Buffer = b""
             if meta_length:
@@ -208,7 +214,11 @@ class FrameConnection(asyncio.BufferedProtocol):
 
     def _receive_large_meta(self, header: Header) -> None:
         if not self.may_allocate(header[3]):
-            self.bad(Unauthenticated("a request of this size before HELLO", todo="Present a token first"))
+            self.bad(
+                Unauthenticated(
+                    "a large request was sent before authenticating with HELLO", todo="Present a token first"
+                )
+            )
             return
         meta = bytearray(header[6])
         view = memoryview(meta)
@@ -235,7 +245,8 @@ class FrameConnection(asyncio.BufferedProtocol):
         self._rest = None
         header, meta = self._large, self._large_meta
         assert meta is not None
-        if self._body is None:  # the meta is complete, the payload has not begun
+        # The meta section is complete, and the payload has not started.
+        if self._body is None:
             if crc32c(meta, crc32c(self._prefix)) != header[8]:
                 self._bad_checksum()
                 return
@@ -254,7 +265,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         self.deliver(header[3], header[2], header[4], header[5], meta, payload)
 
     def mid_frame(self) -> bool:
-        """Whether a frame too large for the buffer is only partly here."""
+        """Return whether a frame that is too large for the buffer has been only partly received."""
         return self._rest is not None or self._discard > 0
 
     # ---- violations
@@ -268,15 +279,21 @@ class FrameConnection(asyncio.BufferedProtocol):
             )
             return
         if version != VERSION:
-            self.bad(Unavailable(f"protocol version {version}, this side speaks {VERSION}", todo=upgrade))
+            self.bad(
+                Unavailable(
+                    f"the peer uses protocol version {version}, but this side uses version {VERSION}", todo=upgrade
+                )
+            )
             return
         if (
             kind not in self.limits
-            and self.limits is not KNOWN_LIMITS  # a server's own
+            # Only servers have their own table of limits.
+            and self.limits is not KNOWN_LIMITS
             and meta_length <= UNKNOWN_LIMITS[0]
             and payload_length <= UNKNOWN_LIMITS[1]
         ):
-            # A request of a newer version. `admit` refuses it, and the connection's other requests go on.
+            # This is a request type of a newer version. `admit` rejects it, and other requests on the connection
+            # continue.
             self.limits[kind] = UNKNOWN_LIMITS
             self._start, self._end = start, end
             self._take(0)
@@ -291,7 +308,7 @@ class FrameConnection(asyncio.BufferedProtocol):
                 f"of {allowed[0]} and {allowed[1]}",
                 todo="Split the request",
             )
-        # Only a header that is intact tells whose request this was; a damaged one is a fault of the connection.
+        # Attribute the error to a request only if its header is intact. Otherwise it is a fault of the connection.
         body = start + HEADER_SIZE
         if end - body >= meta_length:
             intact = (
@@ -304,7 +321,7 @@ class FrameConnection(asyncio.BufferedProtocol):
 
     def _bad_checksum(self) -> None:
         todo = "Check the network between the two hosts"
-        self.bad(Unavailable("checksum of header and meta does not match", todo=todo))
+        self.bad(Unavailable("received a corrupt frame: the checksum of its header and meta does not match", todo=todo))
 
     def bad(self, error: CurveError, request_id: int = 0, kind: int = 0) -> None:
         self.broken = True
@@ -322,9 +339,10 @@ class FrameConnection(asyncio.BufferedProtocol):
         meta: Buffer,
         payload: Buffer | Sequence[Buffer],
     ) -> int:
-        """Queues one frame; returns its size in bytes. Payload memory must stay unchanged until it is on its way.
+        """Queue one frame and return its size in bytes. The payload must not change until it has been sent.
 
-        Raises InvalidArgument when it is larger than what the peer accepts."""
+        Raises InvalidArgument if the frame exceeds the size limits of its type.
+        """
         out = self._out
         if isinstance(payload, (bytes, bytearray, memoryview)):
             length = len(payload)
@@ -339,7 +357,7 @@ class FrameConnection(asyncio.BufferedProtocol):
                 f"{allowed[0]} and {allowed[1]}",
                 todo="Split the request",
             )
-        # frame.head(), inlined: this is the hottest path of a client
+        # This inlines `frame.head`, because it is the client's hottest path.
         prefix = PREFIX.pack(MAGIC, VERSION, flags, kind, status, request_id, len(meta), length)
         if meta:
             out += (prefix, CRC.pack(crc32c(meta, crc32c(prefix))), meta)
@@ -382,7 +400,8 @@ class FrameConnection(asyncio.BufferedProtocol):
             pieces.append(piece)
         if run:
             pieces.append(b"".join(run))
-        write = transport.write  # not writelines: the standard library's joins everything
+        # Avoid `writelines`, which in the standard library joins all pieces and so copies the payloads.
+        write = transport.write
         for piece in pieces:
             write(piece)
 

@@ -1,4 +1,6 @@
-"""The frame: fixed header, meta, payload. Little-endian, CRC32C over header (without the CRC) and meta.
+"""The frame format of the data plane: a fixed header, a meta section and a payload.
+
+The header is little-endian:
 
     offset  size  field
     0       2     magic 0xC57E
@@ -6,12 +8,12 @@
     3       1     flags: REPLY, ONEWAY
     4       2     type (wire.messages.MessageType)
     6       2     status (wire.status; 0 in requests)
-    8       8     request id, echoed in the reply; 0 in a reply = about the connection itself
+    8       8     request ID, echoed in the reply; a reply with ID 0 concerns the connection itself
     16      4     meta length
     20      4     payload length
     24      4     CRC32C of bytes 0..23 followed by the meta
 
-The payload carries no checksum here: block data has one CRC32C per 4 KiB and log entries have theirs.
+The frame has no checksum for the payload, because block data has one CRC32C per 4 KiB and log entries have their own.
 """
 
 from __future__ import annotations
@@ -40,18 +42,20 @@ ONEWAY: Final = 2
 
 
 def limits(message_type: int) -> tuple[int, int]:
-    """(most bytes of meta, most bytes of payload) accepted for a type, in either direction."""
+    """Return the maximum meta and payload sizes in bytes for a message type, in either direction."""
     return MAX_META.get(message_type, DEFAULT_MAX_META), MAX_PAYLOAD.get(message_type, 0)
 
 
 UNKNOWN_LIMITS: Final = (max(MAX_META.values()), max(MAX_PAYLOAD.values()))
-"""Of requests that only a newer version knows: they are read over."""
+"""The size limits for request types of a newer version, which a server reads and discards."""
 KNOWN_LIMITS: Final[dict[int, tuple[int, int]]] = {int(kind): limits(kind) for kind in MessageType}
 
 
 def declare(message_type: int, *, meta: int = DEFAULT_MAX_META, payload: int = 0) -> None:
-    """A type of another service, and the most bytes that its frames carry. Servers and clients of it do so before they
-    connect: a frame of an unknown type ends its connection."""
+    """Register a message type of another service, with its maximum meta and payload sizes in bytes.
+
+    Both servers and clients must do this before they connect. A client closes the connection on an unknown type.
+    """
     if message_type < OTHER_SERVICES:
         raise InvalidArgument(f"message type {message_type} is taken", todo=f"Use one from {OTHER_SERVICES} on")
     MAX_META[message_type], MAX_PAYLOAD[message_type] = meta, payload
@@ -61,7 +65,7 @@ def declare(message_type: int, *, meta: int = DEFAULT_MAX_META, payload: int = 0
 def head(
     message_type: int, flags: int, status: int, request_id: int, meta: Buffer, payload_length: int
 ) -> tuple[bytes, bytes]:
-    """(prefix, CRC): what precedes the meta. Two pieces, since the sender joins small pieces anyway."""
+    """Return the header as (prefix, CRC). The two are not joined, because the sender joins small pieces anyway."""
     prefix = PREFIX.pack(MAGIC, VERSION, flags, message_type, status, request_id, len(meta), payload_length)
     crc = crc32c(prefix)
     if meta:
@@ -78,7 +82,7 @@ def encode(
     status: int = 0,
     request_id: int = 0,
 ) -> bytes:
-    """One whole frame as bytes, for tests and tools; the data path never joins payloads."""
+    """Return a whole frame as bytes. This is for tests and tools; the data path never copies payloads this way."""
     pieces = (payload,) if isinstance(payload, bytes | bytearray | memoryview) else tuple(payload)
     prefix, crc = head(message_type, flags, status, request_id, meta, sum(len(piece) for piece in pieces))
     return b"".join((prefix, crc, meta, *pieces))

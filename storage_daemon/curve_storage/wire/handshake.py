@@ -1,4 +1,4 @@
-"""The first message of a connection: who is there, and its capability token."""
+"""The HELLO message that opens a data-plane connection."""
 
 from __future__ import annotations
 
@@ -6,5 +6,7 @@ import msgspec
 
 
 class Hello(msgspec.Struct):
+    """A client's capability token, and its name for the server's log. It is sent again when the token changes."""
+
     token: bytes
     client: str = ""

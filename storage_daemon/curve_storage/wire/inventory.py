@@ -1,4 +1,4 @@
-"""What a copyset holds, as its leader tells an MDS whose metadata were restored (`MessageType.INVENTORY`)."""
+"""The INVENTORY messages, with which an MDS restored from a backup learns what a copyset contains."""
 
 from __future__ import annotations
 
@@ -8,15 +8,20 @@ DELETED = (1 << 64) - 1
 
 
 class InventoryRequest(msgspec.Struct):
-    """owners: chunks whose volumes are wanted, in place of everything else."""
+    """Requests a copyset's inventory or, if `owners` lists chunk IDs, only the volumes that own those chunks."""
 
     group: int
     owners: list[int] = []
 
 
 class VolumeWriter(msgspec.Struct, array_like=True):
-    """fence: lower epochs are refused, `DELETED` for a volume that was removed. epoch, generation: of who wrote
-    last, 0: nobody."""
+    """The fencing state of one volume in a copyset.
+
+    Attributes:
+        fence: Writes with a lower epoch are rejected. It is `DELETED` if the volume was deleted.
+        epoch: The epoch of the last writer, or 0 if there was none.
+        generation: The generation of the last writer.
+    """
 
     volume: int
     fence: int
@@ -25,7 +30,13 @@ class VolumeWriter(msgspec.Struct, array_like=True):
 
 
 class HeldPartition(msgspec.Struct, array_like=True):
-    """dropped: its file system was deleted. mounts: sessions that live. ended: those that have said goodbye."""
+    """A file system partition that the copyset stores.
+
+    Attributes:
+        dropped: Its file system has been deleted.
+        mounts: The IDs of its live sessions.
+        ended: The IDs of the sessions that were closed.
+    """
 
     filesystem: int
     number: int
@@ -35,7 +46,7 @@ class HeldPartition(msgspec.Struct, array_like=True):
 
 
 class Allocations(msgspec.Struct):
-    """The allocated chunks and their volumes, u64 each. If `complete` is set, no other chunk can be written."""
+    """The allocated chunk IDs and their volume IDs, as u64 arrays. If `complete`, no other chunk can be written."""
 
     chunks: bytes
     volumes: bytes
@@ -43,8 +54,14 @@ class Allocations(msgspec.Struct):
 
 
 class Inventory(msgspec.Struct):
-    """chunks: their ids, u64 each. owners: in the order of the request, 0: not known. level: the cluster's feature
-    level, as far as this daemon has heard. allocations: None if the MDS has never sent the copyset any."""
+    """The leader's reply to an `InventoryRequest`.
+
+    Attributes:
+        chunks: The chunk IDs, as an array of u64.
+        owners: The volume ID of each requested chunk, in order, or 0 if it is unknown.
+        level: The cluster's feature level, as last seen by this server.
+        allocations: None if the MDS has never sent allocations to this copyset.
+    """
 
     chunks: bytes = b""
     owners: list[int] = []

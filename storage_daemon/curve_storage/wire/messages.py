@@ -1,6 +1,6 @@
-"""Message types of the data plane and the fixed layouts of their metas. All integers little-endian.
+"""The message types of the data plane and the layouts of their meta sections. Integers are little-endian.
 
-A meta is either a struct given here (chunk and raft traffic) or msgspec MessagePack (everything rare).
+Frequent requests, such as chunk I/O and Raft batches, use fixed struct layouts. All others use MessagePack.
 """
 
 from __future__ import annotations
@@ -13,40 +13,60 @@ from typing import Final, NamedTuple
 from curve_storage.units import MiB
 
 OTHER_SERVICES: Final = 64
-"""The first number for services that are no chunkserver's, see `frame.declare`."""
+"""The first message type number available to services other than the chunkserver (see `frame.declare`)."""
 
 
 class MessageType(IntEnum):
-    HELLO = 1  # msgpack {token: bytes, client: str}: once per connection, before anything but PING
+    # msgpack {token, client}. It must precede every request except PING.
+    """The request types. The comment on each gives its meta, its payload and its reply."""
+
+    HELLO = 1
     PING = 2
 
-    CHUNK_WRITE = 16  # meta CHUNK, payload = data; reply: empty
-    CHUNK_READ = 17  # meta CHUNK; reply payload = data; ChunkNotExist means zeros
-    CHUNK_DISCARD = 18  # meta CHUNK with length: blocks become zeros
-    CHUNK_DELETE = 19  # meta CHUNK
-    CHUNK_INFO = 20  # msgpack {group, chunk}; reply msgpack {exists, sn, length, blocks}
-    CHUNK_CHECKSUMS = 21  # msgpack {group, chunk}; reply payload = CRC32C table, 4 bytes per block
-    # msgpack {group, chunk, offset, length, applied?}: local bytes of a replica that has applied that index, for repair
-    # (cluster token); reply meta = one u32 per block, its checksum or 0 (unwritten); no payload if all are 0
+    # CHUNK meta, with the data as payload. The reply is empty.
+    CHUNK_WRITE = 16
+    # CHUNK meta. The reply's payload is the data; ChunkNotExist means that it is all zeros.
+    CHUNK_READ = 17
+    # CHUNK meta. The blocks in the range become zeros.
+    CHUNK_DISCARD = 18
+    # CHUNK meta.
+    CHUNK_DELETE = 19
+    # msgpack {group, chunk}. The reply is msgpack {exists, sn, length, blocks}.
+    CHUNK_INFO = 20
+    # msgpack {group, chunk}. The reply's payload is the CRC32C of each block, 4 bytes each.
+    CHUNK_CHECKSUMS = 21
+    # msgpack {group, chunk, offset, length, applied?}; needs a cluster token. Reads data for a repair from a replica
+    # that has applied that index. The reply's meta has one u32 per block: its checksum, or 0 if it is unwritten. There
+    # is no payload if all blocks are unwritten.
     CHUNK_FETCH = 22
-    CHUNK_WRITEV = 23  # meta VECTOR and an EXTENT per write, payload = their data in order; answered as a whole
-    CHUNK_READV = 24  # the same with reads; reply payload = their data in order, zeros for what was never written
-    FENCE = 32  # msgpack {group, volume, epoch}: replicated; older epochs are refused from then on (cluster token)
-    DELETE_VOLUME = 33  # msgpack {group, volume, chunks: [id]} (cluster token)
-    GET_LEADER = 34  # msgpack {group}; reply msgpack {leader: int, term: int}
-    REPORT = 35  # empty: a heartbeat is wanted at once (cluster token)
-    REACH = 36  # msgpack {group, client, reached: [chunkserver id], relayed?}: the members that a client reaches
+    # VECTOR meta with one EXTENT per write, and their data in order as payload. One reply covers all writes.
+    CHUNK_WRITEV = 23
+    # Like CHUNK_WRITEV, for reads. The reply's payload is the data in order, with zeros for unwritten ranges.
+    CHUNK_READV = 24
+    # msgpack {group, volume, epoch}; needs a cluster token. Replicated; older epochs are rejected afterwards.
+    FENCE = 32
+    # msgpack {group, volume, chunks: [id]}; needs a cluster token.
+    DELETE_VOLUME = 33
+    # msgpack {group}. The reply is msgpack {leader, term}.
+    GET_LEADER = 34
+    # Empty; needs a cluster token. Asks the server to send a heartbeat to the MDS immediately.
+    REPORT = 35
+    # msgpack {group, client, reached: [member ID], relayed?}. Reports which members a client can reach.
+    REACH = 36
 
-    INVENTORY = 37  # see `wire.inventory`; the reply is its payload (cluster token)
-    ALLOCATE = 38  # msgpack {group, chunks: [[chunk, volume]], complete}: replicated (cluster token)
-    RAFT_BATCH = 48  # one-way, cluster token
+    # See `wire.inventory`; needs a cluster token. The inventory is the reply's payload.
+    INVENTORY = 37
+    # msgpack {group, chunks: [[chunk, volume]], complete}; needs a cluster token. Replicated.
+    ALLOCATE = 38
+    # One-way; see `consensus.host.codec`. This and the snapshot requests need a cluster token.
+    RAFT_BATCH = 48
     SNAPSHOT_BEGIN = 49
     SNAPSHOT_PIECE = 50
     SNAPSHOT_COMMIT = 51
 
 
 ONE_WAY: frozenset[int] = frozenset({MessageType.RAFT_BATCH})
-"""Never answered: the server refuses them as requests that wait for a reply."""
+"""The types that never get a reply. The server rejects them unless they carry the ONEWAY flag."""
 
 MAX_META: dict[int, int] = {
     MessageType.RAFT_BATCH: 4 * MiB,
@@ -64,15 +84,20 @@ MAX_PAYLOAD: dict[int, int] = {
     MessageType.SNAPSHOT_PIECE: 4 * MiB,
     MessageType.INVENTORY: 64 * MiB,
 }
-"""Bytes accepted per type, requests and replies alike; types not named carry no payload."""
+"""The maximum payload in bytes for requests and replies of each type. Types not listed have no payload."""
 
 
 class ChunkMeta(NamedTuple):
-    """What every chunk request says about itself.
+    """The meta section of a request for one chunk.
 
-    group: pool_id << 32 | copyset_id. volume, epoch, generation: the writer. seq: this request's number among the
-    writer's mutations, from 1; low: the lowest number not yet acknowledged to it. sn: snapshot sequence number of the
-    volume (0 without snapshots). offset, length: bytes in the chunk, multiples of 4096.
+    Attributes:
+        group: The copyset's Raft group ID (see `group_id`).
+        volume: The volume ID, which together with `epoch` and `generation` identifies the writer.
+        offset: The start of the range in the chunk, in bytes; a multiple of 4096.
+        length: The length of the range in bytes; a multiple of 4096.
+        sn: The volume's snapshot sequence number, or 0 if it has no snapshots.
+        seq: The number of this request among the writer's mutations, starting at 1.
+        low: The lowest `seq` for which the writer has not yet received an acknowledgement.
     """
 
     group: int
@@ -94,12 +119,12 @@ CHUNK: Final = Struct("<QQQQIIIIQQ")
 
 
 def unpack_chunk(meta: bytes | bytearray | memoryview) -> ChunkMeta:
-    """Raises struct.error when `meta` has another size; the server turns that into InvalidArgument."""
+    """Decode a CHUNK meta. Raises struct.error, which the server reports as InvalidArgument, for a wrong size."""
     return ChunkMeta._make(CHUNK.unpack(meta))
 
 
 class VectorMeta(NamedTuple):
-    """What the requests of one vector share: ChunkMeta without what each has of its own."""
+    """The fields of `ChunkMeta` that all extents of a vectored request share."""
 
     group: int
     volume: int
@@ -110,7 +135,7 @@ class VectorMeta(NamedTuple):
 
 
 Extent = tuple[int, int, int, int]
-"""chunk, seq (0 for reads), offset, length."""
+"""One range of a vectored request: (chunk, seq, offset, length). `seq` is 0 for reads."""
 
 VECTOR: Final = Struct("<QQQIIQ")
 EXTENT: Final = Struct("<QQII")
@@ -118,7 +143,7 @@ MAX_EXTENTS: Final = 256
 
 
 def unpack_vector(meta: bytes | bytearray | memoryview) -> tuple[VectorMeta, list[Extent]]:
-    """Raises struct.error for a meta that is not a vector of 1 to MAX_EXTENTS requests."""
+    """Decode the meta of a vectored request. Raises struct.error unless it has 1 to MAX_EXTENTS extents."""
     head = VectorMeta._make(VECTOR.unpack_from(meta))
     extents: list[Extent] = list(EXTENT.iter_unpack(memoryview(meta)[VECTOR.size :]))
     if not 0 < len(extents) <= MAX_EXTENTS:
@@ -127,8 +152,10 @@ def unpack_vector(meta: bytes | bytearray | memoryview) -> tuple[VectorMeta, lis
 
 
 def group_id(pool_id: int, copyset_id: int) -> int:
+    """Return the Raft group ID of a copyset."""
     return pool_id << 32 | copyset_id
 
 
 def split_group(group: int) -> tuple[int, int]:
+    """Return the pool ID and copyset ID of a Raft group."""
     return group >> 32, group & 0xFFFFFFFF

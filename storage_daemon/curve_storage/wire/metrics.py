@@ -1,6 +1,6 @@
-"""What the data port counts, read from the servers' own plain integers at the moment of a scrape.
+"""Prometheus metrics of the data-plane server, read from plain integer counters at scrape time.
 
-A Prometheus counter costs more per increment than handling a request may; these cost nothing until someone asks.
+Incrementing a Prometheus counter would be too expensive for the per-request path.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from curve_storage.wire.messages import MessageType
 
 
 class Counted(Protocol):
+    """The counters that a data-plane server exposes to the collector."""
+
     inflight: int
     inflight_bytes: int
     refused: int
@@ -28,11 +30,13 @@ class Counted(Protocol):
 
 
 class WireCollector(Collector):
+    """Exports the summed counters of all running data-plane servers in this process."""
+
     def __init__(self) -> None:
         self._servers: list[Counted] = []
 
     def add(self, server: Counted) -> None:
-        """From its start to its stop: nothing else lets go of it."""
+        """Include a server in the metrics. It stays referenced until `remove` is called."""
         self._servers.append(server)
 
     def remove(self, server: Counted) -> None:
@@ -43,8 +47,12 @@ class WireCollector(Collector):
         servers = list(self._servers)
         for name, help_text, value in (
             ("connections", "Open data connections", sum(server.connections for server in servers)),
-            ("inflight", "Requests being handled", sum(server.inflight for server in servers)),
-            ("inflight_bytes", "Payload of requests being handled", sum(server.inflight_bytes for server in servers)),
+            ("inflight", "Data-plane requests in progress", sum(server.inflight for server in servers)),
+            (
+                "inflight_bytes",
+                "Payload bytes of the data-plane requests in progress",
+                sum(server.inflight_bytes for server in servers),
+            ),
         ):
             yield GaugeMetricFamily(f"curve_wire_server_{name}", help_text, value=value)
         for name, help_text, value in (

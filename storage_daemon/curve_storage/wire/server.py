@@ -1,8 +1,8 @@
-"""The data port: handlers by message type behind checks of token, scope, size and load.
+"""The data-plane server, which dispatches requests by type after checking their token, scope, size and the load.
 
-A handler runs synchronously on the event loop with one Request and answers it there or later, exactly once. What is in
-flight is bounded in number and bytes over all connections; beyond that a request is answered `overloaded` before memory
-for its payload is taken.
+A handler is called synchronously on the event loop, and must reply to its request exactly once, immediately or later.
+The number and total size of requests in progress are limited across all connections. Beyond those limits, a request is
+rejected with Overloaded before memory is allocated for its payload.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ _PING: Final = int(MessageType.PING)
 _OPEN_TO_ALL: Final = (_HELLO, _PING)
 _SWEEP_INTERVAL: Final = 2.5
 _JUDGE_AGAIN: Final = 1.0
-"""Seconds after which a refused token is looked at once more, at most."""
+"""Minimum seconds between attempts to verify a rejected token again."""
 
 log: Final = logs.get("wire.server")
 
 
 class Request:
-    """One request. `payload` stays valid as long as it, or a view of it, is referenced."""
+    """One received request. `payload` stays valid for as long as it, or a view of it, is referenced."""
 
     __slots__ = ("_answered", "_connection", "_id", "_oneway", "identity", "meta", "payload", "type")
 
@@ -104,7 +104,7 @@ class Request:
                 connection.refuse(self.type, self._id, Internal(f"the reply is too large: {error.what}"))
 
     def flush(self) -> None:
-        """The answer leaves now, not at the end of this turn of the event loop."""
+        """Write the reply to the socket now, instead of at the end of this iteration of the event loop."""
         self._connection.flush()
 
     def fail(self, error: CurveError) -> None:
@@ -127,6 +127,8 @@ class _Route:
 
 
 class ServerConnection(FrameConnection):
+    """One client connection, with its authentication state."""
+
     def __init__(self, server: Server, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
         self.server = server
@@ -151,8 +153,9 @@ class ServerConnection(FrameConnection):
         self.peer = _printable(transport.get_extra_info("peername"))
         self.opened = self.server.clock.monotonic()
         if (sock := transport.get_extra_info("socket")) is not None:
-            with suppress(OSError):  # it has ended already
-                # Who takes no byte of its replies is dropped by the kernel: behind TLS only that sees it.
+            # The connection may already be closed.
+            with suppress(OSError):
+                # Let the kernel drop a peer that stops reading replies. With TLS, only the kernel can see that.
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self.server.stall_timeout * 1000))
         self.server.connected(self)
 
@@ -162,11 +165,11 @@ class ServerConnection(FrameConnection):
 
     @property
     def unsent(self) -> int:
-        """Bytes of flushed replies that wait in memory for the peer to read on."""
+        """The bytes of flushed replies that are buffered because the peer has not read them yet."""
         return 0 if self.transport is None else self.transport.get_write_buffer_size()
 
     def pause_writing(self) -> None:
-        # The peer does not read its replies: take no more of its requests.
+        # The peer is not reading its replies, so stop reading its requests.
         super().pause_writing()
         if self.transport is not None and not self.transport.is_closing():
             self.transport.pause_reading()
@@ -190,16 +193,16 @@ class ServerConnection(FrameConnection):
         error: CurveError
         if not self._open and not self._reopened():
             error = self._refusal or Unauthenticated(
-                "no capability token presented on this connection", todo="Say HELLO with a token first"
+                "no capability token presented on this connection", todo="Send HELLO with a token first"
             )
         else:
             route = server.routes.get(kind)
             if route is None:
                 if server.not_ready:
-                    error = Unavailable(server.not_ready, todo="Retry, or ask another replica")
+                    error = Unavailable(server.not_ready, todo="Retry, or use another replica")
                 else:
                     error = Unimplemented(
-                        f"message type {kind} is not known here", todo="Ask another daemon, or run a newer version"
+                        f"message type {kind} is not known here", todo="Use another daemon, or upgrade this one"
                     )
             elif (
                 self.identity is not None
@@ -208,11 +211,12 @@ class ServerConnection(FrameConnection):
                 and not self.identity.cluster
             ):
                 error = PermissionDenied(
-                    f"message type {kind} needs a {route.scope} token, this is one of a {self.identity.kind}",
+                    f"message type {kind} needs a {route.scope} token, but a {self.identity.kind} token was presented",
                     todo="Only daemons of the cluster may send it" if route.scope == CLUSTER_SCOPE else "",
                 )
             elif oneway:
-                return kind in ONE_WAY  # others would get past the bounds
+                # Drop other types that are flagged as one-way, because they would bypass the in-flight limits.
+                return kind in ONE_WAY
             elif kind in ONE_WAY:
                 error = InvalidArgument(f"message type {kind} is one-way", todo="Post it instead of calling")
             elif server.inflight >= server.max_inflight or (
@@ -220,7 +224,9 @@ class ServerConnection(FrameConnection):
             ):
                 server.refused += 1
                 error = Overloaded(
-                    f"{server.inflight} requests with {server.inflight_bytes} bytes in flight", todo="Retry in a moment"
+                    f"the server is overloaded: {server.inflight} requests with {server.inflight_bytes} bytes in "
+                    "flight",
+                    todo="Retry in a moment",
                 )
             else:
                 server.inflight += 1
@@ -233,7 +239,8 @@ class ServerConnection(FrameConnection):
 
     def deliver(self, kind: int, flags: int, status: int, request_id: int, meta: Buffer, payload: memoryview) -> None:
         oneway = flags & ONEWAY
-        self._reserved = 0  # from here on the Request gives it back
+        # From here on, the Request releases the reservation.
+        self._reserved = 0
         if kind == _HELLO:
             self._hello(request_id, meta)
             return
@@ -252,7 +259,7 @@ class ServerConnection(FrameConnection):
             if not request.answered:
                 request.fail(InvalidArgument(f"malformed meta of message type {kind}: {error}"))
         except Exception as error:
-            log.exception("handler failed", type=kind, peer=self.peer)
+            log.exception("a data-plane request handler raised an unexpected exception", type=kind, peer=self.peer)
             if not request.answered:
                 request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
 
@@ -310,9 +317,10 @@ class ServerConnection(FrameConnection):
         self.send(_HELLO, REPLY, 0, request_id, b"", b"")
 
     def _reopened(self) -> bool:
-        """The token was refused while this clock was wrong, or before its key was in the keyring, and is good now.
+        """Verify a rejected token again, and return whether it is valid now.
 
-        The peer sees nothing wrong with it and would present another one only when it renews it.
+        It may have been rejected because this server's clock was wrong or its keyring lacked the key. The peer cannot
+        know that, and would send a new token only at its next renewal.
         """
         verifier, now = self.server.verifier, self.server.clock.monotonic()
         if verifier is None or not self._token or now < self._judge_at:
@@ -345,7 +353,10 @@ STRUCTURE_ERRORS: tuple[type[Exception], ...] = (msgspec.MsgspecError, struct.er
 
 
 class Server:
-    """verifier None: no token needed (tests, private networks). Timeouts in seconds."""
+    """A data-plane server. Timeouts are in seconds.
+
+    If `verifier` is None, no token is required, which suits tests and private networks.
+    """
 
     def __init__(
         self,
@@ -369,12 +380,12 @@ class Server:
         self.violations = 0
         self.routes: dict[int, _Route] = {}
         self.not_ready = ""
-        """Why handlers are still missing: their requests may be repeated, here or elsewhere. Empty: there are all."""
+        """Why some handlers are not registered yet; their requests fail with a retryable error. Empty once all are."""
         self.limits: dict[int, tuple[int, int]] = dict(KNOWN_LIMITS)
         self.receiving = False
-        """Frames that arrived together are being handled …"""
+        """Whether frames that arrived together are being dispatched."""
         self.after_frames: Callable[[], None] | None = None
-        """… and this is called after them."""
+        """Called after the last of the frames that arrived together has been dispatched."""
         self._logged = 0.0
         self._unlogged = 0
         self._tls = tls
@@ -382,12 +393,13 @@ class Server:
         self._hello_timeout = hello_timeout
         self._refused_timeout = refused_timeout
         self.stall_timeout = stall_timeout
-        self._connections: dict[ServerConnection, None] = {}  # the oldest first
+        # This is an ordered set, with the oldest connection first.
+        self._connections: dict[ServerConnection, None] = {}
         self._server: asyncio.AbstractServer | None = None
         self._sweeper: asyncio.TimerHandle | None = None
 
     def requests(self) -> dict[int, int]:
-        """Requests handled so far, by message type."""
+        """Return the number of requests handled so far, by message type."""
         return {kind: route.count for kind, route in self.routes.items()}
 
     @property
@@ -395,18 +407,24 @@ class Server:
         return len(self._connections)
 
     def handle(self, type: int, handler: Handler, *, scope: str) -> None:
-        """scope: "cluster" needs a cluster token; a kind, like "volume", one for a thing of that kind (or the
-        cluster's): the handler then checks `request.identity.check`; "any" any valid token."""
+        """Register the handler for a message type.
+
+        Args:
+            scope: The token that is required. "cluster" needs a cluster token, and "any" accepts every valid token. A
+                kind such as "volume" needs a token of that kind or a cluster token; the handler must then call
+                `request.identity.check` for the specific object.
+        """
         if type in (_HELLO, _PING):
             raise InvalidArgument("HELLO and PING are answered by the server itself")
         self.routes[int(type)] = _Route(handler, scope)
         self.limits[int(type)] = limits(type)
 
     async def start(self, host: str, port: int) -> int:
-        """Listens; returns the bound port. Raises Unavailable when the address cannot be used."""
+        """Start listening and return the bound port. Raises Unavailable if the address cannot be used."""
         loop = asyncio.get_running_loop()
         context: ssl.SSLContext | None = TlsContexts(self._tls, "server").listening() if self._tls else None
-        listening: Any  # uvloop's, whose `sockets` is not the tuple of the standard library
+        # This is typed as Any because uvloop's `sockets` is not the tuple that the standard library declares.
+        listening: Any
         try:
             listening = await loop.create_server(
                 lambda: ServerConnection(self, loop), host, port, ssl=context, backlog=512
@@ -421,7 +439,7 @@ class Server:
         return int(listening.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
-        """Stops listening and closes all connections; unanswered requests are dropped."""
+        """Stop listening and close all connections. Requests that have no reply yet are dropped."""
         metrics.collector.remove(self)
         if self._sweeper is not None:
             self._sweeper.cancel()
@@ -445,13 +463,14 @@ class Server:
         if len(self._connections) > self._max_connections:
             for other in self._connections:
                 if not other._open and other is not connection and other.transport is not None:
-                    other.transport.abort()  # whoever shows no good token takes nobody's place
+                    # Evict an unauthenticated connection, so that it cannot keep out a legitimate client.
+                    other.transport.abort()
                     return
             connection.refuse(_HELLO, 0, Overloaded("too many connections", todo="Close unused clients"))
             connection.close()
 
     def complain(self, event: str, connection: ServerConnection, error: CurveError) -> None:
-        """Logs what a peer did wrong, at most once a second: peers must not be able to fill the log."""
+        """Log a peer's error, at most once per second so that peers cannot flood the log."""
         now = self.clock.monotonic()
         self._unlogged += 1
         if now - self._logged >= 1.0:
@@ -462,8 +481,7 @@ class Server:
         self._connections.pop(connection, None)
 
     def _sweep(self) -> None:
-        """Ends connections that say nothing before HELLO, whose token stays refused, that stop in the middle of a
-        frame, or never finish closing."""
+        """Close connections that send no HELLO, keep a rejected token, stall within a frame, or hang while closing."""
         now = self.clock.monotonic()
         for connection in list(self._connections):
             transport = connection.transport
@@ -473,10 +491,13 @@ class Server:
                 if now - connection.closing_since > 5:
                     transport.abort()
             elif not connection._open and now - connection.opened > self._hello_timeout and not connection.client:
-                connection.refuse(_HELLO, 0, Unauthenticated("no HELLO in time", todo="Present a token"))
+                connection.refuse(
+                    _HELLO, 0, Unauthenticated("the client did not send HELLO in time", todo="Present a token")
+                )
                 connection.close()
             elif connection.refused_at and now - connection.refused_at > self._refused_timeout:
-                connection.close()  # who has a good token connects again
+                # A client that has a valid token will reconnect.
+                connection.close()
             elif connection.mid_frame() and connection.received == connection.received_before:
                 connection.stalled_since = connection.stalled_since or now
                 if now - connection.stalled_since > self.stall_timeout:

@@ -1,7 +1,7 @@
-"""Errors in a frame: a status number in the header for counting and filtering, the whole error in the meta.
+"""Encode errors in data-plane frames: a status number in the header, and the complete error in the meta.
 
-The numbers are part of the protocol: never reuse one. An error class without a number of its own travels under its
-nearest numbered ancestor; its code in the meta still rebuilds the exact class where it is known.
+The numbers are part of the protocol and must never be reused. An error class without its own number uses that of its
+nearest numbered base class. A receiver that knows the error code in the meta still rebuilds the exact class.
 """
 
 from __future__ import annotations
@@ -42,6 +42,8 @@ _MAX_TEXT = 4096
 
 
 class ErrorBody(msgspec.Struct, omit_defaults=True):
+    """The encoded form of a CurveError: its code, message (`what`), location (`where`) and remedy (`todo`)."""
+
     code: str
     what: str
     where: str = ""
@@ -70,7 +72,7 @@ def encode_error(error: CurveError) -> bytes:
 
 
 def build_error(body: ErrorBody, fallback: str = "internal") -> CurveError:
-    """The exact class named by the body's code; the class of `fallback` when this version does not know it."""
+    """Create an error of the class named by the body's code, or by `fallback` if that code is unknown."""
     cls = _classes.get(body.code)
     if cls is None:
         _classes.update(all_errors())

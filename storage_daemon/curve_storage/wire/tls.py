@@ -1,7 +1,7 @@
-"""Mutual TLS for the data port from PEM files that may be replaced at any time.
+"""Mutual TLS for the data plane, using PEM files that may be replaced at any time.
 
-Both sides show a certificate of the cluster's own CA. A server's certificate carries the DNS name in SERVER_NAME
-whatever address it is reached by (pods change addresses), and the client checks that name.
+Both sides present a certificate issued by the cluster's own certificate authority. Pods change their addresses, so
+every server certificate carries the fixed DNS name SERVER_NAME, and clients verify that name.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Side = Literal["server", "client"]
 
 
 class TlsContexts:
-    """SSL contexts that follow the files: every new handshake uses what the files hold at that moment."""
+    """Provides SSL contexts that are reloaded when the files change, so each handshake uses the current ones."""
 
     def __init__(self, files: TlsFiles, side: Side) -> None:
         self._files = files
@@ -28,7 +28,7 @@ class TlsContexts:
         self._context = self._build()
 
     def current(self) -> ssl.SSLContext:
-        """The context for the next connection. A file set that is half-replaced keeps the previous one in use."""
+        """Return the context for the next connection. While the files are inconsistent, the previous one is kept."""
         stamps = self._stat()
         if stamps != self._stamps:
             try:
@@ -38,7 +38,7 @@ class TlsContexts:
         return self._context
 
     def listening(self) -> ssl.SSLContext:
-        """A context for a listening socket, which is handed over once: it switches to `current` in every handshake."""
+        """Return a context for a listening socket, which switches to `current` during each handshake."""
         context = self._build()
 
         def switch(connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
@@ -66,7 +66,7 @@ class TlsContexts:
 
 
 def build_context(files: TlsFiles, side: Side) -> ssl.SSLContext:
-    """Raises ConfigError naming the file that cannot be used."""
+    """Create a context that requires a peer certificate. Raises ConfigError naming an unusable file."""
     protocol = ssl.PROTOCOL_TLS_SERVER if side == "server" else ssl.PROTOCOL_TLS_CLIENT
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_2

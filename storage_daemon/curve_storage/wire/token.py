@@ -1,8 +1,8 @@
-"""Capability tokens: what the data ports accept instead of user names.
+"""Capability tokens, which authorize requests on the data plane.
 
-A token is a MessagePack payload followed by its HMAC-SHA256 under one key of the cluster's keyring. The MDS signs, the
-chunkservers verify; both hold the keyring file. Rotation: add a key and make it active, keep the old one until its
-last token has expired, then drop it. The file is re-read when it changes.
+A token is a MessagePack body followed by its HMAC-SHA256 under one key of the cluster's keyring. The MDS signs tokens
+and the servers verify them, so all of them have the keyring file, which is reloaded when it changes. To rotate keys,
+add a key and make it active, then remove the old key once its last token has expired.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from curve_storage.clock import Clock, SystemClock
 from curve_storage.errors import ConfigError, PermissionDenied, Unauthenticated
 
 CLUSTER_SCOPE = "cluster"
-"""Everything, for daemons. Any other scope is `<kind>:<id>`."""
+"""The scope of the daemons' tokens, which grants everything. All other scopes have the form `<kind>:<id>`."""
 VOLUME = "volume"
 _MAC_SIZE = 32
 _MAX_TOKEN = 1024
@@ -35,7 +35,7 @@ _SCOPE = re.compile(r"([a-z]+):(0*[1-9][0-9]{0,19})", re.ASCII)
 
 
 def scope(kind: str, number: int) -> str:
-    """kind: one word in lower case; number: of one thing of that kind, from 1."""
+    """Return the scope for one object. `kind` is a lower-case word, and `number` is an ID of at least 1."""
     return f"{kind}:{number}"
 
 
@@ -57,7 +57,10 @@ _decode = msgspec.msgpack.Decoder(_Body).decode
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What a verified token grants: one thing, `number` of its kind; kind "cluster" and number 0: everything."""
+    """What a verified token grants: access to the object with ID `number` of its `kind`.
+
+    The kind "cluster", with number 0, grants access to everything.
+    """
 
     kind: str
     number: int
@@ -70,25 +73,25 @@ class Identity:
         return self.kind == CLUSTER_SCOPE
 
     def check(self, kind: str, number: int, *, write: bool, epoch: int = 0) -> None:
-        """Raises PermissionDenied unless this token covers that thing (and writing to it, at `epoch` when given)."""
+        """Raise PermissionDenied unless the token covers the object and, if `write`, allows writing at `epoch`."""
         if self.kind == CLUSTER_SCOPE:
             return
         if number != self.number or kind != self.kind:
             raise PermissionDenied(
-                f"the token is for {self.kind} {self.number}, the request for {kind} {number}",
+                f"the token is for {self.kind} {self.number}, but the request is for {kind} {number}",
                 todo=f"Open the {kind} at the MDS and use the token it returns",
             )
         if write and self.rights != "rw":
             raise PermissionDenied("the token allows only reading", todo=f"Open the {kind} for writing")
         if write and epoch > self.epoch:
             raise PermissionDenied(
-                f"the token is of epoch {self.epoch}, the request of {epoch}",
+                f"the token is for epoch {self.epoch}, but the request has epoch {epoch}",
                 todo="Use the token returned with this epoch",
             )
 
 
 class Keyring:
-    """Signing keys by id. `load` remembers the file and re-reads it when it changes."""
+    """The signing keys by ID. A keyring created with `load` reloads its file when it changes."""
 
     def __init__(self, active: str, keys: dict[str, bytes], clock: Clock | None = None) -> None:
         self._check(active, keys, "keyring")
@@ -105,7 +108,7 @@ class Keyring:
 
     @classmethod
     def load(cls, path: Path, clock: Clock | None = None) -> Keyring:
-        """Raises ConfigError naming the file and what is wrong with it."""
+        """Read a keyring file. Raises ConfigError, naming the file and the problem."""
         stamp = _stamp(path)
         active, keys = _read(path)
         ring = cls(active, keys, clock)
@@ -113,7 +116,7 @@ class Keyring:
         return ring
 
     def save(self, path: Path) -> None:
-        """Replaces the file atomically; readable by its owner only."""
+        """Atomically write the keyring to a file that only its owner can read."""
         encoded = {kid: base64.b64encode(key).decode() for kid, key in self.keys.items()}
         text = json.dumps({"active": self.active, "keys": encoded}, indent=2) + "\n"
         temporary = path.with_name(f".{path.name}.{os.getpid()}")
@@ -130,38 +133,39 @@ class Keyring:
         self._path, self._stamp = path, _stamp(path)
 
     def rotate(self) -> str:
-        """Adds a fresh key and makes it active; the older ones keep verifying until `retire`. Returns the new id."""
+        """Add a new key, make it active and return its ID. Older keys stay valid until `retire`."""
         number = 1 + max((int(kid[1:]) for kid in self.keys if kid[:1] == "k" and kid[1:].isdigit()), default=0)
         self.active = f"k{number}"
         self.keys[self.active] = secrets.token_bytes(_KEY_SIZE)
         return self.active
 
     def retire(self, keep: int = 2) -> None:
-        """Drops all but the newest `keep` keys (the active one always stays)."""
+        """Remove all but the newest `keep` keys. The active key is always kept."""
         old = [kid for kid in self.keys if kid != self.active]
         for kid in old[: max(0, len(old) - (keep - 1))]:
             del self.keys[kid]
 
     def sign(self, scope: str, *, epoch: int, rights: str, expires: float) -> bytes:
-        """expires: wall-clock seconds since 1970. scope: `scope(kind, id)` or CLUSTER_SCOPE."""
+        """Return a token for `scope` (see `scope` and CLUSTER_SCOPE) that expires at the Unix time `expires`."""
         self.refresh()
         body = _encode(_Body(scope, epoch, rights, float(expires), self.active))
         return body + hmac.digest(self.keys[self.active], body, sha256)
 
     def issued(self, token: bytes) -> Identity:
-        """What a token granted, however long ago. Raises as `TokenVerifier.verify`."""
+        """Return what a token granted, even if it has expired. Otherwise raises like `TokenVerifier.verify`."""
         return TokenVerifier(self, self._clock).verify(token, however_old=True)
 
     def key(self, kid: str) -> bytes | None:
         self.refresh()
         found = self.keys.get(kid)
         if found is None:
-            self.refresh(now=True)  # signed by a key that was added a moment ago
+            # The key may have been added since the last check.
+            self.refresh(now=True)
             found = self.keys.get(kid)
         return found
 
     def refresh(self, *, now: bool = False) -> None:
-        """Re-reads the file when it changed, looking at most once a second unless `now`; a broken file is ignored."""
+        """Reload the file if it has changed, checking at most once per second unless `force` is set."""
         if self._path is None:
             return
         time = self._clock.monotonic()
@@ -175,7 +179,8 @@ class Keyring:
             self.active, self.keys = _read(self._path)
             self._stamp = stamp
         except ConfigError:
-            return  # half-written or gone: the keys in memory stay good
+            # The file is incomplete or missing, so keep using the keys in memory.
+            return
 
     @staticmethod
     def _check(active: str, keys: dict[str, bytes], where: str) -> None:
@@ -190,12 +195,19 @@ TokenSigner = Keyring
 
 
 class TokenVerifier:
+    """Verifies the signature and expiry of tokens against a keyring."""
+
     def __init__(self, keyring: Keyring, clock: Clock | None = None) -> None:
         self._keyring = keyring
         self.clock = clock or SystemClock()
 
     def verify(self, token: bytes | bytearray | memoryview, *, however_old: bool = False) -> Identity:
-        """Raises Unauthenticated (malformed, forged, expired) or PermissionDenied (a grant unknown to this version)."""
+        """Verify a token and return what it grants.
+
+        Raises:
+            Unauthenticated: The token is malformed, forged or expired.
+            PermissionDenied: This version does not know its scope or rights.
+        """
         token = bytes(token)
         if not token:
             raise Unauthenticated("no capability token presented", todo="Open the volume at the MDS to get one")
@@ -226,10 +238,14 @@ def _identity(fields: _Body) -> Identity:
     if fields.scope != CLUSTER_SCOPE:
         parsed = _SCOPE.fullmatch(fields.scope)
         if parsed is None or parsed[1] == CLUSTER_SCOPE:
-            raise PermissionDenied(f"the token's scope {fields.scope!r} means nothing here", todo="Upgrade this daemon")
+            raise PermissionDenied(
+                f"the token's scope {fields.scope!r} is not known to this version", todo="Upgrade this daemon"
+            )
         kind, number = sys.intern(parsed[1]), int(parsed[2])
     if fields.rights not in ("r", "rw"):
-        raise PermissionDenied(f"the token's rights {fields.rights!r} mean nothing here", todo="Upgrade this daemon")
+        raise PermissionDenied(
+            f"the token's rights {fields.rights!r} are not known to this version", todo="Upgrade this daemon"
+        )
     return Identity(kind, number, fields.epoch, fields.rights, fields.expires)
 
 
@@ -252,6 +268,6 @@ def _read(path: Path) -> tuple[str, dict[str, bytes]]:
     except OSError as error:
         raise ConfigError(f"cannot read the keyring: {error.strerror}", where=str(path), todo=todo) from error
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise ConfigError("not a keyring", where=str(path), todo=todo) from error
+        raise ConfigError("the file is not a valid keyring", where=str(path), todo=todo) from error
     Keyring._check(active, keys, str(path))
     return active, keys
