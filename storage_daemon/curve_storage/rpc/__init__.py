@@ -1,0 +1,8 @@
+"""gRPC support for the control plane. The data plane has its own protocol (see `curve_storage.wire`).
+
+- `channel` and `server`: channels and servers with common options, mutual TLS and certificate rotation.
+- `errors`: conversion between CurveErrors and gRPC statuses, so that a client sees the server's exact error.
+- `caller_identity`: the role of a caller, taken from its certificate.
+- `mds_client`: stubs that find the leading metadata service (MDS) instance and retry until their deadline.
+- `relay`: forwarding of calls by another MDS instance, for clients that cannot reach the leader.
+"""

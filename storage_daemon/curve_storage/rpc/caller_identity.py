@@ -1,7 +1,7 @@
-"""Who calls, by the subject alternative names of a certificate that TLS has verified. Pure.
+"""Identify a gRPC caller by the subject alternative names of its verified TLS certificate.
 
-A role is a URI among them: `curve:administrator` or `curve:node:NAME`. A certificate without one that bears the name of
-all servers is a server's.
+The role is given by a URI name: `curve:administrator` or `curve:node:NAME`. A certificate without a role that carries
+the common server name belongs to a server.
 """
 
 from __future__ import annotations
@@ -16,17 +16,19 @@ from curve_storage.wire.tls import SERVER_NAME
 
 SCHEME: Final = "curve:"
 CALLER_KEY: Final = "curve-caller"
-"""Metadata of a call that an MDS passes on: `Caller.uri` of who made it."""
+"""The metadata key under which a relaying MDS passes the `Caller.uri` of the original caller."""
 
 
 class Role(Enum):
+    """The kind of caller, which determines what it is authorized to do."""
+
     ADMINISTRATOR = "administrator"
     SERVER = "server"
     NODE = "node"
 
 
 class Caller(NamedTuple):
-    """node: its name, for a node alone."""
+    """An authenticated caller. `node` is the node's name if the role is NODE, otherwise empty."""
 
     role: Role
     node: str = ""
@@ -39,28 +41,31 @@ class Caller(NamedTuple):
 ADMINISTRATOR: Final = Caller(Role.ADMINISTRATOR)
 SERVER: Final = Caller(Role.SERVER)
 current: Final[ContextVar[Caller]] = ContextVar("caller", default=ADMINISTRATOR)
-"""Of the call that is being served."""
+"""The caller of the request that is being served."""
 
 
 def parse(uri: str) -> Caller:
-    """Raises Unauthenticated."""
+    """Parse a role URI. Raises Unauthenticated if it names no known role."""
     for known in (ADMINISTRATOR, SERVER):
         if uri == known.uri:
             return known
     node = uri.removeprefix(f"{SCHEME}node:")
     if node in ("", uri):
         raise Unauthenticated(
-            f"the role {uri[:100]!r} means nothing here", todo="Use curve:administrator or curve:node:NAME"
+            f"the certificate's role {uri[:100]!r} is not known", todo="Use curve:administrator or curve:node:NAME"
         )
     return Caller(Role.NODE, node)
 
 
 def identify(names: Collection[str], *, require_role: bool) -> Caller:
-    """Without `require_role` a certificate that names no role is an administrator's. Raises Unauthenticated, after
-    which clients wait and try again: their certificate may be about to be replaced."""
+    """Return the caller for a certificate's subject alternative names.
+
+    Unless `require_role` is set, a certificate without a role belongs to an administrator. Raises Unauthenticated, on
+    which clients wait and retry, because their certificate may be about to be replaced.
+    """
     roles = [name for name in names if name.startswith(SCHEME)]
     if len(roles) > 1:
-        raise Unauthenticated("the certificate names several roles", todo="Use a certificate with one")
+        raise Unauthenticated("the certificate names several roles", todo="Use a certificate with exactly one role")
     if roles:
         return parse(roles[0])
     if not require_role:

@@ -1,4 +1,4 @@
-"""gRPC channels and their options: TCP with optional mutual TLS, and Unix sockets."""
+"""Create gRPC channels over TCP, with optional mutual TLS, and over Unix sockets."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from curve_storage.wire.tls import SERVER_NAME
 MAX_MESSAGE = 32 * MiB
 
 FLOW: tuple[tuple[str, int], ...] = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", MiB))
-"""A fixed window: to measure a better one, gRPC sends a ping with every message, and each wakes both ends."""
+"""Options for a fixed flow-control window. Automatic tuning would ping with every message and wake both ends."""
 
 CHANNEL_OPTIONS: tuple[tuple[str, int | str], ...] = (
     ("grpc.max_receive_message_length", MAX_MESSAGE),
     ("grpc.max_send_message_length", MAX_MESSAGE),
-    # A peer that stops answering (paused, cut off) is noticed within 4 s, without limiting how long a call may take.
+    # Keepalive detects a paused or unreachable peer within 4 s, without limiting the duration of a call.
     ("grpc.keepalive_time_ms", 2000),
     ("grpc.keepalive_timeout_ms", 2000),
     ("grpc.http2.max_pings_without_data", 0),
@@ -35,7 +35,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, int | str], ...] = (
 SERVER_OPTIONS: tuple[tuple[str, int | str], ...] = (
     ("grpc.max_receive_message_length", MAX_MESSAGE),
     ("grpc.max_send_message_length", MAX_MESSAGE),
-    # Accept the keepalive of CHANNEL_OPTIONS and probe clients that are silent, so that dead ones free their streams.
+    # Accept the keepalive pings of CHANNEL_OPTIONS, and ping idle clients so that dead ones release their streams.
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 500),
     ("grpc.http2.max_ping_strikes", 0),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -56,7 +56,7 @@ def read_pem(path: Path) -> bytes:
 
 
 def tls_stamp(tls: TlsFiles) -> tuple[tuple[int, int], ...]:
-    """Changes whenever one of the files is replaced."""
+    """Return a value that changes whenever one of the TLS files is replaced."""
     found: list[tuple[int, int]] = []
     for path in (tls.ca, tls.cert, tls.key):
         try:
@@ -72,25 +72,25 @@ _SECURE = (*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME))
 
 
 def read_credentials(tls: TlsFiles) -> grpc.ChannelCredentials:
-    """Raises ConfigError when a file cannot be read."""
+    """Load client credentials from the TLS files. Raises ConfigError if one cannot be read."""
     return grpc.ssl_channel_credentials(read_pem(tls.ca), read_pem(tls.key), read_pem(tls.cert))
 
 
 def tcp_channel(address: str, credentials: grpc.ChannelCredentials | None = None) -> aio.Channel:
-    """A channel to host:port."""
+    """Return an asyncio channel to host:port, which uses TLS if credentials are given."""
     if credentials is None:
         return aio.insecure_channel(address, options=CHANNEL_OPTIONS)
     return aio.secure_channel(address, credentials, options=_SECURE)
 
 
 def blocking_channel(address: str, tls: TlsFiles | None = None) -> grpc.Channel:
-    """For calls that no event loop serves. Raises ConfigError when a TLS file cannot be read."""
+    """Return a synchronous channel, for use without an event loop. Raises ConfigError for unreadable TLS files."""
     if tls is None:
         return grpc.insecure_channel(address, options=CHANNEL_OPTIONS)
     return grpc.secure_channel(address, read_credentials(tls), options=_SECURE)
 
 
 def unix_channel(path: str | Path) -> aio.Channel:
-    """A channel to the Unix socket at `path`."""
+    """Return an asyncio channel to the Unix socket at `path`."""
     options = (*CHANNEL_OPTIONS, ("grpc.default_authority", "localhost"))
     return aio.insecure_channel(f"unix:{path}", options=options)

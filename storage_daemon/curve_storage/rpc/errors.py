@@ -1,6 +1,7 @@
-"""CurveError ↔ gRPC: a status code every gRPC client understands, and the whole error in trailing metadata.
+"""Convert between CurveErrors and gRPC statuses.
 
-The metadata `curve-error-bin` is MessagePack {code, what, where, todo, leader}, as in the data plane's error frames.
+An error is sent as a standard status code, which any gRPC client understands, and in full in the trailing metadata
+`curve-error-bin`. That is the same MessagePack `ErrorBody` as in the data plane's error frames.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ from curve_storage.errors import (
 from curve_storage.wire.status import ErrorBody, build_error
 
 METADATA_KEY = "curve-error-bin"
-_MAX_TEXT = 1024  # gRPC limits all metadata of a call to 8 KiB
+# gRPC limits the total metadata of a call to 8 KiB.
+_MAX_TEXT = 1024
 _Code = grpc.StatusCode
 
 _BY_CLASS: dict[type[CurveError], grpc.StatusCode] = {
@@ -85,8 +87,10 @@ def from_status(
     trailing: Iterable[tuple[str, str | bytes]] | None,
     where: str = "",
 ) -> CurveError:
-    """The CurveError of a failed call: the peer's own when it sent one, else one by the status code, which also says
-    what kind of error it is when a newer peer's is not known here."""
+    """Return the CurveError for a failed call: the peer's own if it sent one, otherwise one for the status code.
+
+    The status code also selects the class if a newer peer sends an error code that this version does not know.
+    """
     cls = _BY_CODE.get(code, Internal)
     for key, value in trailing or ():
         if key == METADATA_KEY and isinstance(value, bytes):
@@ -95,9 +99,9 @@ def from_status(
             except (msgspec.DecodeError, UnicodeDecodeError):
                 break
     if code is _Code.CANCELLED:
-        # Whoever cancels a call of his own gets no status: this is a server that was stopped in the middle of it.
-        return Unavailable("the daemon was stopped during the call", where=where, todo="Repeat the request")
-    todo = "Check that the daemon there runs and is reachable" if code is _Code.UNAVAILABLE else ""
+        # A call that is cancelled locally gets no status, so the server must have been stopped during the call.
+        return Unavailable("the daemon was stopped during the call", where=where, todo="Retry the request")
+    todo = "Check that the daemon at this address is running and reachable" if code is _Code.UNAVAILABLE else ""
     return cls(details or code.name.lower(), where=where, todo=todo)
 
 

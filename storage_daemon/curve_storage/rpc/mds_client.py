@@ -1,9 +1,8 @@
-"""Stubs of the MDS's services that find the leader by themselves.
+"""gRPC stubs for the metadata service (MDS) that find its leader automatically.
 
-A call goes to the address that answered last. `not_leader` names the next address to ask; an address that does not
-answer is passed over; all of that until the call's deadline, with a growing pause between rounds. All attempts of a
-call carry the same request id. A leader that lives but is not reached from here (one broken link) is asked through the
-MDS that names it.
+A call first goes to the address that last replied. It follows the hint in a NotLeader error and skips unreachable
+addresses until its deadline, with a growing backoff between rounds. All attempts of a call carry the same request ID.
+If the leader is alive but unreachable from this client, the call is relayed through the MDS that named it.
 """
 
 from __future__ import annotations
@@ -46,9 +45,14 @@ log = logs.get("rpc.leader")
 
 
 class MdsClient:
-    """addresses: host:port of the MDSs. deadline: seconds a call may take when it gives no `timeout`.
+    """A client for all services of the MDS, which raises only CurveErrors.
 
-    Use `await client.namespace.GetVolume(request, timeout=5)`; only CurveErrors are raised."""
+    For example: `await client.namespace.GetVolume(request, timeout=5)`.
+
+    Args:
+        addresses: The host:port of each MDS instance.
+        deadline: The time limit in seconds for calls that give no `timeout`.
+    """
 
     def __init__(self, addresses: Sequence[str], *, tls: TlsFiles | None = None, deadline: float = 30.0) -> None:
         if not addresses:
@@ -69,12 +73,15 @@ class MdsClient:
 
     @property
     def address(self) -> str:
-        """Where the next call goes first: the leader, as far as known."""
+        """The address that the next call tries first, which is the leader as far as is known."""
         return self._group.current
 
     async def ask(self, address: str, method: str, request: bytes, timeout: float, on_behalf: str = "") -> bytes:
-        """One call to one MDS, leader or not, in encoded form. on_behalf: `Caller.uri` of whose rights it has, if not
-        this client's. Raises its CurveError, or Unavailable."""
+        """Send one encoded request to one MDS instance, whether or not it leads, and return the encoded reply.
+
+        `on_behalf` is the `Caller.uri` whose permissions apply instead of this client's. Raises the instance's
+        CurveError, or Unavailable.
+        """
         call = _Method(self._group, method, bytes, bytes, ((CALLER_KEY, on_behalf),) if on_behalf else ())
         return bytes(await call._attempt(address, request, timeout, _request_id()))
 
@@ -83,7 +90,7 @@ class MdsClient:
 
 
 class _Group:
-    """Looks like a channel to the generated stubs; behind it is one channel per address."""
+    """Acts as a gRPC channel for the generated stubs, and holds one real channel for each address."""
 
     def __init__(self, addresses: list[str], tls: TlsFiles | None, deadline: float) -> None:
         self.addresses = addresses
@@ -95,7 +102,7 @@ class _Group:
         self._credentials: ChannelCredentials | None = None
         self._closed = False
         self.unreached: set[str] = set()
-        """Addresses whose last attempt had no answer."""
+        """The addresses that did not reply to their last attempt."""
         self._looking: dict[str, asyncio.Task[None]] = {}
 
     def unary_unary(
@@ -117,8 +124,11 @@ class _Group:
         return self._channels[address]
 
     def _follow(self, tls: TlsFiles) -> None:
-        """Takes over certificates that were replaced. Raises ConfigError only while none were ever read: files go for
-        a while with a Secret that is made anew, and that must not end a volume's session."""
+        """Switch to new certificates if the TLS files have changed.
+
+        Raises ConfigError only if no certificates have ever been loaded. The files disappear briefly when their Secret
+        is recreated, and that must not end a volume's session.
+        """
         stamp = tls_stamp(tls)
         if stamp == self._stamp:
             return
@@ -128,8 +138,8 @@ class _Group:
             if self._credentials is None:
                 raise
             return
-        # All channels go, once their calls have ended: one that is not asked again would try its old certificates
-        # every second.
+        # Close all old channels once their calls have finished, because an unused one would keep reconnecting every
+        # second with its old certificates.
         old, self._channels, self._stamp = self._channels, {}, stamp
         for channel in old.values():
             retiring = asyncio.get_running_loop().create_task(channel.close(grace=30))
@@ -137,14 +147,15 @@ class _Group:
             retiring.add_done_callback(_background.discard)
 
     def after(self, address: str) -> str:
-        """The address to try when `address` did not help."""
+        """Return the address to try after `address` has failed."""
         try:
             return self.addresses[(self.addresses.index(address) + 1) % len(self.addresses)]
-        except ValueError:  # one that a hint named
+        # The address came from a leader hint and is not in the configured list.
+        except ValueError:
             return random.choice(self.addresses)
 
     def look_for(self, address: str) -> None:
-        """Until it is reached again, so that calls go there directly from then on."""
+        """Probe an unreachable address in the background until it replies, so that calls can use it directly again."""
         if address not in self._looking:
             self._looking[address] = asyncio.get_running_loop().create_task(self._look_for(address))
 
@@ -152,7 +163,8 @@ class _Group:
         try:
             while address in self.unreached and not self._closed:
                 await asyncio.sleep(_LOOK_EVERY)
-                with contextlib.suppress(CurveError):  # any answer will do
+                # Any reply, even an error, shows that the address is reachable.
+                with contextlib.suppress(CurveError):
                     await _Method(self, _RELAY, bytes, bytes)._attempt(address, b"", _LOOK_TIMEOUT, "")
         finally:
             del self._looking[address]
@@ -172,6 +184,8 @@ _background: set[asyncio.Task[None]] = set()
 
 
 class _Method:
+    """One gRPC method. Calling it retries across the MDS instances until the deadline."""
+
     def __init__(
         self,
         group: _Group,
@@ -193,7 +207,8 @@ class _Method:
         deadline = loop.time() + limit
         request_id = _request_id()
         errors: dict[str, CurveError] = {}
-        refusal: CurveError | None = None  # the leader's own "not now", which says more than any connection's failure
+        # A rejection by the leader itself is more informative than any connection error, so it is reported instead.
+        refusal: CurveError | None = None
         pause = _FIRST_PAUSE
         hops = 0
         address = group.current
@@ -221,7 +236,8 @@ class _Method:
                 if error.where != f"MDS {address}":
                     refusal = error
             except DeadlineExceeded as error:
-                group.current = group.after(address)  # it may be paused: the next call begins elsewhere
+                # This instance may be paused, so start the next call at another one.
+                group.current = group.after(address)
                 if errors and loop.time() >= deadline - _LEAST_ATTEMPT:
                     errors[address] = error
                     raise refusal or self._give_up(errors, limit) from error
@@ -240,7 +256,7 @@ class _Method:
                 pause = min(_LAST_PAUSE, pause * 2)
 
     async def _relayed(self, address: str, leader: str, request: Any, timeout: float, request_id: str) -> Any:
-        """Through the MDS at `address`. Raises Unimplemented: it is of an older version."""
+        """Send the request to the leader through the MDS at `address`. An older MDS raises Unimplemented."""
         group = self._group
         assert self._serializer is not None
         assert self._deserializer is not None
@@ -252,7 +268,7 @@ class _Method:
         return self._deserializer(reply.reply)
 
     async def _attempt(self, address: str, request: Any, timeout: float, request_id: str) -> Any:
-        """One call to one address, which counts as reached after any answer."""
+        """Make one call to one address, and record whether the address replied."""
         try:
             reply = await self._call(address, request, timeout, request_id)
         except CurveError as error:
@@ -272,7 +288,8 @@ class _Method:
             return await call(request, timeout=timeout, metadata=((REQUEST_ID_KEY, request_id), *self._metadata))
         except aio.AioRpcError as error:
             raise from_rpc_error(error, where=f"MDS {address}") from None
-        except aio.UsageError as error:  # the channel was closed under the call
+        # The channel was closed during the call.
+        except aio.UsageError as error:
             raise Unavailable(str(error), where=f"MDS {address}") from None
 
     def _give_up(self, errors: dict[str, CurveError], limit: float) -> CurveError:
@@ -280,11 +297,11 @@ class _Method:
         if any(isinstance(error, NotLeader) for error in errors.values()):
             return NotLeader(
                 f"no MDS is the leader ({reasons})",
-                todo="Wait for the election; when it does not end, check etcd and the MDS logs",
+                todo="Wait for the election to finish. If it does not, check etcd and the MDS logs",
             )
         return Unavailable(
             f"no MDS answered within {limit:g} s ({reasons})",
-            todo="Check that the MDS processes run and that their addresses are right",
+            todo="Check that the MDS processes are running and that their addresses are correct",
         )
 
 

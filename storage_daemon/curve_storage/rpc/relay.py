@@ -1,6 +1,6 @@
-"""Calls that an MDS passes on to the leading one, for callers that do not reach that: one broken link.
+"""Forward calls to the leading MDS for clients whose own link to it is broken.
 
-The leader is told whose call it is, and serves it with that one's rights.
+The forwarded call names the original caller, and the leader serves it with that caller's permissions.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from curve_storage.rpc import caller_identity
 from curve_storage.rpc.mds_client import MdsClient
 
 _MARGIN = 0.2
-"""Seconds kept for the answer to travel, of the time that the caller gives."""
+"""Seconds of the caller's deadline that are reserved for returning the reply."""
 _SERVICES = (
     *(f"/curve.mds.v1.{name}/" for name in ("Namespace", "Topology", "Heartbeat", "Schedule", "Admin")),
     "/curve.filesystems.v1.Filesystems/",
@@ -24,7 +24,10 @@ _SERVICES = (
 
 
 class RelayService(mds_pb2_grpc.RelayServicer):
-    """leader: address of the leading MDS, empty while none is known. own: the address of this one."""
+    """The Relay service of an MDS instance.
+
+    `leader` returns the leader's address, or an empty string if it is unknown. `own` is this instance's address.
+    """
 
     def __init__(self, leader: Callable[[], str], own: str, tls: TlsFiles | None) -> None:
         self._leader = leader
@@ -32,12 +35,14 @@ class RelayService(mds_pb2_grpc.RelayServicer):
         self._client = MdsClient([own], tls=tls)
 
     async def Call(self, request: mds_pb2.RelayRequest, context: Any) -> mds_pb2.RelayReply:
-        """Raises what the leader answers with; NotLeader when there is no other to ask."""
+        """Forward a call and return the leader's reply or error. Raises NotLeader if no other MDS is leading."""
         if not request.method.startswith(_SERVICES):
-            raise InvalidArgument(f"{request.method!r} is not passed on", todo="Name a method of the MDS")
+            raise InvalidArgument(f"the method {request.method!r} cannot be relayed", todo="Name a method of the MDS")
         leader = self._leader()
         if leader in ("", self._own):
-            raise NotLeader("there is no other MDS to pass this on to", leader=leader, todo="Repeat the request")
+            raise NotLeader(
+                "cannot relay the call: no other MDS is known to be the leader", leader=leader, todo="Retry the request"
+            )
         remaining = context.time_remaining()
         timeout = 60.0 if remaining is None else max(0.05, remaining - _MARGIN)
         reply = await self._client.ask(

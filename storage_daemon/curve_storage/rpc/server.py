@@ -1,4 +1,4 @@
-"""gRPC servers: CurveErrors become statuses at this one edge; every call is timed and logged with its request id."""
+"""Create gRPC servers that convert CurveErrors to statuses, and that time and log each call with its request ID."""
 
 from __future__ import annotations
 
@@ -23,14 +23,16 @@ from curve_storage.telemetry import logs, metrics
 
 REQUEST_ID_KEY = "curve-request-id"
 _SLOW = 1.0
+"""Calls that take longer than this many seconds are logged as warnings."""
 
 log = logs.get("rpc.server")
-_Context = Any  # aio.ServicerContext, whose stub's type parameters say nothing here
+# This stands for aio.ServicerContext, whose type parameters are of no use here.
+_Context = Any
 _Handler = Callable[[grpc.HandlerCallDetails], Awaitable[Any]]
 
 
 class ErrorInterceptor(aio.ServerInterceptor):
-    """Runs every method with its request id in the log context and turns what it raises into a status."""
+    """Runs each method with its request ID in the log context, and converts its exceptions to gRPC statuses."""
 
     def __init__(self) -> None:
         self._seconds = metrics.histogram(
@@ -72,7 +74,8 @@ class ErrorInterceptor(aio.ServerInterceptor):
                     result = behaviour(request, context)
                     if not inspect.isawaitable(result):
                         return result
-                    # Once begun, a call runs to its end even if the client goes away: handlers change state in steps.
+                    # Let the handler finish even if the client disconnects, because handlers change state in several
+                    # steps.
                     return await asyncio.shield(_keep(result))
                 except (aio.AbortError, asyncio.CancelledError):
                     code = "cancelled"
@@ -109,22 +112,24 @@ class ErrorInterceptor(aio.ServerInterceptor):
     def _observe(self, method: str, code: str, seconds: float) -> None:
         self._seconds.labels(method, code).observe(seconds)
         if seconds > _SLOW:
-            log.warning("slow call", method=method, code=code, seconds=round(seconds, 3))
+            log.warning("slow gRPC call", method=method, code=code, seconds=round(seconds, 3))
         else:
             log.debug("call", method=method, code=code, seconds=round(seconds, 6))
 
 
 def make_server(*, interceptors: Sequence[aio.ServerInterceptor] = ()) -> aio.Server:
-    """A server without ports: add servicers, `listen`, then `await server.start()`.
+    """Create a server without ports. Add servicers, call `listen`, then `await server.start()`.
 
-    `interceptors` run inside the error mapping, so they may raise CurveErrors too."""
+    The `interceptors` run inside the error conversion, so they may raise CurveErrors too.
+    """
     return aio.server(interceptors=(ErrorInterceptor(), *interceptors), options=SERVER_OPTIONS)
 
 
 def listen(server: aio.Server, address: str, tls: TlsFiles | None = None) -> int:
-    """Adds host:port (with mutual TLS when `tls` is given; rotated files are picked up) or unix:/path, before start.
+    """Add a host:port or unix:/path address to a server that has not started, and return the port (0 for Unix).
 
-    Returns the bound port (0 for a Unix socket). Raises Unavailable when the address cannot be used."""
+    With `tls`, the port uses mutual TLS and picks up rotated files. Raises Unavailable if the address cannot be used.
+    """
     if address.startswith("unix:"):
         _prepare_socket(Path(address[len("unix:") :]))
     try:
@@ -143,14 +148,18 @@ def listen(server: aio.Server, address: str, tls: TlsFiles | None = None) -> int
 
 
 def _prepare_socket(path: Path) -> None:
-    """A socket file left by a process that was killed would be in the way; any other file is not ours to remove."""
+    """Remove a stale socket that a killed process left at `path`. Any other kind of file raises ConfigError."""
     path.parent.mkdir(parents=True, exist_ok=True)
     try:
         mode = path.lstat().st_mode
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(mode):
-        raise ConfigError("a file that is not a socket is in the way", where=str(path), todo="Remove it")
+        raise ConfigError(
+            "cannot create the socket: a file that is not a socket exists at this path",
+            where=str(path),
+            todo="Remove the file",
+        )
     path.unlink()
 
 
@@ -162,7 +171,8 @@ def _server_credentials(tls: TlsFiles) -> grpc.ServerCredentials:
             [(read_pem(tls.key), read_pem(tls.cert))], root_certificates=read_pem(tls.ca)
         )
 
-    def changed() -> Any:  # a configuration, or None for no change
+    # gRPC calls this for each handshake. It returns a new configuration, or None to keep the current one.
+    def changed() -> Any:
         nonlocal stamp
         now = tls_stamp(tls)
         if now == stamp:
@@ -170,7 +180,8 @@ def _server_credentials(tls: TlsFiles) -> grpc.ServerCredentials:
         try:
             fresh = configuration()
         except ConfigError:
-            return None  # half-replaced: keep the old one for this handshake
+            # The files are being replaced, so keep the old configuration for this handshake.
+            return None
         stamp = now
         return fresh
 
@@ -190,7 +201,8 @@ def _keep(result: Awaitable[Any]) -> asyncio.Future[Any]:
 def _finished(task: asyncio.Future[Any]) -> None:
     _running.discard(task)
     if not task.cancelled() and task.exception() is not None:
-        pass  # seen by the waiting call, or by nobody when the client has gone
+        # The exception has now been retrieved. The waiting call reports it, unless the client has disconnected.
+        pass
 
 
 def _request_id(details: grpc.HandlerCallDetails) -> str:
@@ -202,7 +214,7 @@ def _request_id(details: grpc.HandlerCallDetails) -> str:
 
 def _as_curve_error(error: Exception, method: str) -> CurveError:
     if isinstance(error, CurveError):
-        log.info("call refused", method=method, code=error.code, error=str(error))
+        log.info("gRPC call returned an error", method=method, code=error.code, error=str(error))
         return error
-    log.error("call failed", method=method, exc_info=error)
+    log.error("gRPC handler raised an unexpected exception", method=method, exc_info=error)
     return Internal(f"{type(error).__name__}: {error}", where=method, todo="See this daemon's log")
