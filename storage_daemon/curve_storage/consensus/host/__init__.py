@@ -1,1 +1,13 @@
-"""The host package."""
+"""Connect the multi-Raft engine to the event loop, the network and the disk.
+
+`raft_host.RaftHost` implements `consensus.api.ConsensusHost`. Its components reach it through `context`:
+
+- `codec`, `peers` and `incarnation`: the frames between processes, and the detection of dead or restarted peers.
+- `ticker`: the single timer.
+- `checkpointer`, `relocator` and `segment_preallocator`: keep space available in the write-ahead log (WAL).
+- `snapshot_sender` and `snapshot_receiver`: Raft snapshot transfer.
+- `disk_watchdog` and `metrics`: monitoring.
+
+The engine is used only from the event loop's thread; other threads only perform file I/O. A failed WAL write or state
+machine is fatal, and the host acknowledges nothing afterwards.
+"""
