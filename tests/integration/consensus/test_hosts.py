@@ -437,6 +437,6 @@ async def test_leader_refuses_a_snapshot_of_a_later_term_until_it_has_stepped_do
     status, host = leader.status(), leader.live
     index, term = status.last_index + 100, status.term + 1
     begin = Begin(GROUP, leader.number % 3 + 1, leader.number, 1, index, term, pack_membership(status.membership))
-    with pytest.raises(Aborted, match="leads an earlier term"):
+    with pytest.raises(Aborted, match="still the leader of an earlier term"):
         await host._receiver._begin(begin)
     assert not host.engine.begin_install(host.engine.group(GROUP), index, term, status.membership, lambda: None)

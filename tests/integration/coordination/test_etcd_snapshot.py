@@ -33,5 +33,5 @@ async def test_a_snapshot_has_the_last_values(tmp_path: Path) -> None:
     own = (tmp_path / "etcd0" / "member" / "snap" / "db").read_bytes()
     assert snapshot.read(own, b"mine/", where="db", checksum=False) == wanted
     for broken, checksum in ((own, True), (file[:-1], True), (file[:65536], False), (bytes(8192), False), (b"", False)):
-        with pytest.raises(Corruption, match="no whole snapshot"):
+        with pytest.raises(Corruption, match="not a valid etcd snapshot"):
             snapshot.read(broken, b"mine/", where="file", checksum=checksum)

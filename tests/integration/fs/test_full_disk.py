@@ -111,4 +111,4 @@ def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(file
         files.heal()
         files.make_lead("metaserver1", lambda: (os.setxattr(mounted.one, "user.after", b"3"), settle(mounted.one)))
         found = [os.getxattr(mounted.other, f"user.{name}") for name in ("before", "meanwhile", "after")]
-        assert found == [b"1", b"2", b"3"] and not said("replica damaged")
+        assert found == [b"1", b"2", b"3"] and not said("replica is damaged")

@@ -242,7 +242,7 @@ async def test_a_leader_whose_lease_has_held_goes_on_without_loading_anew(make_t
         await client.namespace.CreateDirectory(pb.CreateDirectoryRequest(path="/after"), timeout=60)
         await client.close()
         assert sum(member.log.read_text().count("load_seconds") for member in pair.members) == 1
-        assert "the lease was in doubt, and has held" in leader.log.read_text()
+        assert "lease was renewed late but had not expired" in leader.log.read_text()
 
 
 async def test_wrong_secrets(trio: Trio, client: MdsClient, storage: Storage) -> None:

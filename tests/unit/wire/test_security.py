@@ -151,7 +151,7 @@ async def test_a_token_refused_while_the_clock_was_wrong_counts_again(wrong_at_h
 async def test_nothing_said_in_time() -> None:
     async with guarded(TokenVerifier(Keyring.generate()), hello_timeout=0.1) as (server, port):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        assert b"no HELLO in time" in await asyncio.wait_for(reader.read(), 30)
+        assert b"did not send HELLO in time" in await asyncio.wait_for(reader.read(), 30)
         writer.close()
         assert server.violations == 0
 

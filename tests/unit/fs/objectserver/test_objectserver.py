@@ -164,7 +164,7 @@ async def test_a_client_follows_the_name_when_the_old_address_falls_silent(
     monkeypatch.setattr(objectserver_client, "TIMEOUT", 0.5)
     store = rig.store(5, host="store.invalid")
     with socket.create_server(("127.0.0.2", rig.server.port)):
-        with pytest.raises(Unavailable, match="no reply in time"):
+        with pytest.raises(Unavailable, match="timed out without a reply"):
             await store.get(NAME, 0, 1)
         addresses.append("127.0.0.1")
         monkeypatch.setattr(store, "_timeout", 30.0)
