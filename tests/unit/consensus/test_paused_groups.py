@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
-from curve_storage.consensus.host.pause import pause
 from tests.unit.consensus.engine_harness import GROUP, Lab
 
 
@@ -14,12 +11,11 @@ def test_a_paused_replica_keeps_the_log_and_applies_it_afterwards(tmp_path: Path
     lab = Lab(tmp_path)
     leader = lab.lead(1)
     follower = lab.members[2]
-    host: Any = SimpleNamespace(engine=follower.engine, schedule=lambda: None)
     settle = follower.machine.settle
 
     def full() -> None:  # in the middle of the engine's work
         settle()
-        pause(host, GROUP, True)
+        follower.engine.set_apply_paused(GROUP, True)
 
     follower.machine.settle = full  # type: ignore[method-assign]
     leader.propose(b"a")
@@ -31,7 +27,7 @@ def test_a_paused_replica_keeps_the_log_and_applies_it_afterwards(tmp_path: Path
     assert follower.machine.applied == [b"a"]
     assert follower.status.last_index == leader.status.last_index
     follower.machine.settle = settle  # type: ignore[method-assign]
-    pause(host, GROUP, False)
-    pause(host, GROUP + 1, False)
+    follower.engine.set_apply_paused(GROUP, False)
+    follower.engine.set_apply_paused(GROUP + 1, False)
     lab.run(0.5)
     assert follower.machine.applied == [b"a", b"b", b"c"]

@@ -13,7 +13,6 @@ Startup proceeds in this order:
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 
 from curve_storage.block.chunkserver import inventory
 from curve_storage.block.chunkserver.config import ChunkServerConfig
@@ -30,7 +29,6 @@ from curve_storage.block.chunkserver.space.deferred_drain import Relief
 from curve_storage.block.chunkserver.statistics import Statistics
 from curve_storage.block.chunkserver.store import ChunkStore
 from curve_storage.clock import Clock
-from curve_storage.consensus.host.pause import pause
 from curve_storage.consensus.host.raft_host import Host
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
@@ -113,7 +111,7 @@ class ChunkServer:
             small_files=lambda: identity_file.check(config.data, daemon.identity),
         )  # fmt: skip
         daemon.start(scrubber.run())
-        relief = Relief(self.copysets, self.repairer, self.disk, daemon.clock, pause=partial(pause, host))
+        relief = Relief(self.copysets, self.repairer, self.disk, daemon.clock, pause=host.set_apply_paused)
         self._around.deferring = relief.deferring
         daemon.start(relief.run())
         daemon.started(self.copysets)

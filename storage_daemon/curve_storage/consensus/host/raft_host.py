@@ -530,3 +530,12 @@ class Host:
         raft.transfer(to, self.clock.monotonic())
         self.engine.mark(self.engine.group(group))
         self.schedule()
+
+    def set_apply_paused(self, group: int, paused: bool) -> None:
+        """Pause or resume applying a group's committed entries, while its log keeps being replicated.
+
+        Keep a pause short: the group's WAL segments cannot be reclaimed, and a leader's clients wait. A group that has
+        been removed is ignored.
+        """
+        self.engine.set_apply_paused(group, paused)
+        self.schedule()

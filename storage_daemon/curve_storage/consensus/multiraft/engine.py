@@ -238,6 +238,13 @@ class Engine:
         found.reads[number] = token
         self.mark(found)
 
+    def set_apply_paused(self, group: int, paused: bool) -> None:
+        """Pause or resume applying the group's committed entries. A removed or damaged replica is ignored."""
+        found = self.groups.get(group)
+        if found is not None and found.raft is not None:
+            found.raft.output.paused = paused
+            self.mark(found)
+
     # --- peers -----------------------------------------------------------------------------------------------------
 
     def peer_restarted(self, node: int, now: float) -> None:

@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Final
 
 from curve_storage.consensus.api import Role
-from curve_storage.consensus.host.pause import pause
 from curve_storage.consensus.host.raft_host import Host
 from curve_storage.errors import CurveError, StoreReadOnly
 from curve_storage.fs.metaserver.state_machine import Machine
@@ -40,7 +39,7 @@ async def watch(host: Host, machines: Mapping[int, Machine], on_failed: Callable
         for group in paused - waiting:
             log.info("disk space is available again; resuming the replica", group=group)
         for group in waiting | paused:
-            pause(host, group, group in waiting)
+            host.set_apply_paused(group, group in waiting)
         for group in waiting if number % _PASS_ON_EVERY == 0 else waiting - paused:
             with suppress(CurveError):
                 _pass_on(host, group, number // _PASS_ON_EVERY)
