@@ -119,7 +119,7 @@ def test_membership_round_trip_and_damage() -> None:
     for length in range(len(data)):
         with pytest.raises(Corruption):
             unpack_membership(data[:length])
-    with pytest.raises(Corruption, match="begin"):
+    with pytest.raises(Corruption, match="invalid format version"):
         unpack_membership(b"\0" + data[1:])
     with pytest.raises(NewerVersion, match="format 255"):
         unpack_membership(b"\xff" + data[1:])

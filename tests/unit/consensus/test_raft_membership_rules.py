@@ -52,7 +52,7 @@ def test_change_to_a_dead_member_is_given_up_and_leaves_no_learner() -> None:
     leader.change_members((1, 2, 4), lab.now)
     lab.advance(5)
     assert leader.leadership.change.state == "failed"
-    assert "node 4" in leader.leadership.change.error
+    assert "member 4" in leader.leadership.change.error
     assert leader.membership == Membership(voters=(1, 2, 3))
 
 

@@ -126,7 +126,7 @@ class SnapshotSender:
             self._failures.pop((group.id, node), None)
         except CurveError as error:
             host.metrics.snapshots.labels("sent", "failed").inc()
-            log.warning("failed to send a Raft snapshot; will retry", group=group.id, node=node, error=str(error))
+            log.warning("failed to send a Raft snapshot; will retry", group=group.id, member=node, error=str(error))
             failures = self._failures[(group.id, node)] = self._failures.get((group.id, node), 0) + 1
             await asyncio.sleep(min(_RETRY_AFTER * 2 ** min(failures, 10), _RETRY_AT_MOST) * (0.5 + random.random()))
         finally:
@@ -198,7 +198,7 @@ class SnapshotSender:
             begin = Begin(
                 group.id, host.node_id, node, random.getrandbits(62), source.index, term, pack_membership(membership)
             )
-            log.info("sending a snapshot", group=group.id, node=node, index=source.index)
+            log.info("sending a snapshot", group=group.id, member=node, index=source.index)
             if (haste := self._haste(group.id, node)) > 1:
                 log.warning(
                     "writes are outpacing Raft snapshots; sending this one faster than the configured rate limit",
@@ -221,7 +221,7 @@ class SnapshotSender:
             done = await self._call(
                 begin, node, MessageType.SNAPSHOT_COMMIT, msgspec.msgpack.encode(commit), patience=_COMMIT_TIMEOUT
             )
-            log.info("snapshot sent", group=group.id, node=node, index=source.index, pieces=number)
+            log.info("snapshot sent", group=group.id, member=node, index=source.index, pieces=number)
             self._in_a_row[group.id, node] = self._in_a_row.get((group.id, node), 0) + 1
             return msgspec.msgpack.decode(done.meta, type=Committed).index
         finally:
