@@ -17,9 +17,9 @@ OTHER_SERVICES: Final = 64
 
 
 class MessageType(IntEnum):
-    # msgpack {token, client}. It must precede every request except PING.
     """The request types. The comment on each gives its meta, its payload and its reply."""
 
+    # msgpack {token, client}. It must precede every request except PING.
     HELLO = 1
     PING = 2
 

@@ -209,8 +209,8 @@ class SnapshotReceiver:
         return begin.index
 
     def drop(self, group: int) -> None:
-        # The replica may be about to be removed, and a new one would not have that snapshot.
         """Abort the group's incoming transfer, unless it is already being committed."""
+        # The replica may be about to be removed, and a new one would not have that snapshot.
         self._installed.pop(group, None)
         incoming = self._incoming.get(group)
         if incoming is not None and incoming.committing:

@@ -44,7 +44,7 @@ class Ticker:
             self._timer.cancel()
 
     def set(self, now: float) -> None:
-        """Move the timer forward if something is now due earlier. The timer is never postponed."""
+        """Set the timer earlier if the next deadline requires it. The timer is never postponed."""
         at = max(now + self._shortest, self._due(now) + _TIMER_ERROR)
         if at < self.at and not self._stopped:
             self.at = at

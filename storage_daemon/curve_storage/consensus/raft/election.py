@@ -73,7 +73,7 @@ class Election:
         return self.due
 
     def advance(self, seconds: float) -> float:
-        """Move the deadline forward by `seconds`, the time that has already passed without contact with the leader."""
+        """Shorten the timer by `seconds`, the time that has already passed without contact with the leader."""
         self.due = max(self.clock.now, self.due - seconds)
         return self.due
 
