@@ -1,4 +1,4 @@
-"""`python -m e2e.chaos --minutes 60 [--seed N]`: see docs/testing.md, "Chaos"."""
+"""`python -m e2e.chaos --minutes 60 [--seed N]`: see docs/development/testing.md, "Chaos"."""
 
 from __future__ import annotations
 

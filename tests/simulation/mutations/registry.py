@@ -1,4 +1,4 @@
-"""Known mistakes, each planted alone, and the check that must find it. docs/durability.md has the same list.
+"""All mutations, each with the check that must detect it. docs/development/simulation.md has the same list.
 
 A mutation patches the product for one test; `checked by` names the check whose failure is expected. Without a mutation
 the same checks pass (test_mutations.py).

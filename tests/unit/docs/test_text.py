@@ -37,6 +37,15 @@ def test_every_page_is_reachable_from_the_readme() -> None:
     assert not set(DOCS) - listed - {index}, "add these pages to docs/README.md"
 
 
+def test_pages_named_in_code_and_charts_exist() -> None:
+    directories = ("storage_daemon", "operator", "csi", "charts", "examples", "e2e", "bench")
+    suffixes = (".py", ".proto", ".yaml", ".tpl", ".txt", ".j2")
+    files = [path for directory in directories for path in (ROOT / directory).rglob("*") if path.suffix in suffixes]
+    named = [(path, page) for path in files for page in re.findall(r"\bdocs/[\w/-]+\.md", path.read_text())]
+    assert len(named) > 5
+    assert not [f"{path.relative_to(ROOT)}: {page}" for path, page in named if not (ROOT / page).is_file()]
+
+
 def test_the_readme_opens_with_the_two_commands() -> None:
     code = [line.split("#")[0].strip() for line in (ROOT / "README.md").read_text().splitlines() if line[:4] == "    "]
     assert code[:2] == ["make up", "make test"]

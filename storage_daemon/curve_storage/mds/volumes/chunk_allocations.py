@@ -1,7 +1,8 @@
 """Sends chunk allocations to the copysets, which refuse commands for chunks that are not allocated to their volume.
 
 From feature level 2 on, a segment is sent before it is recorded. Segments from before that level are sent in the
-background, and each copyset is then told that its table is complete. See docs/architecture.md, "Chunk allocations".
+background, and each copyset is then told that its table is complete.
+See docs/development/formats.md, "Chunk allocations".
 """
 
 from __future__ import annotations
