@@ -190,8 +190,11 @@ def test_late_tests_run_once_more_and_alone(run, tmp_path: Path, capfd: pytest.C
     assert (outcome.code, outcome.passed, outcome.failed, outcome.late) == (0, 2, 0, 2), said
     assert (tmp_path / "tests/log").read_text().splitlines() == ["late a/b.c::d", "late e", "good", "late a/b.c::d"]
     assert len(list((tmp_path / "tests").glob("made*-and-gone"))) == 2, "the fixture was made anew"
-    assert "failed first: tests/test_late.py::TestFirst::test_late[a/b.c::d]: waiting.WaitTimeout: not" in said
-    assert "failed first: tests/test_late.py::test_after_a_late_start: waiting.WaitTimeout: not" in said
+    assert (
+        "failed first: tests/test_late.py::TestFirst::test_late[a/b.c::d]: tests.support.waiting.WaitTimeout: not"
+        in said
+    )
+    assert "failed first: tests/test_late.py::test_after_a_late_start: tests.support.waiting.WaitTimeout: not" in said
     assert suite.numbers([outcome]) == "2 passed, 0 failed, 0 skipped, 2 passed at the second try"
 
 
