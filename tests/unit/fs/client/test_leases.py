@@ -60,6 +60,35 @@ async def test_a_successor_sends_the_journal_once_and_repeats_its_answers(mount:
     assert not list((world.folder / "mount1" / "journals").iterdir())
 
 
+@pytest.mark.parametrize("refused_before_crash", [False, True])
+async def test_no_successor_replies_from_the_refused_part_of_a_journal(
+    mount: Mount, world: Any, refused_before_crash: bool
+) -> None:
+    one, other = await mount(1), await mount(2)
+    work = await one.busy_in(b"a")
+    applied, refused = (r.Make(work, name, FILE, 0, 0, 0, 1) for name in (b"applied", b"refused"))
+    first = await one.do(work, applied, unique=5000)
+    await one.behind.sync(work)
+    one.link.up.clear()
+    await one.do(work, refused, unique=5002)
+    world.wait(int(LEASE_TTL) + 1)
+    await other.make(work, b"winner")
+    if refused_before_crash:
+        (lease,) = one.behind._leases
+        lease._abandoned = True  # The journal stays, as it does while the kernel still waits for a reply.
+        one.link.up.set()
+        await lease.ended()
+    one.behind.stop()
+    for generation in (2, 3):
+        successor = await mount(1, generation, settled=False)
+        assert (await successor.do(work, applied, unique=5000)).inode.node == first.inode.node
+        created = await successor.do(work, refused, unique=5002)
+        assert created.inode.node == (await other.behind.ask(work, r.Lookup(work, b"refused"))).inode.node
+        successor.behind.stop()
+    await (await mount(1, 4)).behind.change(ROOT, r.Renew())
+    assert not list((world.folder / "mount1" / "refused").iterdir())
+
+
 async def test_a_damaged_journal_is_sent_up_to_the_damage(mount: Mount, world: Any) -> None:
     one = await mount(1)
     work = await one.busy_in(b"a")

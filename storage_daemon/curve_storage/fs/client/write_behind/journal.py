@@ -45,6 +45,7 @@ class Journal:
         self.path = path
         self.size = 0
         self._file = -1
+        self._refusal = path.parent.parent / "refused" / path.name
         self._seed: int = crc32c("/".join(path.parts[-3:]).encode())
 
     def _checksum(self, body: bytes | memoryview, at: int) -> int:
@@ -76,6 +77,18 @@ class Journal:
             at += _HEAD.size + length
         return lines
 
+    def mark_refused(self, applied: int) -> None:
+        """Record that the metaservers have applied only the first `applied` entries and refused the rest.
+
+        The mark is a separate file, because the journal itself may be hard-linked among the kept writes.
+        """
+        self._refusal.parent.mkdir(mode=0o700, exist_ok=True)
+        self._refusal.write_bytes(b"%d" % applied)
+
+    def applied_before_refusal(self) -> int | None:
+        """Return the count that `mark_refused` has recorded, or None if the journal was not refused."""
+        return int(self._refusal.read_bytes() or b"0") if self._refusal.exists() else None
+
     def close(self) -> None:
         file, self._file = self._file, -1
         if file >= 0:
@@ -84,3 +97,5 @@ class Journal:
     def remove(self) -> None:
         self.close()
         self.path.unlink(missing_ok=True)
+        if self._refusal.exists():
+            self._refusal.unlink()

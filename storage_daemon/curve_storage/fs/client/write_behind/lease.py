@@ -375,6 +375,9 @@ class Lease:
         self._home.on_refused(self.journal.path)
         for first in range(0, len(nodes), PAGE):
             await self._home.send(r.Disown(nodes[first : first + PAGE]))
+        # Once the lease is given back, the metaservers no longer know how much of the journal they have applied.
+        with suppress(OSError):  # A full disk must not block the mount.
+            self.journal.mark_refused(self._reached)
         await self._home.send(r.Replay(self.number, self._reached, [], last=True))
         self._finish()
 
@@ -407,7 +410,7 @@ class Lease:
 
     async def recover(self) -> list[Line]:
         """Send the rest of an earlier process's journal, end its lease, and return the entries that took effect."""
-        lines = self.journal.read()
+        lines = self.journal.read()[: self.journal.applied_before_refusal()]
         reply = await self._home.send(r.Replay(self.number, 0, []))
         self.ending, self._reached = True, reply.number if reply.more else len(lines)
         for line in lines[self._reached :]:
