@@ -72,6 +72,7 @@ class Notify(IntEnum):
 
     INVAL_INODE = 2
     INVAL_ENTRY = 3
+    STORE = 4
     RESEND = 7
 
 
@@ -201,6 +202,7 @@ DIRENT: Final = Struct("<QQII")  # ino, offset of the next entry, name length, t
 EXPIRE_ONLY: Final = 1
 EXPIRE_ENTRY: Final = Struct("<QII")  # parent, length of the name, flags
 NOTIFY_INVAL_INODE: Final = Struct("<Qqq")  # ino, offset (negative: attributes only), length
+NOTIFY_STORE: Final = Struct("<QQII")  # ino, offset, size, padding
 BACKING_MAP: Final = Struct("<iIQ")  # descriptor, flags, padding
 BACKING_ID: Final = Struct("<I")
 # An ioctl on /dev/fuse that takes a BACKING_MAP.

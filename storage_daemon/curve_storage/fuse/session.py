@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import mmap
 import os
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
@@ -167,6 +168,23 @@ class Session:
         Call this only from another thread: it blocks on reads and writes that the event loop has to answer.
         """
         self._invalidate(inode, 0)
+
+    def extend_size(self, inode: int, size: int) -> None:
+        """Raise the file size that the kernel has cached to at least `size` bytes, without changing any page.
+
+        The kernel discards a reply with attributes if the inode was invalidated while the request was in progress, and
+        then goes on with the old size. FUSE_NOTIFY_STORE sets the size unconditionally, before it copies its data into
+        the page cache. The one byte that is passed here is unreadable, so the copy fails with EFAULT and cannot
+        overwrite a concurrent write. Call it only from another thread, because it locks the last page.
+        """
+        body = abi.NOTIFY_STORE.pack(inode, size - 1, 1, 0)
+        head = _out_header(abi.OUT_HEADER.size + len(body) + 1, abi.Notify.STORE, 0)
+        with mmap.mmap(-1, 1, prot=0) as unreadable:
+            try:
+                os.writev(self._fd, (head, body, unreadable))
+            except OSError as error:
+                if error.errno not in (errno.EFAULT, errno.ENOENT):
+                    raise
 
     def expire_names(self, names: list[tuple[int, bytes]]) -> None:
         """Make the kernel look these names up again. Each is a directory and a name in it. Needs HAS_EXPIRE_ONLY.

@@ -8,6 +8,7 @@ import fcntl
 import mmap
 import os
 import struct
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -138,3 +139,45 @@ def test_nothing_is_cached_with_timeouts_of_zero(files: Files) -> None:
         assert (mounted.other / "file").stat().st_size == 4
         (mounted.one / "file").rename(mounted.one / "moved")
         assert not (mounted.other / "file").exists()
+
+
+@pytest.mark.parametrize("locked", ["log", "lock"])
+@pytest.mark.parametrize("call", ["read", "lseek"])
+def test_first_call_after_a_lock_sees_that_an_open_file_has_grown(
+    here: Path, there: Path, locked: str, call: str
+) -> None:
+    (here / "lock").touch()
+    (here / "log").write_bytes(b"old")
+    with (there / "log").open("rb", buffering=0) as reader, (there / locked).open() as lock:
+        assert reader.read(100) == b"old"
+        for piece in (b"new", b"x" * (mmap.PAGESIZE - 5), b"y" * 12289):
+            with (here / "log").open("ab") as writer:
+                writer.write(piece)
+            fcntl.flock(lock, fcntl.LOCK_SH)
+            if call == "read":
+                assert reader.read(1 << 20) == piece
+            else:
+                assert reader.seek(0, os.SEEK_END) == (here / "log").stat().st_size
+            fcntl.flock(lock, fcntl.LOCK_UN)
+
+
+def test_locks_of_another_program_do_not_hide_a_change_of_an_open_file(here: Path, there: Path) -> None:
+    (here / "data").write_bytes(b"old")
+    done = threading.Event()
+
+    def lock_repeatedly() -> None:
+        with (there / "unrelated").open("w") as unrelated:
+            while not done.is_set():
+                fcntl.flock(unrelated, fcntl.LOCK_SH)
+
+    with (there / "data").open("rb", 0) as reader, (there / "lock").open("w") as lock, ThreadPoolExecutor() as pool:
+        locking = pool.submit(lock_repeatedly)
+        try:
+            for number in range(100):
+                content = bytes([number]) * (1000, 1000, 3000, 2000)[number % 4]
+                (here / "data").write_bytes(content)
+                fcntl.flock(lock, fcntl.LOCK_SH)
+                assert os.pread(reader.fileno(), 4096, 0) == content
+        finally:
+            done.set()
+        locking.result()

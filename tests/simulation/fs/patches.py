@@ -3,7 +3,9 @@ the disk."""
 
 from __future__ import annotations
 
+import errno
 import io
+import mmap
 import os
 import shutil
 import warnings
@@ -58,6 +60,8 @@ class NodeOs(SimOs):
         return self._devices[fd].write(bytes(data)) if fd in self._devices else super().write(fd, data)
 
     def writev(self, fd: int, buffers: Any) -> int:
+        if isinstance(buffers[-1], mmap.mmap):  # `Session.extend_size`; the simulated kernel caches no sizes.
+            raise OSError(errno.EFAULT, os.strerror(errno.EFAULT))
         return self.write(fd, b"".join(buffers))
 
     def readv(self, fd: int, buffers: Any) -> int:

@@ -58,6 +58,8 @@ class Kernel(Protocol):
 
     def invalidate_pages(self, inode: int) -> None: ...
 
+    def extend_size(self, inode: int, size: int) -> None: ...
+
     def expire_names(self, names: list[tuple[int, bytes]]) -> None: ...
 
 
@@ -221,7 +223,7 @@ class Filesystem:
             file.content.learn(inode)
         file.kernel_has[handle] = inode.version
         if len(self.handles.of[inode.node]) == 1:
-            file.kernel_size = inode.size
+            file.kernel_size, file.announced_version = inode.size, inode.version
         return handle
 
     async def read(self, node: int, offset: int, size: int, flags: int) -> bytes | bytearray:
@@ -442,8 +444,21 @@ class Filesystem:
         if file is None:
             return
         if inode.size > file.kernel_size and self._has_cached_handle(inode.node):
-            await self._drop_pages(inode.node)
+            await asyncio.get_running_loop().run_in_executor(self._dropping, self._grow_in_kernel, inode)
         file.kernel_size = inode.size
+
+    def _grow_in_kernel(self, inode: Inode) -> None:
+        """Drop the pages and set the size. Dropping makes the kernel discard the reply that carries the new size."""
+        self.kernel.invalidate_pages(inode.node)
+        self.kernel.extend_size(inode.node, inode.size)
+
+    def announce_version(self, inode: Inode) -> bool:
+        """Record that the kernel gets `inode`, and return whether it brings another mount's change of an open file."""
+        file = self.files.get(inode.node)
+        if file is None or file.announced_version == inode.version:
+            return False
+        file.announced_version = inode.version
+        return True
 
     def _has_cached_handle(self, node: int) -> bool:
         return any(not handle & _UNCACHED for handle in self.handles.of.get(node, ()))

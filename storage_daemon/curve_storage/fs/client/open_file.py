@@ -90,6 +90,8 @@ class OpenFile:
         self.kernel_has: dict[int, int] = {}
         self.kernel_size = 0
         """The file size up to which the kernel's cached pages are known to hold content and not zero padding."""
+        self.announced_version = -1
+        """The content version that the kernel last learned of, from an open, a GETATTR reply or its own change."""
         self.flushing = asyncio.Lock()
         self.releasing = asyncio.Lock()
         self._folder = folder
@@ -381,6 +383,8 @@ class OpenFile:
         """
         assert inode is not None
         if by_the_kernel:
+            if self.announced_version == inode.version - 1:
+                self.announced_version = inode.version
             for handle, version in self.kernel_has.items():
                 self.kernel_has[handle] = version + (version == inode.version - 1)
         self._on_changed(inode)

@@ -279,7 +279,10 @@ class FileRequests(Operations):
         since = self._cache.epoch
         inode = await self._files.ask(node, r.GetInode(node))
         await self._files.invalidate_before_growth(inode)
-        return replies.attributes(self._told(inode), self._attribute_timeout(inode, since))
+        # Any lock expires all cached attributes, and if that overtakes this reply, the kernel discards it and reads on
+        # with its old size and pages. A reply that reports a change is therefore not cached, so no lock expires it.
+        timeout = 0.0 if self._files.announce_version(inode) else self._attribute_timeout(inode, since)
+        return replies.attributes(self._told(inode), timeout)
 
     async def _setattr(self, request: Request, node: int, body: memoryview) -> bytes:
         valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)

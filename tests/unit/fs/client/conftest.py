@@ -84,7 +84,9 @@ class Mount:
             Cache(folder / "cache", Limits(world.cache_size, 0), Owner("one", session)) if world.cache_size else None
         )
         self.files = Filesystem(partitions, objects, folder, clock, cache)
-        self.files.kernel = SimpleNamespace(invalidate_attributes=lambda _: None, invalidate_pages=lambda _: None)
+        self.files.kernel = SimpleNamespace(
+            invalidate_attributes=lambda _: None, invalidate_pages=lambda _: None, extend_size=lambda *_: None
+        )
         self.requests = FileRequests(self.files)
         self.locking = self.requests._locking
         self._world = world

@@ -8,6 +8,8 @@ from curve_storage.fs.mount.kernel_cache import KernelCache, Timeouts
 from curve_storage.fs.mount.replies import VALID
 from curve_storage.fs.protocol.model import ROOT
 from curve_storage.fs.protocol.requests import GetInode
+from curve_storage.fuse import abi
+from curve_storage.fuse.request import Request
 
 
 async def test_lock_waits_for_cached_names_on_a_kernel_that_cannot_expire_them(world: Any) -> None:
@@ -34,3 +36,19 @@ async def test_reply_that_was_requested_before_a_lock_is_not_cached(world: Any) 
     await cache.expire(can_expire_names=True)
     assert (cache.cache_name(ROOT, b"file", inode, since), cache.cache_attributes(inode.node, since)) == (0, 0)
     assert cache.cache_name(ROOT, b"file", inode, cache.epoch) == VALID
+
+
+async def test_reply_that_reports_another_mounts_change_of_an_open_file_is_not_cached(world: Any) -> None:
+    reader, writer = world.mount(1), world.mount(2)
+
+    async def getattr_timeout() -> int:
+        reply = await reader.requests._getattr(Request(0, False, 0, 0, 0), world.node, memoryview(b""))
+        return abi.ATTR_OUT_HEAD.unpack_from(reply)[0]
+
+    await reader.open()
+    await reader.write(b"own")
+    await reader.flush()
+    assert await getattr_timeout() == 1
+    await writer.write(b"new")
+    await writer.flush()
+    assert [await getattr_timeout(), await getattr_timeout()] == [0, 1]
