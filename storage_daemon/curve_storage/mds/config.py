@@ -1,4 +1,4 @@
-"""The MDS's configuration file."""
+"""The configuration file of the MDS."""
 
 from __future__ import annotations
 
@@ -24,7 +24,11 @@ Size = Annotated[int, BeforeValidator(_size)]
 
 
 class HeartbeatConfig(ConfigModel):
-    """Seconds. `grace`: after a change of leader nobody is called missing before this time has passed."""
+    """Timeouts for chunkserver heartbeats, in seconds.
+
+    A chunkserver without heartbeats is unstable after `unhealthy_after`, and its replicas are rebuilt elsewhere after
+    `offline_after`. A new leader waits for `grace` before it reports any chunkserver as missing.
+    """
 
     unhealthy_after: float = Field(default=5.0, gt=0)
     offline_after: float = Field(default=600.0, gt=0)
@@ -33,47 +37,68 @@ class HeartbeatConfig(ConfigModel):
     @model_validator(mode="after")
     def _ordered(self) -> HeartbeatConfig:
         if not self.unhealthy_after < self.offline_after:
-            raise ValueError("unhealthy_after < offline_after must hold")
+            raise ValueError("unhealthy_after must be less than offline_after")
         return self
 
 
 class SchedulersConfig(ConfigModel):
-    """interval: seconds between rounds; *_timeout: seconds until an operator that made no end is given up."""
+    """The schedulers that repair and balance copysets.
+
+    `interval` is the number of seconds between scheduler runs. `transfer_timeout` and `change_timeout` are the seconds
+    after which an unfinished leader transfer or membership change is abandoned.
+    """
 
     interval: float = Field(default=2.0, gt=0)
     recover: bool = True
     replica: bool = True
     copyset: bool = True
     leader: bool = True
-    level: bool = Field(default=True, description="raise the feature level when all daemons know a higher one")
-    per_chunkserver: int = Field(default=1, ge=1, description="replicas being copied to one chunkserver at a time")
-    leader_transfers: int = Field(default=8, ge=1, description="leader moves of a pool at a time")
+    level: bool = Field(
+        default=True, description="Raise the feature level automatically when all daemons support a higher one"
+    )
+    per_chunkserver: int = Field(
+        default=1, ge=1, description="Maximum number of replicas that are copied to one chunkserver at a time"
+    )
+    leader_transfers: int = Field(
+        default=8, ge=1, description="Maximum number of concurrent leader transfers in a pool"
+    )
     transfer_timeout: float = Field(default=10.0, gt=0)
     change_timeout: float = Field(default=1800.0, gt=0)
-    cooling: float = Field(default=10.0, ge=0, description="a chunkserver back for less time is given no leaders")
-    balance_tolerance: float = Field(default=0.05, ge=0, description="spread of copysets left alone, of the average")
+    cooling: float = Field(
+        default=10.0, ge=0, description="Seconds for which a chunkserver must be online before it is given leaders"
+    )
+    balance_tolerance: float = Field(
+        default=0.05,
+        ge=0,
+        description="Tolerated difference in the number of copysets per chunkserver, as a fraction of the average",
+    )
 
 
 class MdsConfig(ConfigModel):
+    """The configuration of one MDS process."""
+
     name: str = Field(min_length=1)
-    cluster_id: str = Field(default="", description="Empty: made once and kept in etcd")
+    cluster_id: str = Field(
+        default="", description="ID of the cluster. If empty, it is generated once and stored in etcd"
+    )
     listen: str = "0.0.0.0:6700"
-    advertise: str = Field(min_length=3, description="host:port under which the others reach this MDS")
+    advertise: str = Field(min_length=3, description="The host:port at which clients and other daemons reach this MDS")
     http: str = "0.0.0.0:6701"
     etcd: EtcdConfig
     tls: TlsFiles | None = None
     require_role: bool = Field(
         default=False,
-        description="With `tls`: a certificate that names no role is no administrator's. A server's may register and "
-        "report, and use the volumes of object servers; any other nothing",
+        description="Requires `tls`. Do not treat a certificate without a role as an administrator's. If it is a server "
+        "certificate, it may register, send heartbeats and use the volumes of object servers; any other is "
+        "denied",
     )
-    keyring: Path = Field(description="JSON file of token keys, shared with the chunkservers")
+    keyring: Path = Field(description="JSON file with the keys that sign access tokens, shared with the chunkservers")
     election_ttl: float = Field(default=3.0, ge=1)
     heartbeat: HeartbeatConfig = HeartbeatConfig()
     serve_older_metadata: bool = Field(
         default=False,
-        description="Serve metadata although chunkservers have seen later ones. What was allocated since is lost: "
-        "`curve metadata restore --in-place` keeps it",
+        description="Serve the metadata even if chunkservers have seen a newer version of it. Data that was allocated "
+        "since then is lost; use `curve metadata restore --in-place` instead to keep it",
     )
     session_ttl: float = Field(default=30.0, gt=0)
     token_ttl: float = Field(default=3600.0, gt=0)
@@ -82,24 +107,30 @@ class MdsConfig(ConfigModel):
     min_volume_size: Size = Field(default=GiB, gt=0)
     max_volume_size: Size = Field(default=64 * 1024 * GiB, gt=0)
     volume_granularity: Size = Field(default=GiB, gt=0)
-    copysets_per_chunkserver: int = Field(default=24, ge=1, description="when CreatePool does not say how many")
+    copysets_per_chunkserver: int = Field(
+        default=24, ge=1, description="Copysets per chunkserver in a new pool, unless the request specifies a number"
+    )
     copysets_per_segment: int = Field(
         default=1,
         ge=1,
         le=CHUNKS_PER_SEGMENT,
-        description="each 1 GiB of a volume lies on so many copysets. Writes to one copyset share log records: "
-        "more copysets spread a small busy volume over more disks, and cost more for each write",
+        description="Number of copysets over which each 1 GiB of a volume is spread. More copysets spread a small, busy "
+        "volume over more disks, but each write costs more, because only writes to the same copyset share "
+        "log records",
     )
     level_after: float = Field(
         default=86400.0,
         gt=0,
-        description="seconds for which all daemons must have known a higher feature level before it is raised; until "
-        "then the release before can come back. Later by hand: curve scheduler disable level",
+        description="Seconds for which all daemons must support a higher feature level before the cluster is raised to "
+        "it. A rollback to the previous release is possible until then. To postpone it: curve scheduler "
+        "disable level",
     )
     file_store: str = Field(
-        default="", description="store of file systems that are made without one: s3://bucket[/path], or a directory"
+        default="", description="Default object store for new file systems: s3://bucket[/path], or a directory"
     )
-    pool_wait: float = Field(default=10.0, ge=0, description="seconds CreatePool waits for leaders")
+    pool_wait: float = Field(
+        default=10.0, ge=0, description="Seconds that pool creation waits for the new copysets to elect leaders"
+    )
     fence_timeout: float = Field(default=8.0, gt=0)
     schedulers: SchedulersConfig = SchedulersConfig()
     log_level: Literal["debug", "info", "warning", "error"] = "info"
@@ -109,7 +140,7 @@ class MdsConfig(ConfigModel):
         if self.volume_granularity % SEGMENT_SIZE and SEGMENT_SIZE % self.volume_granularity:
             raise ValueError("volume_granularity must divide 1 GiB or be a multiple of it")
         if self.require_role and self.tls is None:
-            raise ValueError("require_role needs tls: roles are in certificates")
+            raise ValueError("require_role needs tls, because roles are read from certificates")
         if self.min_volume_size % self.volume_granularity:
             raise ValueError("min_volume_size must be a multiple of volume_granularity")
         return self

@@ -1,4 +1,4 @@
-"""What all services of one term of leadership share."""
+"""The state that all services of the MDS share during one leadership term."""
 
 from __future__ import annotations
 
@@ -25,23 +25,25 @@ from curve_storage.wire.token import Identity
 
 DEFAULT_POOLSET = "default"
 LATEST = 3 << 30
-"""Seconds since 1970, in 2072."""
+"""The latest plausible wall time, in seconds since 1970 (the year 2072). A later clock is not used for IDs."""
 
 
 class Fencer(Protocol):
-    """Carries FENCE and DELETE_VOLUME to the leaders of copysets."""
+    """Sends fencing, deletion and leader transfer requests to copysets."""
 
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
-        """Returns when every copyset has the epoch; Unavailable naming those that have not."""
+        """Make every copyset commit the volume's epoch. Raise Unavailable if one cannot be reached in time."""
         ...
 
-    async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None: ...
+    async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None:
+        """Delete these chunks of a removed volume from a copyset."""
 
-    async def hand_over(self, key: CopysetKey, heirs: list[int]) -> None: ...
+    async def hand_over(self, key: CopysetKey, heirs: list[int]) -> None:
+        """Request that one of the given members become the copyset's leader."""
 
 
 class Signer(Protocol):
-    """wire.token.Keyring."""
+    """Signs and verifies access tokens. `wire.token.Keyring` implements it."""
 
     def issued(self, token: bytes) -> Identity: ...
 
@@ -50,24 +52,36 @@ class Signer(Protocol):
 
 @dataclass(slots=True)
 class Core:
+    """The configuration, records, chunkserver reports and locks that the services of a leadership term share."""
+
     config: MdsConfig
     clock: Clock
     state: ClusterState
     signer: Signer
     rng: random.Random
     fencer: Fencer | None = None
-    locks: KeyedLocks = field(default_factory=KeyedLocks)  # by entry: held for every change of that entry, taken first
-    directories: KeyedLocks = field(default_factory=KeyedLocks)  # by directory: for what it contains, held shortly
-    topology: asyncio.Lock = field(default_factory=asyncio.Lock)  # chunkservers, pools, copysets
-    time: CommonTime = field(init=False)  # `clock`, corrected by what chunkservers say
+    # One lock per volume or directory ID. It is held for every change of that entry, and is taken before `directories`.
+    locks: KeyedLocks = field(default_factory=KeyedLocks)
+    # One lock per directory ID. It protects the directory's list of children and is held only briefly.
+    directories: KeyedLocks = field(default_factory=KeyedLocks)
+    # Protects changes of chunkserver, pool and copyset records.
+    topology: asyncio.Lock = field(default_factory=asyncio.Lock)
+    # The same object as `clock`: the local clock, corrected by the times that chunkservers report.
+    time: CommonTime = field(init=False)
     monitor: Monitor = field(init=False)
     operators: Operators = field(init=False)
-    wake: asyncio.Event = field(default_factory=asyncio.Event)  # set when a step has ended: the next may begin
+    # Set when an operation finishes, so that the schedulers run immediately.
+    wake: asyncio.Event = field(default_factory=asyncio.Event)
+    # The number of allocations in progress, by pool ID. Such a pool cannot be deleted.
     allocating: Counter[int] = field(default_factory=Counter)
+    # Pools whose deletion is being committed.
     closing_pools: set[int] = field(default_factory=set)
-    promising: dict[str, int] = field(default_factory=dict)  # poolset → bytes being created just now
-    restoring: str = ""  # what a restore that is under way does or waits for
-    orphans: dict[str, float] = field(default_factory=dict)  # other clusters → when one of their disks last asked
+    # Bytes reserved by volume creations and expansions that are in progress, by poolset.
+    promising: dict[str, int] = field(default_factory=dict)
+    # What a running restore is doing or waiting for. It is empty if there is no restore.
+    restoring: str = ""
+    # When a disk that belongs to another cluster last contacted this MDS, by the ID of that cluster.
+    orphans: dict[str, float] = field(default_factory=dict)
     on_event: Callable[[str, dict[str, object]], None] = lambda event, fields: None
 
     def __post_init__(self) -> None:
@@ -86,7 +100,7 @@ class Core:
         return int(self.clock.wall() * 1000)
 
     def knows_time(self) -> bool:
-        """Whether `now_ms` can be trusted: most chunkservers have spoken in this term, or had the time to."""
+        """Return whether `now_ms` can be trusted: most chunkservers have reported, or the grace period is over."""
         now = self.clock.monotonic()
         if now - self.monitor.started >= self.config.heartbeat.grace:
             return True
@@ -94,7 +108,10 @@ class Core:
         return 2 * sum(map(self.monitor.heard, in_use)) > len(in_use)
 
     def lost_clusters(self) -> list[str]:
-        """Those whose disks ask an MDS that has none of its own: its etcd has lost everything."""
+        """Return the IDs of the clusters whose metadata etcd appears to have lost.
+
+        These are the clusters whose disks have recently contacted this MDS while it has no chunkservers of its own.
+        """
         now, patience = self.clock.monotonic(), self.config.heartbeat.grace
         if self.tables.chunkservers:
             return []
@@ -105,24 +122,27 @@ class Core:
         return self.tables.schedulers.get(name, configured)
 
     def later_than(self, number: int) -> int:
-        """The epoch or generation after `number`: at least the time in seconds, so that what the last moments before a
-        loss of metadata gave out is not given again. A clock decades ahead does not count: they have 32 bits."""
+        """Return the epoch or generation that follows the given one.
+
+        The result is at least the wall time in seconds, so that values issued just before a loss of metadata are not
+        issued again. A clock that is decades ahead is ignored, because these values have only 32 bits.
+        """
         now = int(self.clock.wall())
         return max(number + 1, now if now < LATEST else 0)
 
-    # ---- pools and space
+    # ---- Pools and capacity
 
     def block_pools(self) -> list[PoolRecord]:
-        """Those that volumes can use."""
+        """Return the pools in which volumes can allocate segments."""
         return [p for p in self.tables.pools.values() if p.kind == BLOCK and self.is_open(p)]
 
     def is_open(self, pool: PoolRecord) -> bool:
-        """Returns whether new data may be placed in the pool."""
+        """Return whether new data may be placed in the pool."""
         return pool.complete and pool.id not in self.closing_pools
 
     @contextmanager
     def allocating_in(self, pool: int) -> Iterator[None]:
-        """Keeps the pool from being deleted between choosing it and committing the allocation."""
+        """Prevent the pool's deletion between choosing it and committing the allocation."""
         self.allocating[pool] += 1
         try:
             yield
@@ -133,6 +153,7 @@ class Core:
         return [p for p in self.block_pools() if p.poolset == poolset]
 
     def require_pools(self, poolset: str) -> list[PoolRecord]:
+        """Return the usable block pools of a poolset, or raise FailedPrecondition if it has none."""
         pools = self.pools_of(poolset)
         if not pools:
             known = sorted({p.poolset for p in self.block_pools()})
@@ -141,11 +162,11 @@ class Core:
         return pools
 
     def members_of_pool(self, pool: PoolRecord) -> list[int]:
-        """Chunkservers that hold copysets of the pool."""
+        """Return the IDs of the chunkservers that hold copysets of the pool."""
         return sorted(self.tables.members_in.get(pool.id, ()))
 
     def reported(self, chunkserver: int) -> tuple[int, int]:
-        """(capacity, used) in bytes: as last reported, else as stored."""
+        """Return a chunkserver's (capacity, used) bytes from its last heartbeat, or else from its record."""
         state = self.monitor.servers.get(chunkserver)
         if state is not None and state.beat.capacity:
             return state.beat.capacity, state.beat.used
@@ -153,13 +174,14 @@ class Core:
         return (record.capacity if record else 0), 0
 
     def pool_capacity(self, pool: PoolRecord) -> int:
-        """Usable bytes, after replication."""
+        """Return the usable capacity of the pool in bytes, after replication."""
         return self._usable(pool, self.members_of_pool(pool))
 
     def space_of(self, pools: Iterable[PoolRecord]) -> tuple[int, int]:
-        """Returns the usable and the used bytes of these pools together, after replication. Each disk counts once.
+        """Return the usable and the used bytes of these pools together, after replication.
 
-        A volume's data can go to any of the pools. So where pools share disks, the least economical one decides.
+        Each disk counts once. A volume's data can go to any of the pools, so where pools share disks, the least
+        space-efficient one determines the result.
         """
         sharing: dict[str, list[PoolRecord]] = {}
         for pool in pools:
@@ -184,12 +206,16 @@ class Core:
         return capacity.usable(capacity.by_zone(capacity.counted(present, lost, pool.zones)), pool.replicas, pool.zones)
 
     def promised(self, poolset: str) -> int:
-        """Bytes that volumes may come to use: the sizes of the live ones, what those in the recycle bin hold."""
+        """Return the bytes provisioned in a poolset.
+
+        This is the size of all live volumes, plus the space allocated to volumes in the recycle bin, plus pending
+        reservations.
+        """
         recycled = sum(self.tables.allocated(e.id) for e in self.tables.recycled() if e.poolset == poolset)
         return self.tables.live_bytes[poolset] + recycled + self.promising.get(poolset, 0)
 
     def left(self, poolset: str) -> int:
-        """Bytes that volumes can still be given. Raises FailedPrecondition when the poolset has no pool."""
+        """Return the bytes that can still be provisioned. Raise FailedPrecondition if the poolset has no pool."""
         return capacity.left(
             capacity=self._capacity(poolset),
             promised=self.promised(poolset),
@@ -200,7 +226,7 @@ class Core:
         return self.space_of(self.require_pools(poolset))[0]
 
     def check_space(self, poolset: str, wanted: int) -> None:
-        """Raises PoolsetFull with figures, FailedPrecondition when the poolset has no pool."""
+        """Raise PoolsetFull if the requested bytes do not fit, or FailedPrecondition if the poolset has no pool."""
         capacity.check_promise(
             poolset=poolset,
             capacity=self._capacity(poolset),
@@ -210,12 +236,13 @@ class Core:
         )
 
     def promise(self, poolset: str, size: int) -> Promise:
+        """Check that `size` bytes fit into the poolset, and return a context manager that reserves them."""
         self.check_space(poolset, size)
         return Promise(self, poolset, size)
 
 
 class Promise:
-    """Keeps the bytes of a creation under way from being promised twice."""
+    """Reserves space while a volume is being created or extended, so that it cannot be provisioned twice."""
 
     def __init__(self, core: Core, poolset: str, size: int) -> None:
         self._core, self._poolset, self._size = core, poolset, size

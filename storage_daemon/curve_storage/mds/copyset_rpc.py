@@ -1,5 +1,8 @@
-"""Carries FENCE and DELETE_VOLUME to copysets: finds each one's leader, tries on until the time is up, all in
-parallel."""
+"""Send requests from the MDS, such as FENCE and DELETE_VOLUME, to the leaders of copysets.
+
+Each request finds the copyset's leader and is retried until its deadline. Requests to different copysets run
+concurrently.
+"""
 
 from __future__ import annotations
 
@@ -32,37 +35,53 @@ ATTEMPT_TIMEOUT = 2.0
 FIRST_PAUSE = 0.02
 LONGEST_PAUSE = 0.5
 CUT_AFTER = 3.0
-"""Seconds. A leader that others still name after so long without an answer lives, and the link to it is broken."""
+"""Seconds after which an unresponsive leader that its followers still recognize is assumed to be partitioned."""
 SILENCE_COUNTS = 10.0
-"""Seconds after an unanswered request in which the next one still belongs to the same silence."""
+"""Unanswered requests that are less than this many seconds apart count as one continuous outage."""
 _OWN_TROUBLE = (NotFound, Unauthenticated, PermissionDenied, DiskFailed, Corruption, Internal)
+"""Errors that concern only the responding member, so that another member may succeed."""
 
 
 class Transport(Protocol):
+    """Sends single requests to the data port of a chunkserver."""
+
     async def call(self, address: str, type: int, meta: bytes, timeout: float) -> bytes:
-        """One request to one chunkserver → the payload of its reply. Raises its CurveError, Unavailable or
-        DeadlineExceeded."""
+        """Send one request and return the payload of the reply.
+
+        Raises:
+            CurveError: The error that the chunkserver returned, or Unavailable or DeadlineExceeded.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Where a copyset is: its members with their addresses ("" unknown) and who is thought to lead it (0 unknown)."""
+    """Where to reach a copyset.
+
+    Attributes:
+        members: The address of each member, or "" if it is unknown.
+        leader: The presumed leader, or 0 if it is unknown.
+    """
 
     members: dict[int, str]
     leader: int
 
 
 class CopysetCaller:
-    """locate: the present members of a copyset, asked again at every attempt."""
+    """Sends requests to copyset leaders, following redirects and retrying until a deadline.
+
+    `locate` returns the current members of a copyset. It is called again for every attempt.
+    """
 
     def __init__(self, transport: Transport, locate: Callable[[CopysetKey], Target], clock: Clock) -> None:
         self._transport = transport
         self._locate = locate
         self._clock = clock
         self._slots = asyncio.Semaphore(PARALLEL)
-        self._handovers = asyncio.Semaphore(PARALLEL)  # no fence waits for them
-        self._silent: dict[str, tuple[float, float]] = {}  # address → since when, and the last unanswered request
+        # Leader transfers have their own limit, so that they never delay fencing.
+        self._handovers = asyncio.Semaphore(PARALLEL)
+        # By address: when the outage began, and when a request last went unanswered.
+        self._silent: dict[str, tuple[float, float]] = {}
 
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
         deadline = self._clock.monotonic() + timeout
@@ -78,10 +97,10 @@ class CopysetCaller:
         (pool, copyset), first = failed[0]
         others = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
         raise Unavailable(
-            f"the older writer of volume {volume} cannot be fenced: copyset {pool}/{copyset}{others} "
-            f"cannot be reached ({first})",
+            f"cannot fence the previous writer of volume {volume}: copyset {pool}/{copyset}{others} cannot be "
+            f"reached ({first})",
             where=f"copyset {pool}/{copyset}",
-            todo="Start the chunkservers that are missing (curve status names them); the request may then be repeated",
+            todo="Start the chunkservers that `curve status` reports as down, then retry the request",
         )
 
     async def _fence_one(self, volume: int, epoch: int, key: CopysetKey, deadline: float) -> None:
@@ -95,11 +114,16 @@ class CopysetCaller:
             await self.call(copyset, MessageType.DELETE_VOLUME, meta, self._clock.monotonic() + timeout)
 
     async def ask(self, key: CopysetKey, type: int, meta: bytes, timeout: float) -> bytes:
+        """Send a request to the copyset's leader, subject to the concurrency limit, and return the reply's payload."""
         async with self._slots:
             return await self.call(key, type, meta, self._clock.monotonic() + timeout)
 
     async def call(self, key: CopysetKey, type: int, meta: bytes, deadline: float) -> bytes:
-        """Asks the leader; what answers NotLeader names the next to ask, what does not answer is passed over."""
+        """Send a request to the copyset's leader, following NotLeader redirects and skipping unresponsive members.
+
+        Raises:
+            Unavailable: No leader responded before `deadline`, which is in monotonic seconds.
+        """
         pause = FIRST_PAUSE
         last: CurveError | None = None
         hint = 0
@@ -131,8 +155,8 @@ class CopysetCaller:
                         hint = named
                         break
                 except CurveError as error:
-                    # A member that refuses the token (its clock is wrong, its keyring is old), whose disk has
-                    # failed, whose replica is damaged or who ends by a defect, leads no longer for long.
+                    # A member may reject the token (wrong clock, outdated keyring), have a failed disk or a corrupt
+                    # replica, or be crashing. It will soon lose leadership, so keep trying.
                     if not error.retryable and not isinstance(error, _OWN_TROUBLE):
                         raise
                     last = error
@@ -144,7 +168,7 @@ class CopysetCaller:
             left = deadline - self._clock.monotonic()
             if left <= 0:
                 raise Unavailable(
-                    f"no leader answered, last: {last}" if last else "no member has a known address",
+                    f"no leader responded; last error: {last}" if last else "no member has a known address",
                     where=f"copyset {key[0]}/{key[1]}",
                     todo="",
                 )
@@ -152,17 +176,23 @@ class CopysetCaller:
             pause = min(pause * 2, LONGEST_PAUSE)
 
     def _silent_since(self, address: str) -> float | None:
-        """None when it has answered, or was not asked for a while: it may have been started again."""
+        """Return when the address stopped responding, or None if it responded or has not been tried recently.
+
+        An old observation is ignored, because the chunkserver may have restarted since.
+        """
         known = self._silent.get(address)
         return known[0] if known is not None and self._clock.monotonic() - known[1] < SILENCE_COUNTS else None
 
     async def _ask_to_lead(self, key: CopysetKey, target: Target) -> None:
-        """As a client does whose link to the leader is broken; an older chunkserver refuses."""
+        """Request that a member reachable from the MDS become leader.
+
+        Clients send the same request when they are partitioned from a leader. Older chunkservers reject it.
+        """
         reached = sorted(member for member, address in target.members.items() if self._silent_since(address) is None)
         await self._tell_reached(key, target, reached)
 
     async def hand_over(self, key: CopysetKey, heirs: list[int]) -> None:
-        """Asks once that one of these members lead; failures are not told."""
+        """Send a single request that one of the given members become leader, ignoring any errors."""
         async with self._handovers:
             target = self._locate(key)
             await self._tell_reached(key, target, [member for member in heirs if target.members.get(member)])

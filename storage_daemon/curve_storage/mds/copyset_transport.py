@@ -1,4 +1,4 @@
-"""The MDS's own requests on chunkservers' data ports, under a cluster token that is renewed in time."""
+"""The transport for requests from the MDS to the data ports of chunkservers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from curve_storage.wire.token import CLUSTER_SCOPE
 
 
 class WireTransport:
-    """ttl: seconds a cluster token is good for; a new one is made at half of it."""
+    """Sends requests with a cluster token that is valid for `ttl` seconds and is renewed after half of that time."""
 
     def __init__(self, signer: Signer, clock: Clock, *, name: str, ttl: float, tls: TlsFiles | None) -> None:
         self._signer = signer

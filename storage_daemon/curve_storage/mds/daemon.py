@@ -1,8 +1,8 @@
-"""One MDS process: campaigns, leads while it may, serves, and stops.
+"""The MDS process: it takes part in the leader election, serves gRPC requests and shuts down cleanly.
 
-Every MDS answers on its gRPC port at all times; those that do not lead name the leader. A term of leadership ends
-when the lease is lost, when the outcome of a transaction is unknown, or at SIGTERM; each time the old key is given up
-first, so that the next term, here or elsewhere, starts from what etcd holds.
+Every MDS always responds on its gRPC port; followers return the address of the leader. A leadership term ends when the
+etcd lease is lost, when the outcome of a transaction is unknown, or on SIGTERM. In each case the election key is
+released first, so that the next term, in this or another process, starts from the contents of etcd.
 """
 
 from __future__ import annotations
@@ -40,15 +40,23 @@ log = logs.get("mds")
 
 ELECTION_KEY = b"mds/leader"
 LOOK_INTERVAL = 1.0
+"""Seconds between attempts to read the election candidates while etcd is unreachable."""
 COMPLAIN_INTERVAL = 10.0
+"""Minimum seconds between log messages about an unreachable etcd."""
 FIGURES_INTERVAL = 5.0
 STOP_LIMIT = 1.5
+"""Seconds to wait for background tasks and for the resignation at shutdown."""
 RETRY_PAUSE = 2.0
 OWN_TOKEN_TTL = 86400.0
-"""Long beside what clocks of machines differ by: chunkservers may not have heard of this MDS's time yet."""
+"""Lifetime in seconds of the token with which the MDS calls chunkservers.
+
+It is much longer than typical clock skew, because a chunkserver may not have received the cluster time yet.
+"""
 
 
 class Daemon:
+    """One MDS process. It implements `api.base.Leadership` for the gRPC services."""
+
     def __init__(self, config: MdsConfig, clock: Clock) -> None:
         self._config = config
         clock = self._clock = CommonTime(clock)
@@ -62,29 +70,30 @@ class Daemon:
         self._term: Term | None = None
         self._known: Candidate | None = None
         self._candidates: list[Candidate] = []
-        self._etcd_error = "etcd has not answered yet"
+        self._etcd_error = "etcd has not responded yet"
         self._load_error = ""
         self._stopping = asyncio.Event()
 
-    # ---- Leadership, for the services
+    # ---- Leadership, as seen by the gRPC services
 
     def term(self) -> Term:
         if self._term is not None and self._election.is_leader():
             return self._term
         name, address = self.leader()
         if address == self._config.advertise:
-            # Elected, but not (or no longer) ready: naming oneself would send clients round in circles.
+            # This MDS is elected but not ready to serve. Returning its own address would send clients into a redirect
+            # loop.
             raise NotLeader(
-                self._load_error or f"MDS {name} is taking over",
+                self._load_error or f"MDS {name} is taking over as leader",
                 where=self._config.advertise,
-                todo="Correct what is named, see its log" if self._load_error else "Repeat the request",
+                todo="Fix this error; the log of the MDS has details" if self._load_error else "Retry the request",
             )
         raise NotLeader(
             f"MDS {self._config.name} is not the leader"
-            + (f", {name} at {address} is" if address else " and no leader is known"),
+            + (f"; the leader is {name} at {address}" if address else " and no leader is known"),
             leader=address,
             where=self._config.advertise,
-            todo="Ask the leader" if address else (self._etcd_error or "Repeat the request"),
+            todo="Send the request to the leader" if address else (self._etcd_error or "Retry the request"),
         )
 
     def leader(self) -> tuple[str, str]:
@@ -95,6 +104,7 @@ class Daemon:
         return [(c.name, c.value) for c in self._candidates]
 
     def ready(self) -> str | None:
+        """Return why this MDS is not ready, or None if it is."""
         if self._etcd_error:
             return self._etcd_error
         if self._load_error:
@@ -102,24 +112,24 @@ class Daemon:
         if self._known is None:
             return "no leader is elected yet"
         if self._known.value == self._config.advertise and self._term is None:
-            return "taking over"
+            return "taking over as leader"
         if self._term is not None and self._term.core.state.refusal is not None:
             return str(self._term.core.state.refusal)
         return None
 
     def follow(self, endpoints: list[str]) -> None:
-        """Of etcd, whose members may change while the MDS runs. Raises InvalidArgument."""
+        """Switch to new etcd endpoints without a restart. Raise InvalidArgument if they are not valid."""
         if endpoints != self._etcd.endpoints:
             self._etcd.follow(endpoints)
-            log.info("etcd has other members", endpoints=endpoints)
+            log.info("etcd endpoints changed", endpoints=endpoints)
 
     def stop(self) -> None:
         self._stopping.set()
 
-    # ---- life
+    # ---- Startup and shutdown
 
     async def run(self) -> None:
-        """Until `stop` is called. Raises Unavailable when a port cannot be had."""
+        """Serve until `stop` is called. Raise Unavailable if a port cannot be bound."""
         config = self._config
         endpoint = HttpEndpoint(*split_address(config.http), metrics.registry(), lambda: None, self.ready)
         server = make_server(interceptors=[Gate(require_role=config.require_role)] if config.tls else [])
@@ -138,7 +148,8 @@ class Daemon:
             await asyncio.wait([*tasks, stopping], return_when=asyncio.FIRST_COMPLETED)
             for task in tasks:
                 if task.done():
-                    task.result()  # only a defect ends one of them: show it
+                    # These tasks exit only because of a bug. Propagate the exception.
+                    task.result()
         finally:
             await self._wind_down(tasks)
             await asyncio.gather(
@@ -147,8 +158,8 @@ class Daemon:
             log.info("stopped")
 
     async def _wind_down(self, tasks: list[asyncio.Task[None]]) -> None:
-        """Stops serving as leader, then lets the next one lead at once."""
-        self._end_term("this MDS is being stopped")
+        """Stop serving as leader and resign, so that another MDS can take over immediately."""
+        self._end_term("this MDS is shutting down")
         for task in tasks:
             task.cancel()
         try:
@@ -156,9 +167,13 @@ class Daemon:
                 await asyncio.gather(*tasks, return_exceptions=True)
                 await self._election.resign()
         except TimeoutError:
-            log.warning("could not resign in time, the lease expires by itself", ttl=self._config.election_ttl)
+            log.warning(
+                "failed to resign in time; another MDS takes over when the etcd lease expires",
+                ttl=self._config.election_ttl,
+            )
 
     async def _lead(self) -> None:
+        """Campaign for leadership, serve for one term, and repeat until the process stops."""
         while not self._stopping.is_set():
             await self._election.campaign()
             term = Term(
@@ -178,7 +193,11 @@ class Daemon:
             except CurveError as error:
                 term.close()
                 self._load_error = "" if isinstance(error, NotLeader) else f"cannot lead: {error}"
-                log.error("cannot lead", error=str(error), code=error.code)
+                log.error(
+                    "elected as leader but failed to load the metadata; resigning and retrying",
+                    error=str(error),
+                    code=error.code,
+                )
                 await self._election.resign()
                 await asyncio.sleep(RETRY_PAUSE)
                 continue
@@ -207,14 +226,14 @@ class Daemon:
         if self._known is not None and self._known.value == self._config.advertise:
             self._known = None
         self._figures.stopped_leading()
-        log.warning("not leading any more", reason=reason)
+        log.warning("no longer the MDS leader", reason=reason)
 
     def _event(self, event: str, fields: dict[str, object]) -> None:
         self._figures.event(event)
         log.info(event, **fields)
 
     async def _look(self) -> None:
-        """Who takes part, who leads, and whether etcd answers."""
+        """Track the election candidates, the current leader and whether etcd is reachable."""
         complained = -COMPLAIN_INTERVAL
         leader: Candidate | None = None
         look = self._election.candidates
@@ -223,18 +242,19 @@ class Daemon:
                 self._candidates = await look()
             except CurveError as error:
                 endpoints = ", ".join(self._etcd.endpoints)
-                self._etcd_error = f"etcd does not answer at {endpoints}: {error.what}"
+                self._etcd_error = f"etcd is unreachable at {endpoints}: {error.what}"
                 now = self._clock.monotonic()
                 if now - complained >= COMPLAIN_INTERVAL:
                     complained = now
-                    log.error(self._etcd_error, todo="Start etcd or correct etcd.endpoints; this MDS keeps trying")
+                    log.error(self._etcd_error, todo="Start etcd or correct etcd.endpoints; this MDS keeps retrying")
                 await asyncio.sleep(LOOK_INTERVAL)
                 continue
             if self._etcd_error:
-                log.info("etcd answers", endpoints=self._etcd.endpoints)
+                log.info("etcd is reachable", endpoints=self._etcd.endpoints)
             self._etcd_error = ""
             first = self._candidates[0] if self._candidates else None
-            if first != leader:  # else what `_lead` knows is newer
+            # Update only on a change, because `_lead` may have set a more recent value.
+            if first != leader:
                 log.info("leader changed", leader=first.name if first else "", known=first is not None)
                 leader = self._known = first
             look = self._election.next_candidates

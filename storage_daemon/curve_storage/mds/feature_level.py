@@ -1,8 +1,9 @@
-"""The cluster's feature level: what every daemon that takes part understands (see `curve_storage.feature_level`).
+"""Raise the cluster's feature level once every daemon supports a higher one.
 
-It rises when all registered chunkservers, also those that are away, and all MDSs have known a higher one for
-`MdsConfig.level_after` seconds without interruption, or when an administrator says so. It never falls. Chunkservers
-that do not know it are refused, and an MDS that does not know it does not lead.
+The level rises when all registered chunkservers (including offline ones) and all MDSs have supported the higher level
+for `MdsConfig.feature_level_delay` seconds without interruption, or when an administrator requests it. It never
+decreases. A chunkserver that does not support the level is rejected, and an MDS that does not support it cannot lead.
+See `curve_storage.feature_level` for what each level enables.
 """
 
 from __future__ import annotations
@@ -18,17 +19,22 @@ from curve_storage.mds.state.records import Counter, LevelRecord
 from curve_storage.mds.view.builder import RETIRED
 
 NAME = "level"
-"""Of the scheduler that raises it."""
+"""The name of the scheduler that raises the level."""
 INTERVAL = 5.0
 _STEPS = 24
-"""So often the time that has passed is stored: a new leader goes on from there."""
+"""How many times during the delay the elapsed time is stored, so that a new leader can continue from it."""
 _SECONDS, _TERM = "level_{}_seconds", "level_term"
-"""Counters: the time, and the id of the term that stored it."""
+"""The names of the counters that store the elapsed time and the ID of the term that stored it."""
 
 
 class Prospect(NamedTuple):
-    """next: the level that can be reached with the newest MDS; behind: who does not know it; left: seconds until it is
-    raised when nobody is behind."""
+    """A feature level to which the cluster could be raised.
+
+    Attributes:
+        next: The highest level that this MDS supports.
+        behind: The daemons that do not support it.
+        left: Seconds until the level is raised, provided that `behind` is empty.
+    """
 
     next: int
     behind: list[str]
@@ -36,39 +42,42 @@ class Prospect(NamedTuple):
 
 
 def check_chunkserver(core: Core, level: int, where: str) -> None:
-    """Raises FailedPrecondition for one whose version is too old for this cluster."""
+    """Raise FailedPrecondition if a chunkserver does not support the cluster's feature level."""
     cluster = core.tables.level
     if known(level) < cluster:
         raise FailedPrecondition(
-            f"this chunkserver knows feature level {known(level)}, the cluster is at {cluster}",
+            f"this chunkserver supports only feature level {known(level)}, but the cluster is at level {cluster}",
             where=where,
-            todo="Run the version of the other chunkservers, or a newer one. Its data are kept as they are",
+            todo="Upgrade it to at least the version of the other chunkservers. Its data is not modified",
         )
 
 
 class Levels:
-    """members: by name of each MDS that runs, the level it knows as it was sent; empty before they are known."""
+    """Tracks which daemons support the next feature level, and raises the level when it is due.
+
+    `members` returns the level that each running MDS advertises, by name. It is empty until the MDSs are known.
+    """
 
     def __init__(self, core: Core, members: Callable[[], Mapping[str, int]]) -> None:
         self._core = core
         self._members = members
         self._counted = 0.0
-        """Seconds for which nobody was behind, and …"""
+        """Seconds for which all daemons have supported the next level."""
         self._looked: float | None = None
-        """… when that was last seen."""
+        """When that was last checked, in monotonic seconds."""
 
     def check_own(self) -> None:
-        """Raises NewerVersion: this MDS must not lead."""
+        """Raise NewerVersion if this MDS does not support the cluster's level and therefore must not lead."""
         level = self._core.tables.level
         if level > LEVEL:
             raise NewerVersion(
-                f"the cluster is at feature level {level}, this MDS knows up to {LEVEL}",
+                f"the cluster is at feature level {level}, but this MDS supports only up to level {LEVEL}",
                 where=self._core.config.name,
-                todo="Run the version of the other MDSs, or a newer one",
+                todo="Upgrade this MDS to at least the version of the others",
             )
 
     def prospect(self) -> Prospect | None:
-        """None: nothing newer than the present level is known."""
+        """Return the pending increase of the level, or None if this MDS supports no higher level."""
         core = self._core
         if core.tables.level >= LEVEL:
             return None
@@ -81,7 +90,10 @@ class Levels:
         return Prospect(LEVEL, behind, max(0.0, core.config.level_after - self._counted))
 
     def sessions_behind(self) -> int:
-        """Volumes go on with clients that do not know the level; what needs the clients, too, has to ask for this."""
+        """Return the number of volumes that are open in a client that does not support the cluster's level.
+
+        Such clients keep working, so a feature that also needs client support must check this number.
+        """
         level, sessions = self._core.tables.level, self._core.tables.sessions
         return sum(any(known(each.level) < level for each in of_one.values()) for of_one in sessions.values())
 
@@ -90,19 +102,21 @@ class Levels:
         return not self._core.tables.schedulers.get(NAME, self._core.config.schedulers.level)
 
     def note(self) -> str:
-        """What a higher level waits for; empty when there is none."""
+        """Describe what the next level is waiting for, or return "" if there is no higher level."""
         prospect = self.prospect()
         if prospect is None:
             return ""
         if prospect.behind:
             return f"{enumerate_some(prospect.behind)} must be upgraded first"
-        now = "At once: curve feature-level raise"
+        now = "To raise it now: curve feature-level raise"
         if self.held:
-            return f"it is held back: curve scheduler enable {NAME}. {now}"
-        return f"rises in {prospect.left / 3600:.1f} h; until then the release before can come back. {now}"
+            return f"the automatic increase is disabled; to enable it: curve scheduler enable {NAME}. {now}"
+        return (
+            f"rises in {prospect.left / 3600:.1f} h; until then a rollback to the previous release is possible. {now}"
+        )
 
     async def round(self) -> None:
-        """Counts the time for which nobody was behind, and raises the level when it is enough."""
+        """Update the time for which all daemons have supported the next level, and raise the level when it is due."""
         core, now = self._core, self._core.clock.monotonic()
         prospect = self.prospect()
         if prospect is None or not self._members():
@@ -121,7 +135,7 @@ class Levels:
             await self._store(prospect.next, self._counted)
 
     def _stored(self, level: int) -> int:
-        """What the leader before has counted. After an MDS that knows of no levels it begins anew."""
+        """Return the seconds that the previous leader counted, or 0 if that leader did not track feature levels."""
         tables = self._core.tables
         terms = tables.cluster.terms if tables.cluster is not None else ()
         if len(terms) < 2 or terms[-2][0] != tables.counters.get(_TERM):
@@ -136,17 +150,24 @@ class Levels:
         )
 
     async def raise_now(self) -> None:
-        """Raises FailedPrecondition naming who is behind, Unavailable while it is not known yet which MDSs run. Nothing
-        happens at the newest level."""
+        """Raise the level immediately. Do nothing if it is already the highest that this MDS supports.
+
+        Raises:
+            FailedPrecondition: Some daemons do not support the next level.
+            Unavailable: The running MDSs are not known yet.
+        """
         prospect = self.prospect()
         if prospect is None:
             return
         if not self._members():
-            raise Unavailable("this MDS does not know yet which others run", todo="Repeat it in a few seconds")
+            raise Unavailable(
+                "cannot raise the feature level: this MDS has not discovered the other MDSs yet",
+                todo="Retry in a few seconds",
+            )
         if prospect.behind:
             raise FailedPrecondition(
-                f"feature level {prospect.next} is not known to {enumerate_some(prospect.behind)}",
-                todo="Upgrade them first. A chunkserver that never comes back: curve chunkserver drain ID",
+                f"feature level {prospect.next} is not supported by {enumerate_some(prospect.behind)}",
+                todo="Upgrade them first. If a chunkserver is permanently gone: curve chunkserver drain ID",
             )
         await self._raise(prospect.next)
 

@@ -1,4 +1,8 @@
-"""One word for the cluster's health, and the reasons with names and what to do. Pure over state and reports."""
+"""Evaluate the health of the cluster from its records and the chunkserver reports.
+
+The result is a list of reasons, each with a stable code and a message that names the affected objects and the remedy.
+This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +22,15 @@ from curve_storage.units import format_size
 
 HEALTHY, DEGRADED, UNAVAILABLE = "healthy", "degraded", "unavailable"
 NEARLY_FULL = 0.85
+"""The fraction of a pool's raw capacity from which it is reported as nearly full."""
 SHOWN = 5
+"""The maximum number of objects that a message lists by name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reason:
+    """One reason why the cluster is not healthy. A critical reason makes it unavailable instead of degraded."""
+
     code: str
     message: str
     critical: bool = False
@@ -30,12 +38,15 @@ class Reason:
 
 @dataclass(slots=True)
 class CopysetCounts:
+    """The number of all copysets, of fully replicated ones, and of those that can serve I/O."""
+
     total: int = 0
     healthy: int = 0
     available: int = 0
 
 
 def word(reasons: Iterable[Reason]) -> str:
+    """Return the overall health for these reasons: healthy, degraded or unavailable."""
     found = list(reasons)
     if any(reason.critical for reason in found):
         return UNAVAILABLE
@@ -43,12 +54,13 @@ def word(reasons: Iterable[Reason]) -> str:
 
 
 def name(record: ChunkServerRecord) -> str:
+    """Describe a chunkserver or metaserver for a message, with its ID, server and address."""
     kind = "chunkserver" if record.kind == BLOCK else "metaserver"
     return f"{kind} {record.id} (server {record.server}, {record.address or 'address unknown'})"
 
 
 def enumerate_some(items: list[str]) -> str:
-    """The first few, and how many more."""
+    """Join the first few items with commas, and append how many were omitted."""
     more = len(items) - SHOWN
     return ", ".join(items[:SHOWN]) + (f" and {more} more" if more > 0 else "")
 
@@ -69,13 +81,14 @@ def counts(core: Core) -> CopysetCounts:
 
 
 def judge(core: Core) -> list[Reason]:
-    """All reasons why the cluster is not healthy, the critical ones first."""
+    """Return all reasons why the cluster is not healthy, with the critical ones first."""
     if core.restoring:
-        return [Reason("metadata_restoring", f"the metadata are being restored: {core.restoring}", critical=True)]
+        return [Reason("metadata_restoring", f"the metadata is being restored: {core.restoring}", critical=True)]
     if lost := core.lost_clusters():
         what = (
-            f"etcd is empty, and there are disks of cluster {enumerate_some(lost)}. Keep them as they are, and restore "
-            "a backup: curve metadata restore FILE. If this is meant to be a new cluster, stop their daemons"
+            f"etcd is empty, but disks of cluster {enumerate_some(lost)} are trying to register. Do not erase them; "
+            "restore a backup: curve metadata restore FILE. If this is meant to be a new cluster, stop the daemons "
+            "of those disks"
         )
         return [Reason("metadata_lost", what, critical=True)]
     if core.state.refusal is not None:
@@ -87,8 +100,8 @@ def judge(core: Core) -> list[Reason]:
         return [
             Reason(
                 "collecting_reports",
-                f"this MDS took over {now - core.monitor.started:.0f} s ago and waits for the reports of {missing} of "
-                f"{len(in_use)} chunkservers; nothing needs to be done",
+                f"this MDS became leader {now - core.monitor.started:.0f} s ago and is waiting for reports from "
+                f"{missing} of {len(in_use)} chunkservers; no action is required",
             )
         ]
     reasons = [*_pools(core), *_chunkservers(core, in_use, now), *_copysets(core, now), *_space(core), *_clocks(core)]
@@ -102,27 +115,32 @@ def _restored(core: Core) -> Iterable[Reason]:
         kinds = Counter(kind for kind, _ in sorted(tables.findings))
         yield Reason(
             "restore_findings",
-            f"the restore of the metadata has left {', '.join(f'{count} {kind}' for kind, count in kinds.items())}. "
-            "Read them: curve metadata status. Then: curve metadata accept",
+            "the metadata restore has findings to review: "
+            f"{', '.join(f'{count} {kind}' for kind, count in kinds.items())}. List them with `curve metadata "
+            "status`, then run: curve metadata accept",
         )
     if tables.cluster is not None and tables.cluster.restored_ms:
         late = sorted(core.monitor.leaders.keys() - tables.copysets.keys())
         if late:
             yield Reason(
                 "restore_findings",
-                f"{len(late)} copysets of pool {late[0][0]} were away during the restore of the metadata, and volumes "
-                "may lack what they hold: curve metadata restore --in-place --force",
+                f"{len(late)} copysets of pool {late[0][0]} were unavailable during the metadata restore, so volumes "
+                "may be missing their data. To recover it, run: curve metadata restore --in-place --force",
             )
 
 
 def _pools(core: Core) -> Iterable[Reason]:
     if all(pool.kind != BLOCK for pool in core.tables.pools.values()):
-        yield Reason("no_pool", "there is no pool yet, so no volume can be made: curve pool create")
+        yield Reason("no_pool", "there is no pool yet, so no volume can be created. Run: curve pool create")
     for pool in core.tables.pools.values():
         if pool.deleting:
-            yield Reason("pool_incomplete", f"the deletion of pool {pool.name} is not finished: delete it again")
+            yield Reason(
+                "pool_incomplete", f"the deletion of pool {pool.name} is not finished; delete it again to resume"
+            )
         elif not pool.complete:
-            yield Reason("pool_incomplete", f"the creation of pool {pool.name} was cut short: create it again to go on")
+            yield Reason(
+                "pool_incomplete", f"the creation of pool {pool.name} was interrupted; create it again to resume"
+            )
 
 
 def _chunkservers(core: Core, in_use: list[ChunkServerRecord], now: float) -> Iterable[Reason]:
@@ -141,41 +159,46 @@ def _chunkservers(core: Core, in_use: list[ChunkServerRecord], now: float) -> It
         elif failing_disks.spared(record, core.now_ms()):
             yield Reason(
                 "disk_error",
-                f"the disk of {name(record)} failed {failing_disks.FAILURES} times within {failing_disks.WITHIN_DAYS} days, last: "
-                f"{record.disk_failure}. Others failed at the same time, so it stays in use: look for what they have "
-                f"in common. Then: curve chunkserver activate {record.id}, or drain {record.id} if it is bad after all",
+                f"the disk of {name(record)} failed {failing_disks.FAILURES} times within {failing_disks.WITHIN_DAYS} days, most "
+                f"recently with: {record.disk_failure}. Other disks failed at the same time, so it stays in use; "
+                f"look for a common cause. Then run `curve chunkserver activate {record.id}`, or `curve chunkserver "
+                f"drain {record.id}` if the disk is faulty",
             )
         elif failing_disks.failing(record) and record.admin != READWRITE:
             yield Reason(
                 "disk_error",
-                f"the disk of {name(record)} failed {failing_disks.FAILURES} times within {failing_disks.WITHIN_DAYS} days, last: "
-                f"{record.disk_failure}. Replace it; {what}. If it is good after all: "
-                f"curve chunkserver activate {record.id}",
+                f"the disk of {name(record)} failed {failing_disks.FAILURES} times within {failing_disks.WITHIN_DAYS} days, most "
+                f"recently with: {record.disk_failure}. Replace it; {what}. If the disk is healthy, run: curve "
+                f"chunkserver activate {record.id}",
             )
         elif online is not Online.ONLINE and record.admin == PENDING and holds:
             yield Reason(
                 "chunkserver_offline" if online is Online.OFFLINE else "chunkserver_unstable",
-                f"{name(record)} has been silent for {silent:.0f} s and is being drained; {holds} copysets still lack "
-                "its replica. Start it again if its disk is good",
+                f"{name(record)} has sent no heartbeat for {silent:.0f} s and is being drained; {holds} copysets "
+                "still lack its replica. Restart it if its disk is healthy",
             )
         elif online is Online.OFFLINE:
             if record.admin == PENDING and not holds:
                 continue
             yield Reason(
                 "chunkserver_offline",
-                f"{name(record)} has been silent for {silent:.0f} s and counts as lost; {what}. Start it again, "
-                f"or have it emptied: curve chunkserver drain {record.id}",
+                f"{name(record)} has sent no heartbeat for {silent:.0f} s and is considered offline; {what}. Restart "
+                f"it, or drain it: curve chunkserver drain {record.id}",
             )
         elif online is Online.UNSTABLE:
             left = max(0.0, core.config.heartbeat.offline_after - silent)
             yield Reason(
                 "chunkserver_unstable",
-                f"{name(record)} has been silent for {silent:.0f} s. Start it again"
-                + (f"; in {left:.0f} s its data begin to be copied elsewhere" if moves else ""),
+                f"{name(record)} has sent no heartbeat for {silent:.0f} s. Restart it"
+                + (f"; otherwise its replicas are rebuilt elsewhere in {left:.0f} s" if moves else ""),
             )
         elif state is not None and state.beat.disk is Disk.FULL:
-            todo = "Delete volumes or add chunkservers" if record.kind == BLOCK else "Free space on it, or remove files"
-            yield Reason("disk_full", f"the disk of {name(record)} is full and takes no more writes. {todo}")
+            todo = (
+                "Delete volumes or add chunkservers"
+                if record.kind == BLOCK
+                else "Free up space on the disk, or delete files"
+            )
+            yield Reason("disk_full", f"the disk of {name(record)} is full and rejects writes. {todo}")
         if state is not None and state.halted:
             yield _halted(record, [one.halted for key in state.halted if (one := state.replicas[key]).halted])
 
@@ -185,8 +208,8 @@ def _halted(record: ChunkServerRecord, found: list[tuple[str, int]]) -> Reason:
     when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(since / 1000))
     return Reason(
         "replica_halted",
-        f"{len(found)} replicas on {name(record)} have stopped at something of a newer version, the first at {when}: "
-        f"{why}. Run a newer version there: they go on by themselves, nothing of them is lost",
+        f"{len(found)} replicas on {name(record)} have halted because they received data from a newer version, the "
+        f"first at {when}: {why}. Upgrade that daemon; the replicas then resume automatically, without data loss",
     )
 
 
@@ -208,12 +231,12 @@ def _copysets(core: Core, now: float) -> Iterable[Reason]:
     if unavailable:
         yield Reason(
             "copyset_unavailable",
-            f"{len(unavailable)} copysets have no leader with a quorum, I/O to their chunks waits: "
-            f"{enumerate_some(unavailable)}. Start the chunkservers named here as silent",
+            f"{len(unavailable)} copysets have no leader with a quorum, so I/O to their chunks is blocked: "
+            f"{enumerate_some(unavailable)}. Start the chunkservers that are reported as unstable or offline",
             critical=True,
         )
     if creating:
-        yield Reason("copyset_creating", f"{creating} copysets are being created; nothing needs to be done")
+        yield Reason("copyset_creating", f"{creating} copysets are being created; no action is required")
     if lost:
         yield Reason(
             "replica_lost",
@@ -228,15 +251,15 @@ def _copysets(core: Core, now: float) -> Iterable[Reason]:
     if stuck:
         yield Reason(
             "recovery_stuck",
-            f"{len(stuck)} copysets have a member that is lost, and no chunkserver in a free zone can take its place: "
-            f"{_names(stuck)}. Start that chunkserver again or add one in its zone",
+            f"{len(stuck)} copysets have lost a replica that cannot be rebuilt, because no chunkserver in an unused "
+            f"zone is available: {_names(stuck)}. Restart the failed chunkserver, or add one in its zone",
         )
     crowded = copyset_balance.crowded(picture)
     if crowded:
         yield Reason(
             "zone_shared",
-            f"{len(crowded)} copysets have two replicas in one zone: {_names(crowded)}. They are moved to chunkservers "
-            "in other zones; add one if there is none",
+            f"{len(crowded)} copysets have two replicas in one zone: {_names(crowded)}. The replicas are moved to "
+            "other zones automatically; add a chunkserver in another zone if there is none",
         )
     yield from _behind(core, picture)
     yield from _drains(core, picture)
@@ -244,7 +267,7 @@ def _copysets(core: Core, now: float) -> Iterable[Reason]:
 
 
 def _behind(core: Core, picture: View) -> Iterable[Reason]:
-    """Where nothing else that is said explains it."""
+    """Report online chunkservers whose replicas lag behind, unless they are already reported as lost or halted."""
     found: dict[int, list[Group]] = {}
     for group in picture.noticed():
         record = core.tables.copysets[group.key]
@@ -254,9 +277,9 @@ def _behind(core: Core, picture: View) -> Iterable[Reason]:
     for number, groups in sorted(found.items()):
         yield Reason(
             "replica_behind",
-            f"{name(core.tables.chunkservers[number])} runs, but lacks the latest writes of {len(groups)} copysets: "
-            f"{_names(groups)}. Stop no other chunkserver. Unless it is catching up after an absence, look at its disk "
-            f"and its network, or have it emptied: curve chunkserver drain {number}",
+            f"{name(core.tables.chunkservers[number])} is running, but lacks the latest writes of {len(groups)} "
+            f"copysets: {_names(groups)}. Do not stop any other chunkserver. Unless it is catching up after an "
+            f"outage, check its disk and network, or drain it: curve chunkserver drain {number}",
         )
 
 
@@ -264,14 +287,14 @@ def _drains(core: Core, picture: View) -> Iterable[Reason]:
     for number, groups in sorted(copyset_balance.stuck(picture).items()):
         yield Reason(
             "drain_stuck",
-            f"{name(core.tables.chunkservers[number])} is to be emptied, and no chunkserver in a free zone can take "
-            f"{len(groups)} of its copysets: {_names(groups)}. Add one, or use it again: "
-            f"curve chunkserver activate {number}",
+            f"{name(core.tables.chunkservers[number])} cannot be drained: no chunkserver in an unused zone can take "
+            f"{len(groups)} of its copysets: {_names(groups)}. Add a chunkserver, or cancel the drain: curve "
+            f"chunkserver activate {number}",
         )
 
 
 def _switched_off(core: Core, picture: View) -> Iterable[Reason]:
-    """Only while it has something to do: who switches a scheduler off for an hour knows that."""
+    """Report disabled schedulers, but only while they have pending work, because disabling one is deliberate."""
     work = {
         recover.NAME: recover.damaged(picture),
         replica_count.NAME: [g for g in picture.noticed() if len(g.members) < g.replicas],
@@ -281,8 +304,8 @@ def _switched_off(core: Core, picture: View) -> Iterable[Reason]:
         if waiting and not core.scheduler_enabled(scheduler):
             yield Reason(
                 "scheduler_off",
-                f"{len(waiting)} copysets wait for the scheduler {scheduler}, which is switched off: "
-                f"curve scheduler enable {scheduler}",
+                f"{len(waiting)} copysets are waiting for the {scheduler} scheduler, which is disabled. To enable "
+                f"it, run: curve scheduler enable {scheduler}",
             )
 
 
@@ -296,7 +319,7 @@ def _space(core: Core) -> Iterable[Reason]:
             yield Reason(
                 "pool_nearly_full",
                 f"pool {pool.name} is {100 * used / total:.0f} % full ({format_size(total - used)} of "
-                f"{format_size(total)} raw are left). Add chunkservers or delete volumes",
+                f"{format_size(total)} raw capacity is left). Add chunkservers or delete volumes",
             )
 
 
@@ -305,6 +328,6 @@ def _clocks(core: Core) -> Iterable[Reason]:
         machine = f"server {server}" if server else f"the machine of the leading MDS ({core.config.name})"
         yield Reason(
             "clock_wrong",
-            f"the clock of {machine} is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} the others. "
-            "I/O goes on; set up a time service there, since certificates are judged by each machine's own clock",
+            f"the clock of {machine} is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} the others. I/O "
+            "is not affected, but each machine validates certificates with its own clock. Set up NTP on that machine",
         )

@@ -1,4 +1,4 @@
-"""One term of leadership: everything that exists only while this MDS leads, and its background work."""
+"""One leadership term of the MDS: the services that exist only on the leader, and their background tasks."""
 
 from __future__ import annotations
 
@@ -45,11 +45,19 @@ log = structlog.get_logger(source="mds.term")
 EXPIRY_INTERVAL = 1.0
 CLEANING_INTERVAL = 2.0
 BACKGROUND_SHARE = 5.0
+"""A background task pauses for at least this multiple of the duration of its last run."""
 
 
 class Term:
-    """`ended` is set when this MDS must stop leading; `reason` says why. settled: waits while it is in doubt whether
-    this MDS leads; nobody is heard then, so no round of background work begins."""
+    """Creates the services of a leadership term and runs their background tasks.
+
+    `wait_for_leadership` blocks while it is uncertain whether this MDS is still the leader. No heartbeats or renewals
+    are accepted then, so background work must not start either.
+
+    Attributes:
+        ended: Set when this MDS must resign.
+        reason: Why it must resign.
+    """
 
     def __init__(
         self,
@@ -75,7 +83,7 @@ class Term:
             self.core.on_event = on_event
         self.core.fencer = caller = CopysetCaller(transport, self._locate, clock)
         self.sessions = Sessions(self.core)
-        # nobody could renew a session before
+        # Restart the session timers on confirmation, because no client could renew its session before then.
         self.lineage = Lineage(self.core, transport, on_confirmed=self._listen)
         self.namespace = Namespace(self.core, self.sessions)
         self.attachments = Attachments(self.core, self.namespace, self.sessions)
@@ -93,8 +101,11 @@ class Term:
         )
 
     async def start(self, *, background: bool = True) -> int:
-        """Loads all of the state; returns the number of records. Raises Corruption, NewerVersion, NotLeader,
-        Unavailable."""
+        """Load the records, start the background tasks, and return the number of records.
+
+        Raises:
+            CurveError: The records are corrupt or too new, etcd is unavailable, or leadership was lost.
+        """
         count = await self.core.state.load()
         self.levels.check_own()
         await self._identify()
@@ -102,7 +113,7 @@ class Term:
         self.core.monitor.started = self.core.clock.monotonic()
         self._listen()
         if (restore := self.core.tables.restore) is not None:
-            self.core.restoring = str(load_backup.interrupted()) if restore.loading else "it has just begun"
+            self.core.restoring = str(load_backup.interrupted()) if restore.loading else "the restore has just started"
             if restore.loading:
                 self.core.state.refuse(load_backup.interrupted())
                 return count
@@ -124,6 +135,7 @@ class Term:
         self.presence.start()
 
     async def _identify(self) -> None:
+        """Create the cluster record, or check that the existing one matches the configuration and this version."""
         core = self.core
         cluster = core.tables.cluster
         wanted = core.config.cluster_id
@@ -137,28 +149,29 @@ class Term:
             return
         if wanted and wanted != cluster.cluster_id:
             raise FailedPrecondition(
-                f"etcd holds the metadata of cluster {cluster.cluster_id}, the configuration says {wanted}",
+                f"etcd holds the metadata of cluster {cluster.cluster_id}, but the configured cluster_id is {wanted}",
                 where=",".join(core.config.etcd.endpoints),
                 todo="Correct cluster_id, or the endpoints or prefix of etcd",
             )
         if (cluster.segment_size, cluster.chunk_size) != (SEGMENT_SIZE, CHUNK_SIZE):
             raise FailedPrecondition(
-                f"the cluster has segments of {cluster.segment_size} and chunks of {cluster.chunk_size} bytes",
+                f"the cluster uses segments of {cluster.segment_size} bytes and chunks of {cluster.chunk_size} "
+                "bytes, which this MDS does not support",
                 where=",".join(core.config.etcd.endpoints),
-                todo="Run the version of the MDS that made it",
+                todo="Run the version of the MDS that created the cluster",
             )
 
     def resume(self, seconds: float) -> None:
-        """After so long a time in which requests were refused: nobody's silence meanwhile counts against them."""
+        """Extend all heartbeat and session deadlines after `seconds` in which this MDS rejected requests."""
         self.core.monitor.excuse(seconds, self.core.clock.monotonic())
         self.sessions.excuse(seconds)
         self.recovery.excuse(seconds)
         self.presence.excuse(seconds)
 
     def close(self) -> None:
-        """Nothing is changed any more from here on; requests under way end with NotLeader."""
+        """End the term: cancel the background tasks and make all further commits fail with NotLeader."""
         self._closed = True
-        self.core.state.abandon(NotLeader("this MDS stopped leading", todo="Repeat the request"))
+        self.core.state.abandon(NotLeader("this MDS is no longer the leader", todo="Retry the request"))
         for task in self._tasks:
             if task.get_name().startswith("loop:"):
                 task.cancel()
@@ -167,7 +180,7 @@ class Term:
         self.reason = self.reason or str(error)
         self.ended.set()
 
-    # ---- work
+    # ---- Requests and background tasks
 
     def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         name = getattr(work, "__qualname__", "")
@@ -177,14 +190,14 @@ class Term:
         return task
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs a request to its end even when the caller has gone away, so that nothing is left half done."""
+        """Run a request to completion even if its caller disconnects, so that no change is left half done."""
         return await asyncio.shield(self._spawn(work))
 
     async def _recovery_loop(self) -> None:
         try:
             await self.recovery.persist()
         except Exception as error:
-            log.exception("the restore failed, the next term begins it anew")
+            log.exception("the metadata restore failed unexpectedly; resigning so that the next leader restarts it")
             self.core.state.abandon(Internal(f"the restore failed: {error!r}"))
 
     async def _lineage_loop(self) -> None:
@@ -200,8 +213,10 @@ class Term:
         *,
         refused: bool = False,
     ) -> None:
-        """Rounds of `work`, `interval` seconds apart, or as soon as `wake` is set, until the metadata are refused;
-        refused: as long as they are."""
+        """Run `work` every `interval` seconds, or as soon as `wake` is set, until the metadata is rejected.
+
+        With `refused`, run it only for as long as the metadata is rejected.
+        """
         with suppress(CurveError):
             await self.lineage.confirmed(math.inf)
         pause, rest = to_next(interval, self.core.clock.monotonic()), 0.0
@@ -220,11 +235,12 @@ class Term:
             except NotLeader:
                 return
             except CurveError as error:
-                log.warning("background work failed, it is repeated", work=name, error=str(error))
+                log.warning("a background task failed; it will be retried", work=name, error=str(error))
             except Exception:
-                # A defect in one round must not end scheduling or cleaning for good.
-                log.exception("background work failed, it is repeated", work=name)
-            # In a very large cluster a round takes long; it must not keep requests waiting for more of the time.
+                # A bug in one run must not stop scheduling or garbage collection permanently.
+                log.exception("a background task failed; it will be retried", work=name)
+            # A run can take long in a very large cluster, and requests wait meanwhile. Pause in proportion to its
+            # duration.
             now = self.core.clock.monotonic()
             rest = BACKGROUND_SHARE * (now - began)
             pause = max(to_next(interval, now), rest)
@@ -232,7 +248,7 @@ class Term:
     async def _schedule(self) -> None:
         self.scheduling.round()
         for chunkserver in await self.topology.retire_drained():
-            log.info("chunkserver is empty and retired", chunkserver=chunkserver)
+            log.info("retired a chunkserver that has finished draining", chunkserver=chunkserver)
 
     def _locate(self, key: CopysetKey) -> Target:
         record = self.core.tables.copysets.get(key)

@@ -1,4 +1,4 @@
-"""`curve-mds --config FILE`: the metadata server."""
+"""The entry point of the metadata server: `curve-mds --config FILE`."""
 
 from __future__ import annotations
 
@@ -20,11 +20,15 @@ from curve_storage.telemetry import logs
 EXIT_FAILED = 1
 EXIT_CONFIG = 2
 REREAD_INTERVAL = 5.0
+"""Seconds between reloads of the configuration file."""
 
 
 def main(argv: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="curve-mds", description="Metadata server of Curve.")
-    parser.add_argument("--config", type=Path, required=True, metavar="FILE", help="YAML configuration")
+    """Run the MDS until it receives SIGTERM or SIGINT, and return the exit status."""
+    parser = argparse.ArgumentParser(prog="curve-mds", description="Run the Curve metadata server (MDS).")
+    parser.add_argument(
+        "--config", type=Path, required=True, metavar="FILE", help="path of the YAML configuration file"
+    )
     arguments = parser.parse_args(argv)
     try:
         config = load(MdsConfig, arguments.config)
@@ -49,7 +53,7 @@ async def _serve(config: MdsConfig, path: Path) -> None:
 
 
 async def _follow(daemon: Daemon, path: Path) -> None:
-    """`etcd.endpoints` is the one key that takes effect without a restart."""
+    """Reload the configuration periodically and apply `etcd.endpoints`, the only key that needs no restart."""
     told = ""
     while True:
         await asyncio.sleep(REREAD_INTERVAL)
@@ -58,7 +62,9 @@ async def _follow(daemon: Daemon, path: Path) -> None:
         except CurveError as error:
             if str(error) != told:
                 told = str(error)
-                logs.get("mds").warning("etcd.endpoints stay as they are", error=told)
+                logs.get("mds").warning(
+                    "failed to reload the configuration; keeping the current etcd endpoints", error=told
+                )
 
 
 if __name__ == "__main__":

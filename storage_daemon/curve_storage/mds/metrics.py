@@ -1,4 +1,4 @@
-"""Metrics of the MDS."""
+"""The Prometheus metrics of the MDS."""
 
 from __future__ import annotations
 
@@ -9,22 +9,35 @@ from curve_storage.telemetry import metrics
 
 
 class Figures:
-    """Gauges about the cluster are set by the leader only; the others show 0 for `curve_mds_leader`."""
+    """The metrics of one MDS process.
+
+    Only the leader updates the cluster-wide gauges. Followers report 0 for `curve_mds_leader`.
+    """
 
     def __init__(self) -> None:
-        self._leader = metrics.gauge("curve_mds_leader", "1 on the MDS that leads")
-        self._volumes = metrics.gauge("curve_mds_volumes", "Volumes outside the recycle bin")
+        self._leader = metrics.gauge("curve_mds_leader", "1 if this MDS is the leader, otherwise 0")
+        self._volumes = metrics.gauge("curve_mds_volumes", "Number of volumes, excluding the recycle bin")
         self._promised = metrics.gauge("curve_mds_volume_size_bytes", "Sum of the sizes of all volumes")
-        self._allocated = metrics.gauge("curve_mds_pool_allocated_bytes", "Allocated to volumes", ("pool",))
-        self._capacity = metrics.gauge("curve_mds_pool_capacity_bytes", "Usable, after replication", ("pool",))
-        self._chunkservers = metrics.gauge("curve_mds_chunkservers", "Chunkservers in use by state", ("state",))
+        self._allocated = metrics.gauge(
+            "curve_mds_pool_allocated_bytes", "Bytes of the pool that are allocated to volumes", ("pool",)
+        )
+        self._capacity = metrics.gauge(
+            "curve_mds_pool_capacity_bytes", "Usable capacity of the pool in bytes, after replication", ("pool",)
+        )
+        self._chunkservers = metrics.gauge(
+            "curve_mds_chunkservers", "Number of chunkservers that are not retired, by state", ("state",)
+        )
         self._copysets = metrics.gauge("curve_mds_copysets", "Copysets by state", ("state",))
-        self._running = metrics.gauge("curve_mds_operators_running", "Placement steps under way")
+        self._running = metrics.gauge("curve_mds_operators_running", "Replica moves and leader transfers in progress")
         self._sessions = metrics.gauge("curve_mds_sessions", "Sessions of open volumes")
         self._recycled = metrics.gauge("curve_mds_recycle_bin_volumes", "Volumes in the recycle bin")
-        self._waiting = metrics.gauge("curve_mds_removals_waiting", "Volumes whose removal waits for chunkservers")
-        self._level = metrics.gauge("curve_mds_feature_level", "What all daemons understand, and may make use of")
-        self._operators = metrics.counter("curve_mds_operators", "Placement steps by outcome", ("outcome",))
+        self._waiting = metrics.gauge(
+            "curve_mds_removals_waiting", "Deleted volumes whose removal is blocked by unavailable chunkservers"
+        )
+        self._level = metrics.gauge("curve_mds_feature_level", "Feature level of the cluster")
+        self._operators = metrics.counter(
+            "curve_mds_operators", "Replica moves and leader transfers, by outcome", ("outcome",)
+        )
         self._terms = metrics.counter("curve_mds_terms", "Times this MDS became leader")
 
     def became_leader(self) -> None:
@@ -35,15 +48,18 @@ class Figures:
         self._leader.set(0)
 
     def event(self, name: str) -> None:
+        """Count a scheduler operation's start or outcome, and ignore all other events."""
         if name.startswith("operator_"):
             self._operators.labels(name.removeprefix("operator_")).inc()
 
     def collect(self, term: Term) -> None:
+        """Update the cluster-wide gauges from the state of the current term."""
         core = term.core
         now = core.clock.monotonic()
         self._volumes.set(sum(1 for e in core.tables.entries.values() if not e.directory and not e.deleted_ms))
         self._promised.set(sum(core.tables.live_bytes.values()))
-        self._capacity.clear()  # a pool may have been deleted
+        # Drop the series of pools that have been deleted.
+        self._capacity.clear()
         self._allocated.clear()
         for pool in core.tables.pools.values():
             self._capacity.labels(pool.name).set(core.pool_capacity(pool))

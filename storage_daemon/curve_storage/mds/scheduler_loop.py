@@ -1,4 +1,4 @@
-"""Runs the schedulers over a picture of the cluster and turns their steps into operators."""
+"""Run the schedulers on the current cluster view, and start operations for the steps that they return."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ NAMES = (recover.NAME, replica_count.NAME, copyset_balance.NAME, leader_balance.
 
 
 class Scheduling:
+    """Runs the enabled schedulers and ends operations that have timed out or lost their target."""
+
     def __init__(self, core: Core) -> None:
         self._core = core
 
@@ -23,8 +25,11 @@ class Scheduling:
         return self._core.scheduler_enabled(name)
 
     async def switch(self, name: str, enabled: bool) -> None:
+        """Enable or disable a scheduler persistently, overriding the configuration."""
         if name not in NAMES:
-            raise NotFound(f"no scheduler is called {name!r}", where=name, todo=f"There are {', '.join(NAMES)}")
+            raise NotFound(
+                f"there is no scheduler named {name!r}", where=name, todo=f"The schedulers are {', '.join(NAMES)}"
+            )
         await self._core.state.commit(SchedulerRecord(name=name, enabled=enabled))
 
     def _view(self) -> View:
@@ -38,8 +43,10 @@ class Scheduling:
         )
 
     def round(self) -> list[Step]:
-        """One round; returns the steps begun. Does nothing while reports are still coming in after a change of
-        leader."""
+        """Run all enabled schedulers once and return the steps that were started.
+
+        No step is started while a new leader is still collecting chunkserver reports.
+        """
         core = self._core
         now = core.clock.monotonic()
         for finished in core.operators.expire(now) + self._hopeless(now):
@@ -64,7 +71,7 @@ class Scheduling:
         return [step for step in wanted if self._begin(step)]
 
     def rapid_leader(self, pool: int) -> int:
-        """Evens out the leaders of a pool (0: of all) at once; returns the number of moves begun."""
+        """Balance the leaders of a pool (0 for all) without a concurrency limit, and return the number of transfers."""
         picture = self._view()
         if pool and pool not in self._core.tables.pools:
             raise NotFound("no such pool", where=f"pool {pool}", todo="List them: curve pool list")
@@ -74,7 +81,8 @@ class Scheduling:
     def _begin(self, step: Step) -> bool:
         core = self._core
         record: CopysetRecord | None = core.tables.copysets.get(step.copyset)
-        if record is None:  # its pool was deleted meanwhile
+        # The pool has been deleted in the meantime.
+        if record is None:
             return False
         now, wall = core.clock.monotonic(), core.clock.wall()
         if not core.operators.add(step, record.epoch, now=now, wall=wall):
@@ -86,7 +94,7 @@ class Scheduling:
         return True
 
     def _hopeless(self, now: float) -> list[Finished]:
-        """Steps whose target has gone meanwhile."""
+        """Cancel and return the operations whose copyset was deleted or whose target has stopped sending heartbeats."""
         core = self._core
         gone = []
         for key, step in core.operators.steps().items():
@@ -95,7 +103,7 @@ class Scheduling:
             patience = Online.UNSTABLE if step.kind is StepKind.TRANSFER_LEADER else Online.OFFLINE
             if key not in core.tables.copysets or (not leaves and online.value >= patience.value):
                 gone.append(key)
-        return core.operators.cancel(gone, "the target chunkserver does not answer", now)
+        return core.operators.cancel(gone, "the target chunkserver is not responding", now)
 
     def _tell(self, finished: Finished) -> None:
         step = finished.operator.step

@@ -1,7 +1,10 @@
-"""Which role may make which call. What is not listed is for administrators alone.
+"""Role-based authorization of gRPC calls to the MDS.
 
-A node's calls are narrowed further where they are served, to what was published to it: `attachment.check_node`,
-`Filesystems.open_mount`; those of a server to the volumes of object servers: `check_server`.
+The role comes from the caller's TLS certificate. A method that `RULES` does not grant to a role is reserved for
+administrators.
+
+The handlers restrict access further. A node can use only what was attached or published to it (`attachment.check_node`,
+`FilesystemRegistry.open_mount`), and a server can use only the volumes of object servers (`check_server`).
 """
 
 from __future__ import annotations
@@ -42,25 +45,39 @@ RULES: Final[Mapping[str, frozenset[Role]]] = {
     **_rules("mds.v1.Heartbeat", _SERVERS, "Report"),
     **_rules("mds.v1.Schedule", _NOBODY_ELSE, "GetStatus SetScheduler RapidLeader"),
     **_rules("mds.v1.Admin", _ALL, "GetLeader"),
-    **_rules("mds.v1.Admin", _SERVERS, "GetStatus"),  # a metaserver waits for its feature level
+    # A metaserver polls the status until the cluster reaches the feature level that it needs.
+    **_rules("mds.v1.Admin", _SERVERS, "GetStatus"),
     **_rules("mds.v1.Admin", _NOBODY_ELSE, "RaiseFeatureLevel ListNodes FenceNode"),
-    **_rules("mds.v1.Relay", _ALL, "Call"),  # the leader judges what is passed on
+    # The leader authorizes the relayed call itself.
+    **_rules("mds.v1.Relay", _ALL, "Call"),
     **_rules("filesystems.v1.Filesystems", _NODES, "Get OpenMount ReleaseMount"),
     **_rules("filesystems.v1.Filesystems", _NOBODY_ELSE, "Create FinishCreation CancelCreation Delete FinishDeletion"),
     **_rules("filesystems.v1.Filesystems", _NOBODY_ELSE, "SetStoreOptions List Administer Publish"),
     **_rules("metadata.v1.Metadata", _NOBODY_ELSE, "Backup Stage Restore GetState Accept AdoptFilesystem"),
 }
-"""Method → who may call it beside administrators."""
+"""The roles that may call each gRPC method, in addition to administrators."""
 
 
 def admit(peer: Caller, method: str, on_behalf: str | None) -> Caller:
-    """For whom the call is served. on_behalf: whom the peer says that it speaks for. Raises PermissionDenied,
-    Unauthenticated, Unavailable."""
+    """Authorize a call and return the identity on whose behalf it is served.
+
+    Args:
+        peer: The identity in the TLS certificate of the connection.
+        method: The full gRPC method name.
+        on_behalf: The URI of the original caller, if another MDS relays the call.
+
+    Raises:
+        PermissionDenied: The caller's role does not allow the method.
+        Unauthenticated: `on_behalf` is not a valid identity.
+        Unavailable: The peer relays a call but is not an administrator.
+    """
     caller = peer
     if on_behalf is not None:
-        if peer.role is not Role.ADMINISTRATOR:  # no refusal of who asked that MDS: he goes on looking for the leader
+        # The relaying MDS is at fault, not the original caller. A retryable error lets that caller keep looking for the
+        # leader.
+        if peer.role is not Role.ADMINISTRATOR:
             raise Unavailable(
-                "only an administrator's certificate may pass calls on",
+                "cannot accept a relayed call: the relaying MDS does not have an administrator certificate",
                 todo=f"Give every MDS a certificate with the URI {caller_identity.ADMINISTRATOR.uri}",
             )
         caller = caller_identity.parse(on_behalf)
@@ -68,23 +85,24 @@ def admit(peer: Caller, method: str, on_behalf: str | None) -> Caller:
         raise PermissionDenied(
             f"the certificate of a {caller.role.value} does not allow {method.rpartition('/')[2]}",
             where=caller.uri,
-            todo="Use an administrator's; on Kubernetes: kubectl exec deploy/curve-csi-controller -c driver -- curve …",
+            todo="Use an administrator certificate. On Kubernetes: kubectl exec deploy/curve-csi-controller -c "
+            "driver -- curve …",
         )
     return caller
 
 
 def check_server(entry: Entry) -> None:
-    """Raises PermissionDenied when the call is a server's, and this volume no object server's."""
+    """Raise PermissionDenied if the caller has the server role and the volume does not belong to an object server."""
     if caller_identity.current.get().role is Role.SERVER and VOLUME_LABEL not in entry.labels:
         raise PermissionDenied(
-            f"a server's certificate reaches only volumes with the label {VOLUME_LABEL}",
+            f"a server certificate allows access only to volumes with the label {VOLUME_LABEL}",
             where=f"volume {entry.id}",
-            todo=f"Name one that was made so: curve volume create PATH --size SIZE --label {VOLUME_LABEL}=NAME",
+            todo=f"Use a volume that has this label: curve volume create PATH --size SIZE --label {VOLUME_LABEL}=NAME",
         )
 
 
 class Gate(aio.ServerInterceptor):
-    """For a port with TLS: lets calls pass by `admit`, and serves them with `callers.current` set."""
+    """A gRPC interceptor for TLS ports that authorizes each call and stores the caller in a context variable."""
 
     def __init__(self, *, require_role: bool) -> None:
         self._require_role = require_role

@@ -1,4 +1,4 @@
-"""The gRPC service of backup and restore: translation, and the pieces of what is under way."""
+"""The gRPC service for backing up and restoring the metadata. It buffers the transfers that are in progress."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from curve_storage.units import MiB
 
 _PIECE = MiB
 _FORGET_AFTER = 600.0
-"""Seconds from the beginning of a backup or restore; its caller may be gone."""
+"""Seconds after its start at which a transfer is discarded, because its client may have disappeared."""
 
 
 @dataclass(slots=True)
 class _Backup:
-    """offset, piece: what was sent last, for a repetition."""
+    """A backup that is being downloaded. `offset` and `piece` hold the last piece sent, in case of a retry."""
 
     source: AsyncGenerator[bytes]
     offset: int = 0
@@ -35,7 +35,10 @@ class _Backup:
 
 
 class MetadataService(Service, rpc.MetadataServicer):
-    """snapshot: of etcd, see `coordination.snapshot.take`."""
+    """Implements the `Metadata` service of metadata.proto.
+
+    `snapshot` streams an etcd snapshot; see `coordination.snapshot.take`.
+    """
 
     def __init__(self, leadership: Leadership, snapshot: Callable[[], AsyncGenerator[bytes]]) -> None:
         super().__init__(leadership)
@@ -45,20 +48,23 @@ class MetadataService(Service, rpc.MetadataServicer):
         self._loading = asyncio.Lock()
 
     async def Backup(self, request: pb.BackupRequest, context: Context[Any, Any]) -> pb.BackupPiece:
-        """Only of metadata that are in service: others would push good backups out of their store."""
+        """Return the next piece of an etcd snapshot.
+
+        Only confirmed, non-empty metadata is backed up. Other backups would push good ones out of the retention limit.
+        """
         if not (await self._confirmed(context)).core.tables.pools:
-            raise FailedPrecondition("there is no pool, and so nothing to back up", todo="See `curve status`")
+            raise FailedPrecondition("there is no pool, so there is nothing to back up", todo="See `curve status`")
         backup = self._backups.get(request.id)
         if backup is None and not request.offset:
             backup = self._backups[request.id] = _Backup(self._snapshot())
             asyncio.get_running_loop().call_later(_FORGET_AFTER, self._backups.pop, request.id, None)
         if backup is None:
-            raise Aborted("the backup was begun at another MDS, or too long ago", todo="Repeat it")
+            raise Aborted("the backup has expired, or was started on another MDS", todo="Retry the backup")
         async with backup.turn:
             if request.offset == backup.offset + len(backup.piece):
                 await self._advance(request.id, backup)
             if request.offset != backup.offset or request.id not in self._backups:
-                raise Aborted("the backup was interrupted", todo="Repeat it")
+                raise Aborted("the backup was interrupted", todo="Retry the backup")
             return pb.BackupPiece(data=backup.piece)
 
     async def _advance(self, number: int, backup: _Backup) -> None:
@@ -72,25 +78,30 @@ class MetadataService(Service, rpc.MetadataServicer):
         backup.offset, backup.piece = backup.offset + len(backup.piece), bytes(piece)
 
     async def Stage(self, request: pb.StageRequest, context: Context[Any, Any]) -> pb.Empty:
+        """Buffer some records of a backup in memory for a subsequent `Restore` call."""
         self._leadership.term()
         if any(not pair.key.startswith(PREFIX) for pair in request.pairs):
-            raise InvalidArgument(f"a key that does not begin with {PREFIX}")
+            raise InvalidArgument(f"cannot restore a key that does not begin with {PREFIX}")
         if request.id not in self._staged:
             asyncio.get_running_loop().call_later(_FORGET_AFTER, self._staged.pop, request.id, None)
         self._staged.setdefault(request.id, {}).update((pair.key, pair.value) for pair in request.pairs)
         return pb.Empty()
 
     async def Restore(self, request: pb.RestoreRequest, context: Context[Any, Any]) -> pb.Empty:
+        """Load the staged records into etcd, or reuse the records in etcd, and start the restore procedure."""
         async with self._loading:
             term = self._leadership.term()
             core, under_way = term.core, term.core.tables.restore
             if under_way is not None and under_way.id == request.id and not under_way.loading:
-                return pb.Empty()  # repeated
+                # This is a retry of a request that has already succeeded.
+                return pb.Empty()
             pairs = self._staged.get(request.id, {}) if request.pairs else None
             if core.state.surrendered or (pairs is not None and len(pairs) != request.pairs):
-                raise Aborted("the leading MDS has changed while the backup was sent", todo="Repeat the restore")
+                raise Aborted("the MDS leader changed while the backup was being uploaded", todo="Retry the restore")
             if pairs is None and not core.tables.pools:
-                raise FailedPrecondition("etcd holds no whole backup", todo="Name a file")
+                raise FailedPrecondition(
+                    "cannot restore in place: etcd holds no complete metadata", todo="Specify a backup file"
+                )
             cluster = core.tables.cluster if pairs is None else await asyncio.to_thread(load_backup.check, pairs)
             assert cluster is not None
             load_backup.admit(core, cluster.cluster_id, await term.lineage.clusters_of_disks(), force=request.force)
@@ -110,7 +121,11 @@ class MetadataService(Service, rpc.MetadataServicer):
         )
 
     async def Accept(self, request: pb.AcceptRequest, context: Context[Any, Any]) -> pb.Empty:
-        """That of a file system is all that leads to it, and goes only when it is named."""
+        """Delete restore findings that an administrator has reviewed.
+
+        The finding about a file system is the only reference to it, so it is deleted only if its ID is given
+        explicitly.
+        """
         core = (await self._confirmed(context)).core
         every = [f for f in core.tables.findings.values() if request.kind in ("", f.kind)]
         seen = [f for f in every if (f.id in request.ids if request.ids else f.kind != restore_findings.FILESYSTEM)]

@@ -1,4 +1,4 @@
-"""What all gRPC services share: every call runs on the present term of leadership or fails with NotLeader."""
+"""The base of the gRPC services: each call runs in the current leadership term or fails with NotLeader."""
 
 from __future__ import annotations
 
@@ -14,53 +14,60 @@ from curve_storage.rpc import caller_identity
 T = TypeVar("T")
 Context = grpc.aio.ServicerContext
 REPLY_MARGIN = 0.3
-"""Seconds kept for the answer to travel, of the time that the caller gives."""
+"""Seconds of the caller's deadline that are reserved for sending the reply."""
 NO_DEADLINE = 60.0
+"""The timeout in seconds for calls that have no deadline."""
 
 
 class Leadership(Protocol):
-    """Who leads, as far as this process knows."""
+    """What this process knows about the MDS leader."""
 
     def term(self) -> Term:
-        """The present term; raises NotLeader with the leader's address."""
+        """Return the current term, or raise NotLeader with the address of the leader."""
         ...
 
     def leader(self) -> tuple[str, str]:
-        """(name, address) of the leader, empty when unknown."""
+        """Return the leader's (name, address), which are empty if it is unknown."""
         ...
 
     async def members(self) -> list[tuple[str, str]]:
-        """(name, address) of every MDS that runs."""
+        """Return the (name, address) of every running MDS."""
         ...
 
 
 def time_left(context: Context[Any, Any]) -> float:
+    """Return the seconds that a handler may use before the call's deadline."""
     remaining = context.time_remaining()
     return NO_DEADLINE if remaining is None else max(0.1, remaining - REPLY_MARGIN)
 
 
 def calling_node() -> str:
-    """Empty unless the call is made with a node's certificate."""
+    """Return the node named in the caller's certificate, or "" if it is not a node certificate."""
     return caller_identity.current.get().node
 
 
 class Service:
+    """The base class of the gRPC servicers, with helpers that wait for a usable leadership term."""
+
     def __init__(self, leadership: Leadership) -> None:
         self._leadership = leadership
 
     async def _confirmed(self, context: Context[Any, Any]) -> Term:
-        """The present term, once it is known that its metadata are the newest."""
+        """Return the current term once chunkservers have confirmed that its metadata is up to date."""
         term = self._leadership.term()
         await term.lineage.confirmed(time_left(context))
         return term
 
     async def _in_use(self, context: Context[Any, Any]) -> Term:
-        """The same for who uses a volume. Without any pool there was none, so that etcd has lost its data: the
-        user has to wait, not to hear that the volume is gone."""
+        """Return the confirmed term for a client that is using a volume or a file system.
+
+        If there is no pool, etcd must have lost its data. The client then gets a retryable error, so that it waits for
+        a restore instead of concluding that its volume was deleted.
+        """
         term = await self._confirmed(context)
         if not term.core.tables.pools:
             raise Unavailable(
-                "no chunkserver has ever registered at this MDS, or there is no pool",
+                "the MDS has no pool: either the cluster is new or etcd has lost its data",
                 todo="If there were volumes, restore a backup: curve metadata restore FILE",
             )
         return term

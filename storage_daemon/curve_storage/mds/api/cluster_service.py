@@ -1,4 +1,4 @@
-"""The gRPC services of the cluster itself: translation only."""
+"""The gRPC services for the cluster itself: topology, heartbeats, scheduling and administration."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ from curve_storage.proto import mds_pb2_grpc as rpc
 
 
 class TopologyService(Service, rpc.TopologyServicer):
+    """Implements the `Topology` service of mds.proto: chunkservers, pools and copysets."""
+
     async def RegisterChunkServer(
         self, request: pb.RegisterChunkServerRequest, context: Context[Any, Any]
     ) -> pb.RegisterChunkServerReply:
@@ -42,7 +44,9 @@ class TopologyService(Service, rpc.TopologyServicer):
         )
         term = self._leadership.term()
         returns = wish.secret and term.recovery.running
-        if not (term.topology.knows(wish.uuid) or returns):  # its new id must not be somebody's already
+        # Issue a new ID only from confirmed metadata, because outdated metadata could reuse the ID of another
+        # chunkserver.
+        if not (term.topology.knows(wish.uuid) or returns):
             await term.lineage.confirmed(time_left(context))
         record = await term.run(term.topology.register(wish))
         cluster = term.core.tables.cluster
@@ -93,8 +97,10 @@ class TopologyService(Service, rpc.TopologyServicer):
         )
 
     async def SetChunkServerState(self, request: pb.SetChunkServerStateRequest, context: Context[Any, Any]) -> pb.Empty:
-        term = self._leadership.term()  # unconfirmed, too: retiring the lost ones may be what confirms it
-        if term.recovery.running:  # it may hold more than the records say
+        # Do not wait for confirmation: retiring lost chunkservers may be what allows the metadata to be confirmed.
+        term = self._leadership.term()
+        # During a restore the chunkserver may hold more copysets than the records show.
+        if term.recovery.running:
             raise term.lineage.not_restored_yet()
         await term.run(term.topology.set_state(request.chunkserver_id, request.admin))
         return pb.Empty()
@@ -122,6 +128,7 @@ class TopologyService(Service, rpc.TopologyServicer):
 
 
 async def take_report(term: Term, request: pb.HeartbeatRequest) -> pb.HeartbeatReply:
+    """Process a heartbeat request and return its protobuf reply."""
     given = await term.run(
         term.heartbeats.report(
             request.chunkserver_id,
@@ -137,11 +144,15 @@ async def take_report(term: Term, request: pb.HeartbeatRequest) -> pb.HeartbeatR
 
 
 class HeartbeatService(Service, rpc.HeartbeatServicer):
+    """Implements the `Heartbeat` service of mds.proto."""
+
     async def Report(self, request: pb.HeartbeatRequest, context: Context[Any, Any]) -> pb.HeartbeatReply:
         return await take_report(self._leadership.term(), request)
 
 
 class ScheduleService(Service, rpc.ScheduleServicer):
+    """Implements the `Schedule` service of mds.proto, which shows and controls the schedulers."""
+
     async def GetStatus(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ScheduleStatusReply:
         term = self._leadership.term()
         return pb.ScheduleStatusReply(
@@ -168,6 +179,8 @@ class ScheduleService(Service, rpc.ScheduleServicer):
 
 
 class AdminService(Service, rpc.AdminServicer):
+    """Implements the `Admin` service of mds.proto: leader, health, node fencing and feature level."""
+
     async def GetLeader(self, request: pb.Empty, context: Context[Any, Any]) -> pb.LeaderReply:
         name, address = self._leadership.leader()
         return pb.LeaderReply(name=name, address=address)
@@ -222,6 +235,7 @@ class AdminService(Service, rpc.AdminServicer):
 
 
 def add_services(server: grpc.aio.Server, leadership: Leadership) -> None:
+    """Register all services of mds.proto except `Relay` with a gRPC server."""
     rpc.add_NamespaceServicer_to_server(NamespaceService(leadership), server)
     rpc.add_TopologyServicer_to_server(TopologyService(leadership), server)
     rpc.add_HeartbeatServicer_to_server(HeartbeatService(leadership), server)

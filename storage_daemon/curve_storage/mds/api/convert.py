@@ -1,4 +1,4 @@
-"""Between the protobuf messages of proto/mds.proto and the MDS's own types."""
+"""Convert between the protobuf messages of mds.proto and the internal types of the MDS."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def pools(core: Core) -> list[pb.Pool]:
 
 
 def _broken(core: Core) -> Tally[int]:
-    """Copysets that are not healthy, by pool."""
+    """Return the number of unhealthy copysets in each pool."""
     now = core.clock.monotonic()
     found: Tally[int] = Tally()
     for key in attention(core.tables, core.monitor, now):
@@ -105,7 +105,7 @@ def _broken(core: Core) -> Tally[int]:
 
 
 def poolsets(core: Core) -> list[pb.Poolset]:
-    """Those with a pool."""
+    """Describe each poolset that has a block pool, with its free space and the largest volume that fits."""
     config = core.config
     found = []
     for name in sorted({record.poolset for record in core.block_pools()}):
@@ -178,7 +178,10 @@ def feature_level(core: Core, levels: Levels) -> pb.FeatureLevel:
 
 
 def beat(request: pb.HeartbeatRequest) -> Beat:
-    """A state that only a newer chunkserver knows counts as normal: its message says what it is."""
+    """Extract the chunkserver's own status from a heartbeat.
+
+    A disk state that only a newer chunkserver knows is treated as normal; `disk_message` still describes it.
+    """
     return Beat(
         disk=_DISKS.get(request.disk, Disk.NORMAL),
         disk_message=request.disk_message,
@@ -199,7 +202,10 @@ _CHANGES = {change.value: change for change in Change}
 
 
 def replicas(request: pb.HeartbeatRequest, tables: Tables) -> list[tuple[CopysetKey, Replica]]:
-    """Voters as the metadata know them are not kept twice: there may be millions of replicas."""
+    """Extract the replica reports from a heartbeat.
+
+    A voter list that equals the recorded one reuses the record's tuple, because there may be millions of replicas.
+    """
     found = []
     for report in request.copysets:
         key = (report.pool_id, report.copyset_id)
@@ -211,7 +217,8 @@ def replicas(request: pb.HeartbeatRequest, tables: Tables) -> list[tuple[Copyset
             report.epoch,
             record.members if record is not None and record.members == voters else voters,
             tuple(report.learners),
-            _CHANGES.get(report.change, Change.RUNNING),  # unknown: a newer version is at something
+            # An unknown state comes from a newer version. Assume that a change is still running.
+            _CHANGES.get(report.change, Change.RUNNING),
             report.change_error,
             report.corrupt,
             tuple(report.unreached),
@@ -252,7 +259,10 @@ def answer(given: Answer, deleted: list[int]) -> pb.HeartbeatReply:
 
 
 def nodes(core: Core, holders: dict[str, Holder], silent: float) -> pb.ListNodesReply:
-    """silent: seconds, see ListNodesRequest."""
+    """Describe the nodes that hold volumes or mounts.
+
+    A volume that its node has opened is listed only if the node has been silent for at least `silent` seconds.
+    """
     reply = pb.ListNodesReply(cluster_id=core.tables.cluster.cluster_id if core.tables.cluster else "")
     for name, holder in sorted(holders.items()):
         node = reply.nodes.add(name=name, silent_ms=int(holder.silent * 1000))
@@ -262,6 +272,7 @@ def nodes(core: Core, holders: dict[str, Holder], silent: float) -> pb.ListNodes
                 epoch = entry.attach_epoch or entry.epoch
                 node.volumes.add(id=entry.id, epoch=epoch, opened=opened, by=attached_by(entry), poolset=entry.poolset)
         for mount in holder.mounts:
-            record = core.tables.filesystems.get(mount.filesystem)  # none until one that a restore has found is adopted
+            # There is no record for a file system that a restore has found until it is adopted.
+            record = core.tables.filesystems.get(mount.filesystem)
             node.mounts.add(id=mount.id, filesystem=record.name if record is not None else "", path=mount.path)
     return reply

@@ -1,4 +1,4 @@
-"""The gRPC service of file systems: translation only."""
+"""The gRPC service for file systems. It translates requests into calls to `FilesystemRegistry`."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ def _described(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple
 
 
 def access(term: Term, record: FilesystemRecord, mount: MountRecord | None = None) -> pb.Access:
+    """Build the reply that gives access to a file system: its description, object store options and a token."""
     return pb.Access(
         filesystem=_described(record, []),
         store_options=record.store_options,
@@ -41,6 +42,8 @@ def access(term: Term, record: FilesystemRecord, mount: MountRecord | None = Non
 
 
 class FilesystemsService(Service, rpc.FilesystemsServicer):
+    """Implements the `Filesystems` service of filesystems.proto."""
+
     async def Create(self, request: pb.CreateRequest, context: Context[Any, Any]) -> pb.Access:
         term = await self._confirmed(context)
         work = term.filesystems.create(request.name, request.store, request.store_options, request.poolset)

@@ -1,4 +1,4 @@
-"""The gRPC service of volumes, their attachments, sessions and segments: translation only."""
+"""The gRPC service for volumes, attachments, sessions and segments. It translates requests to `mds.volumes`."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ from curve_storage.rpc import caller_identity
 
 
 def _narrow(term: Term, path: str, volume: int) -> None:
-    """`check_server`, if there is such a volume: what it means that there is none is the call's to say."""
+    """Apply `check_server` if the volume exists. The handler itself decides how to treat a missing volume."""
     if caller_identity.current.get().role is caller_identity.Role.SERVER:
         with suppress(NotFound):
             check_server(term.namespace.find(path, volume))
 
 
 class NamespaceService(Service, rpc.NamespaceServicer):
+    """Implements the `Namespace` service of mds.proto."""
+
     async def _entry(
         self, context: Context[Any, Any], work: Callable[[Term], Coroutine[Any, Any, Entry]]
     ) -> pb.VolumeReply:
@@ -194,7 +196,10 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         return await self._refreshed(request.volume.id, request.session, context)
 
     async def _of_volume(self, volume: int, context: Context[Any, Any]) -> Term:
-        """As `_in_use`; a volume that is restored need not wait for the others."""
+        """Return the current term for a request about one volume.
+
+        During a restore, a volume is served as soon as its own records are complete.
+        """
         term = self._leadership.term()
         if not term.recovery.running:
             return await self._in_use(context)

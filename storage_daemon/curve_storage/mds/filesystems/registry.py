@@ -1,7 +1,8 @@
-"""File systems and their mounts: where a partition lies, which store has the objects, who may use them.
+"""The records of file systems and mounts: their partitions, their object store and who may mount them.
 
-The MDS talks to no store and changes no partition. Whoever makes or deletes a file system does that between two calls
-here (`client.files.administration`), and a state that says so lets anybody go on after a crash.
+The MDS never contacts an object store and never modifies a partition. The client that creates or deletes a file system
+does that work between two calls to this module (see `fs.admin.lifecycle`). The recorded status lets any client resume
+after a crash.
 """
 
 from __future__ import annotations
@@ -36,17 +37,19 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.token import scope
 
 MOST_MOUNTS: Final = 1024
-"""Of one file system."""
+"""The maximum number of mounts of one file system."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", re.ASCII)
 
 
 class Filesystems:
+    """Creates, deletes and publishes file system records, and registers their mounts."""
+
     def __init__(self, core: Core) -> None:
         self._core = core
         self._changing = asyncio.Lock()
 
     def find(self, name: str) -> FilesystemRecord:
-        """Raises NotFound."""
+        """Return the file system with this name, or raise NotFound."""
         found = self._named(name)
         if found is None:
             raise NotFound("there is no such file system", where=name, todo="See `curve fs list`")
@@ -56,7 +59,12 @@ class Filesystems:
         return next((each for each in self._core.tables.filesystems.values() if each.name == name), None)
 
     def ready(self, name: str) -> FilesystemRecord:
-        """Raises NotFound, FailedPrecondition."""
+        """Return a file system that is ready for use.
+
+        Raises:
+            NotFound: It does not exist.
+            FailedPrecondition: It is being created or deleted.
+        """
         found = self.find(name)
         if found.status != pb.FILESYSTEM_STATUS_READY:
             raise _unfinished(found)
@@ -66,7 +74,10 @@ class Filesystems:
         return [each for each in self._core.tables.mounts.values() if each.filesystem == filesystem]
 
     def token(self, filesystem: int, mount: MountRecord | None = None) -> bytes:
-        """Its epoch is the one session that it speaks for; without a mount an administrator's."""
+        """Sign an access token for a mount, or for an administrator if `mount` is None.
+
+        The token's epoch field holds the mount ID, which restricts the token to that mount's session.
+        """
         core = self._core
         epoch = 0 if mount is None else mount.id
         rights = "r" if mount is not None and mount.read_only else "rw"
@@ -74,21 +85,38 @@ class Filesystems:
         return core.signer.sign(scope(SCOPE, filesystem), epoch=epoch, rights=rights, expires=expires)
 
     async def create(self, name: str, store: str, options: Mapping[str, str], poolset: str) -> FilesystemRecord:
-        """The one of this name, if it has this store. Raises InvalidArgument, AlreadyExists, FailedPrecondition."""
+        """Begin creating a file system, or return the existing one with the same name and object store.
+
+        Raises:
+            InvalidArgument: The name or the object store is not valid.
+            AlreadyExists: The name is in use with a different object store.
+            FailedPrecondition: The name is being deleted, there is no metaserver pool, or the feature level is too low.
+        """
         core = self._core
         if not _NAME.fullmatch(name):
-            raise InvalidArgument(f"{name!r} is no name", todo="Use up to 128 letters, digits, dots, dashes")
+            raise InvalidArgument(
+                f"{name!r} is not a valid file system name",
+                todo="Use up to 128 letters, digits, dots, dashes and underscores",
+            )
         FeatureLevel(core.tables.level).require(Feature.FILE_SYSTEMS)
         store = store or core.config.file_store
         if not store:
-            raise InvalidArgument("no store for its data", where=name, todo="Name one with --store")
+            raise InvalidArgument(
+                "cannot create the file system: no object store is specified",
+                where=name,
+                todo="Specify one with --store",
+            )
         location.check(store)
         async with self._changing:
             known = self._named(name)
             if known is not None and known.status == pb.FILESYSTEM_STATUS_DELETING:
                 raise _unfinished(known)
             if known is not None and known.store != store:
-                raise AlreadyExists(f"it exists, with the store {known.store}", where=name, todo="Choose another name")
+                raise AlreadyExists(
+                    f"the file system already exists with the object store {known.store}",
+                    where=name,
+                    todo="Choose another name",
+                )
             if known is not None and known.status == pb.FILESYSTEM_STATUS_READY:
                 return known
             if known is None:
@@ -107,12 +135,23 @@ class Filesystems:
     async def adopt(
         self, number: int, name: str, store: str, prefix: str, options: Mapping[str, str], *, trial: bool
     ) -> FilesystemRecord:
-        """One that a restore has found. trial: nothing is stored. Raises NotFound, AlreadyExists, InvalidArgument."""
+        """Create the record of a file system that a restore has found on the metaservers.
+
+        With `trial`, the record is returned but not stored.
+
+        Raises:
+            NotFound: The restore found no file system with this ID.
+            AlreadyExists: Another file system has this name.
+            InvalidArgument: The name or the object store is not valid.
+        """
         core = self._core
         store = store or core.config.file_store
         location.check(store)
         if not _NAME.fullmatch(name):
-            raise InvalidArgument(f"{name!r} is no name", todo="Use up to 128 letters, digits, dots, dashes")
+            raise InvalidArgument(
+                f"{name!r} is not a valid file system name",
+                todo="Use up to 128 letters, digits, dots, dashes and underscores",
+            )
         async with self._changing:
             if (known := self._named(name)) is not None:
                 if known.id != number:
@@ -120,7 +159,11 @@ class Filesystems:
                 return known
             found = core.tables.findings.get((restore_findings.FILESYSTEM, number))
             if found is None:
-                raise NotFound("no such file system was found", where=str(number), todo="See `curve metadata status`")
+                raise NotFound(
+                    "the restore found no file system with this ID",
+                    where=str(number),
+                    todo="See `curve metadata status`",
+                )
             record = FilesystemRecord(
                 id=number, name=name, store=store, prefix=prefix, partitions=found.partitions,
                 store_options=dict(options), status=pb.FILESYSTEM_STATUS_READY, created_ms=core.now_ms(),
@@ -130,6 +173,7 @@ class Filesystems:
             return record
 
     def _emptiest(self, poolset: str) -> CopysetKey:
+        """Return the metaserver copyset of the poolset that holds the fewest partitions."""
         tables = self._core.tables
         pools = [
             p.id for p in tables.pools.values() if p.kind == META and self._core.is_open(p) and p.poolset == poolset
@@ -137,16 +181,18 @@ class Filesystems:
         if not pools:
             raise FailedPrecondition(
                 f"there is no pool of metaservers in poolset {poolset!r}",
-                todo="Start metaservers, then: curve pool create --kind meta. Or: curve playground up --files",
+                todo="Start metaservers and run `curve pool create --kind meta`. In a playground, run `curve "
+                "playground up --files`",
             )
         used = Counter(key for each in tables.filesystems.values() for key in each.partitions)
         return min((key for pool in pools for key in tables.pool_copysets[pool]), key=lambda key: (used[key], key))
 
     async def finish_creation(self, number: int) -> FilesystemRecord:
+        """Mark a file system as ready. Raise NotFound if it has been deleted in the meantime."""
         async with self._changing:
             record = self._core.tables.filesystems.get(number)
             if record is None or record.status == pb.FILESYSTEM_STATUS_DELETING:
-                raise NotFound("it was deleted while it was being made", where=f"file system {number}")
+                raise NotFound("the file system was deleted while it was being created", where=f"file system {number}")
             if record.status == pb.FILESYSTEM_STATUS_CREATING:
                 record = replace(record, status=pb.FILESYSTEM_STATUS_READY)
                 await self._core.state.commit(record)
@@ -160,22 +206,27 @@ class Filesystems:
                 await self._core.state.commit(delete=[record])
 
     async def set_store_options(self, number: int, options: Mapping[str, str]) -> None:
-        """Mounts get them with their next token. Raises NotFound."""
+        """Replace the object store options, or raise NotFound. Mounts receive them with their next token."""
         async with self._changing:
             record = self._core.tables.filesystems.get(number)
             if record is None:
-                raise NotFound("it was deleted meanwhile", where=f"file system {number}", todo="See `curve fs list`")
+                raise NotFound(
+                    "cannot set the object store options: the file system has been deleted",
+                    where=f"file system {number}",
+                    todo="See `curve fs list`",
+                )
             await self._core.state.commit(replace(record, store_options=dict(options)))
 
     async def delete(self, name: str) -> FilesystemRecord:
-        """From here on nobody can mount it. Raises NotFound, InUse."""
+        """Begin deleting a file system, which prevents new mounts. Raise NotFound, or InUse if it is mounted."""
         async with self._changing:
             record = self.find(name)
             if mounts := self.mounts(record.id):
                 raise InUse(
-                    f"it is mounted at {enumerate_some([f'{each.node}:{each.path}' for each in mounts])}",
+                    "cannot delete the file system: it is mounted at "
+                    f"{enumerate_some([f'{each.node}:{each.path}' for each in mounts])}",
                     where=name,
-                    todo="Unmount it there. For a node that is gone for good: curve fs release",
+                    todo="Unmount it first. If a node is permanently gone, release its mounts: curve fs release",
                 )
             record = replace(record, status=pb.FILESYSTEM_STATUS_DELETING)
             await self._core.state.commit(record)
@@ -187,12 +238,14 @@ class Filesystems:
             if record is None:
                 return
             if record.status != pb.FILESYSTEM_STATUS_DELETING:
-                raise FailedPrecondition("its deletion has not begun", where=record.name)
+                raise FailedPrecondition(
+                    "cannot finish deleting the file system: the deletion has not been started", where=record.name
+                )
             await self._core.state.commit(delete=[record])
             self._core.on_event("filesystem_deleted", {"filesystem": record.name, "id": number})
 
     async def publish(self, name: str, add: Collection[str], remove: Collection[str]) -> FilesystemRecord:
-        """Changes which nodes may make new mounts. Raises NotFound."""
+        """Add and remove nodes that may create new mounts of the file system."""
         async with self._changing:
             record = self.find(name)
             nodes = tuple(sorted({*record.nodes, *add} - {*remove}))
@@ -205,11 +258,26 @@ class Filesystems:
     async def open_mount(
         self, name: str, wish: pb.Mount, *, again: bool, node: str = ""
     ) -> tuple[FilesystemRecord, MountRecord]:
-        """node: whose certificate asks, empty for an administrator. A mount that it has goes on without being
-        published: it may still have data to store. Raises NotFound, FailedPrecondition, ResourceExhausted,
-        InvalidArgument, PermissionDenied."""
+        """Register a new mount, or look up an existing one so that its token can be renewed.
+
+        An existing mount keeps working after the file system is unpublished from its node, because it may still have
+        data to flush.
+
+        Args:
+            name: The name of the file system.
+            requested: The mount, with an ID that the client has chosen.
+            again: The client expects the mount to be registered already.
+            node: The node named in the caller's certificate, or "" for an administrator.
+
+        Raises:
+            NotFound: The file system does not exist, or the mount was released.
+            FailedPrecondition: The file system is being created or deleted.
+            ResourceExhausted: The file system has `MAX_MOUNTS` mounts.
+            InvalidArgument: The mount ID is out of range.
+            PermissionDenied: The mount belongs to another node, or the file system is not published to this one.
+        """
         if not 0 < wish.id < 1 << 63:
-            raise InvalidArgument(f"{wish.id} is no id of a mount", where=name)
+            raise InvalidArgument(f"{wish.id} is not a valid mount ID", where=name)
         async with self._changing:
             mount = self._core.tables.mounts.get(wish.id)
             if mount is not None and (
@@ -219,16 +287,23 @@ class Filesystems:
             record = self.ready(name)
             if mount is not None and mount.filesystem == record.id:
                 _check_own(mount.node or wish.node, node)
-                if not (mount.node or mount.path):  # a restore has found it at the metaservers
+                # A restore recreated this record from the metaservers, which know neither the node nor the path.
+                if not (mount.node or mount.path):
                     mount = replace(mount, node=wish.node, path=wish.path, read_only=wish.read_only)
                     await self._core.state.commit(mount)
                 return record, mount
             if again or mount is not None:
-                raise NotFound("this mount was released", where=f"{name} at {wish.path}", todo="Mount it anew")
+                raise NotFound(
+                    "this mount was released", where=f"{name} at {wish.path}", todo="Mount the file system again"
+                )
             _check_own(wish.node, node)
             check_published(record, node)
             if len(self.mounts(record.id)) >= MOST_MOUNTS:
-                raise ResourceExhausted(f"it has {MOST_MOUNTS} mounts", where=name, todo="See `curve fs mounts`")
+                raise ResourceExhausted(
+                    f"the file system has reached the limit of {MOST_MOUNTS} mounts",
+                    where=name,
+                    todo="See `curve fs mounts`",
+                )
             mount = MountRecord(
                 id=wish.id, filesystem=record.id, node=wish.node, path=wish.path, read_only=wish.read_only,
                 mounted_ms=self._core.now_ms(),
@@ -239,28 +314,33 @@ class Filesystems:
     async def release_mount(self, number: int, node: str = "") -> None:
         async with self._changing:
             if (mount := self._core.tables.mounts.get(number)) is not None:
-                _check_own(mount.node or node, node)  # one that a restore has found is his who knows its id
+                # A mount that a restore has recreated has no node yet, so any node that knows its ID may release it.
+                _check_own(mount.node or node, node)
                 await self._core.state.commit(delete=[mount])
 
 
 def check_published(record: FilesystemRecord, node: str) -> None:
-    """Raises PermissionDenied, unless `node` is empty: an administrator asks."""
+    """Raise PermissionDenied if the file system is not published to `node`. An empty `node` is an administrator."""
     if node and node not in record.nodes:
         raise PermissionDenied(
             f"the file system is not published to node {node}",
             where=record.name,
-            todo="On Kubernetes curve-csi-fs-controller does that for pods with a claim: see its log. "
-            f"Elsewhere: curve fs publish {record.name} {node}",
+            todo="On Kubernetes, curve-csi-fs-controller publishes it for pods that use its PVC; check that "
+            f"controller's log. Otherwise run: curve fs publish {record.name} {node}",
         )
 
 
 def _check_own(owner: str, node: str) -> None:
     if node and owner != node:
-        raise PermissionDenied(f"this is no mount of node {node}", todo="Use the certificate of the mount's node")
+        raise PermissionDenied(
+            f"the mount does not belong to node {node}", todo="Use the certificate of the mount's node"
+        )
 
 
 def _unfinished(record: FilesystemRecord) -> FailedPrecondition:
     what, verb = ("creation", "create") if record.status == pb.FILESYSTEM_STATUS_CREATING else ("deletion", "delete")
     return FailedPrecondition(
-        f"its {what} has not come to an end", where=record.name, todo=f"Repeat it: curve fs {verb} {record.name}"
+        f"the {what} of the file system has not finished",
+        where=record.name,
+        todo=f"To finish it, run: curve fs {verb} {record.name}",
     )

@@ -1,6 +1,11 @@
-"""Metadata from a backup, made to fit the data again: docs/backup.md.
+"""Restore the metadata from a backup and bring it up to date with the data in the cluster.
 
-`loading` puts the records into etcd. The next term finds a `RestoreRecord`, and runs `recovery` before it serves: a
-`survey` of all copysets, and the `claims` of the clients that still write, are reconciled with the records by the rules
-of `volumes`, `filesystems` and `pools`. What a person must know stays as `findings`.
+`load_backup` writes the records of the backup to etcd, together with a `RestoreRecord`. The next leadership term finds
+that record and runs `procedure` before it serves requests.
+
+The procedure collects an `inventory` of every copyset, and the `writer_claims` of clients that still have volumes open.
+The rules in `volumes`, `filesystems` and `pools`, which perform no I/O, reconcile these with the records. Anything that
+an administrator must review is stored as a finding (`state.restore_findings`).
+
+A restore never reissues an ID or an epoch, and every step can be repeated after a crash.
 """

@@ -1,7 +1,6 @@
-"""File systems and their mounts, brought up to what the metaservers know. No I/O.
+"""Reconcile restored file system and mount records with the inventory of the metaservers.
 
-Inodes and names of objects are not counted by the MDS, and a mount's id is chosen by its node: a restore sets none of
-them back.
+The MDS does not issue inode numbers, object names or mount IDs, so a restore cannot cause any of them to be reused.
 """
 
 from __future__ import annotations
@@ -17,7 +16,11 @@ from curve_storage.wire.inventory import HeldPartition
 
 
 def reconciled(tables: Tables, survey: Survey) -> tuple[list[Record], list[Record]]:
-    """Records to be stored, and to be deleted. A mount that was found has no node until it asks for its next token."""
+    """Return the records to store and the records to delete.
+
+    A mount that is known only to the metaservers gets a record without a node. The node is filled in at its next token
+    renewal.
+    """
     held: dict[int, list[tuple[CopysetKey, HeldPartition]]] = {}
     for key, partition in sorted(survey.partitions, key=lambda each: each[1].number):
         held.setdefault(partition.filesystem, []).append((key, partition))

@@ -1,4 +1,4 @@
-"""What the copysets hold, beyond what the records say."""
+"""Collect from the copysets what the restored records lack: chunks, writers and file system partitions."""
 
 from __future__ import annotations
 
@@ -22,17 +22,23 @@ from curve_storage.wire.inventory import DELETED, HeldPartition, Inventory, Inve
 from curve_storage.wire.messages import MessageType, group_id
 
 _OWNERS_AT_ONCE = 64
-"""Each may cost a read of the disk."""
+"""The maximum number of chunks whose volume is looked up in one request. Each lookup may need a disk read."""
 _TIMEOUT = 5.0
 
 Writer = tuple[int, int]
-"""(epoch, generation)"""
+"""A writer of a volume, identified by (epoch, generation)."""
 
 
 @dataclass(slots=True)
 class Traces:
-    """Of one volume. newest: no older writer may go on. chunks: those that no record names, with their copysets.
-    deleted: its removal had begun. written: the newest writer that has written."""
+    """What the copysets know about one volume.
+
+    Attributes:
+        newest: The newest writer or fence. No older writer may continue.
+        chunks: The chunks that are in no record, with their copysets.
+        deleted: The permanent removal of the volume had begun.
+        written: The newest writer that has written data.
+    """
 
     newest: Writer = (0, 0)
     chunks: dict[int, CopysetKey] = field(default_factory=dict)
@@ -42,9 +48,14 @@ class Traces:
 
 @dataclass(slots=True)
 class Survey:
-    """volumes: by id; 0 has the chunks whose volume is not known. unreached: why a copyset has not answered.
-    allocated: the volumes of allocated chunks that no record names. complete: the copysets that know all their
-    allocations."""
+    """The combined inventory of the copysets.
+
+    Attributes:
+        volumes: What is known about each volume, by ID. ID 0 collects the chunks whose volume is unknown.
+        allocated: The volume of each allocated chunk that is in no record.
+        complete: The copysets whose allocation table is complete.
+        unreached: The error for each copyset that did not respond.
+    """
 
     volumes: defaultdict[int, Traces] = field(default_factory=lambda: defaultdict(Traces))
     partitions: list[tuple[CopysetKey, HeldPartition]] = field(default_factory=list)
@@ -55,14 +66,14 @@ class Survey:
 
 
 def recorded(records: list[Segment | Freed]) -> Callable[[int], bool]:
-    """Whether one of them names a chunk."""
+    """Return a predicate that tests whether a chunk ID belongs to one of these segments."""
     spans = sorted((each.first_chunk, each.first_chunk + len(each.copysets) // 4) for each in records)
     firsts = [first for first, _ in spans]
     return lambda chunk: (at := bisect_right(firsts, chunk)) > 0 and chunk < spans[at - 1][1]
 
 
 async def take(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], survey: Survey) -> None:
-    """Adds what these copysets hold; each of them is in `unreached` afterwards, or has told everything."""
+    """Query the given copysets and add their inventory. A copyset that fails is listed in `unreached` instead."""
     known = recorded([*(s for mine in tables.segments.values() for s in mine.values()), *tables.freed.values()])
 
     async def one(key: CopysetKey) -> None:
@@ -104,7 +115,7 @@ async def _ask(caller: CopysetCaller, key: CopysetKey, owners: list[int]) -> Inv
 
 
 def _find_owners(survey: Survey) -> None:
-    """A chunk whose header is damaged belongs where the others of its segment do."""
+    """Assign each chunk with a corrupt header to the volume that owns the other chunks of its segment."""
     if 0 not in survey.volumes:
         return
     owners = {

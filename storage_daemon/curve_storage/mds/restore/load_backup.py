@@ -1,7 +1,7 @@
-"""The records of a backup take the place of those in etcd.
+"""Replace the records in etcd with those of a backup.
 
-That needs many transactions. The first one stores a `RestoreRecord` that says `loading`, the last one takes that word
-back: whoever leads in between serves nothing, and asks for the restore to be repeated.
+This takes many transactions. The first stores a `RestoreRecord` with `loading` set, and the last clears that flag. An
+MDS that becomes leader in between serves nothing and reports that the restore must be repeated.
 """
 
 from __future__ import annotations
@@ -27,57 +27,80 @@ from curve_storage.mds.state.store import MAX_CHANGES
 
 
 def interrupted() -> Unavailable:
+    """Return the error with which requests fail while a backup is only partly loaded."""
     return Unavailable(
-        "a backup of the metadata is being loaded into etcd, or that was interrupted",
-        todo="Unless it still runs, repeat it: curve metadata restore FILE",
+        "a metadata backup is being loaded into etcd, or loading it was interrupted",
+        todo="If the restore is no longer running, repeat it: curve metadata restore FILE",
     )
 
 
 def check(pairs: Mapping[str, bytes], where: str = "the backup") -> ClusterRecord:
-    """Whose they are. Raises Corruption, NewerVersion, InvalidArgument."""
+    """Verify all records of a backup and return its cluster record.
+
+    Raises:
+        Corruption: A record is damaged.
+        NewerVersion: The backup needs a newer version.
+        InvalidArgument: The backup has no cluster record, or was taken while another backup was being loaded.
+    """
     cluster = None
     for key, value in pairs.items():
         try:
             record = decode(key, value)
         except Corruption as error:
-            raise Corruption(f"its record {key} is damaged", where=where, todo="Take another backup") from error
+            raise Corruption(f"the backup's record {key} is corrupt", where=where, todo="Use another backup") from error
         if isinstance(record, ClusterRecord):
             cluster = record
         elif isinstance(record, LevelRecord) and record.level > LEVEL:
-            raise NewerVersion(f"it is of feature level {record.level}", where=where, todo="Run a newer version")
+            raise NewerVersion(
+                f"the backup requires feature level {record.level}, which this version does not support",
+                where=where,
+                todo="Run a newer version",
+            )
         elif isinstance(record, RestoreRecord) and record.loading:
-            raise InvalidArgument("it was made in the middle of a restore", where=where, todo="Take another backup")
+            raise InvalidArgument(
+                "the backup was taken in the middle of a restore", where=where, todo="Use another backup"
+            )
     if cluster is None:
         raise InvalidArgument(
-            "it has no metadata of a cluster", where=where, todo="Check the file, and `etcd.prefix` of the MDS"
+            "the backup contains no cluster metadata", where=where, todo="Check the file, and `etcd.prefix` of the MDS"
         )
     return cluster
 
 
 def admit(core: Core, backup: str, disks: set[str], *, force: bool) -> None:
-    """backup: its cluster's id. disks: the clusters that chunkservers say they belong to. Raises FailedPrecondition."""
+    """Raise FailedPrecondition if the backup must not replace the current metadata.
+
+    Args:
+        context: The state of the current term.
+        backup: The cluster ID in the backup.
+        disks: The cluster IDs that the running chunkservers report.
+        force: Allow replacing metadata that appears to be up to date.
+    """
     tables = core.tables
     assert tables.cluster is not None
     blank = not tables.pools and tables.restore is None
-    wrong = tables.restore is not None and tables.cluster.cluster_id not in disks  # a mistake can be mended
+    # If the backup of the wrong cluster was loaded, allow a second restore to correct that.
+    wrong = tables.restore is not None and tables.cluster.cluster_id not in disks
     mine = disks if blank or wrong else {tables.cluster.cluster_id}
     if core.config.cluster_id:
         mine = {core.config.cluster_id}
     if mine and backup not in mine:
         raise FailedPrecondition(
-            f"the backup is of cluster {backup}, and this is {' or '.join(sorted(mine))}",
-            todo="Take a backup of this cluster; nothing was changed",
+            f"the backup belongs to cluster {backup}, but this cluster is {' or '.join(sorted(mine))}",
+            todo="Use a backup of this cluster; nothing was changed",
         )
     if not (force or blank or tables.restore is not None or core.state.refusal is not None):
         raise FailedPrecondition(
-            "etcd holds metadata of this cluster, and nothing shows that they are older than its data",
-            todo="Nothing was changed. To give them up for the backup all the same: --force",
+            "etcd already holds metadata of this cluster, and it does not appear to be outdated",
+            todo="Nothing was changed. To replace it with the backup anyway, use --force",
         )
 
 
 async def load(core: Core, cluster: ClusterRecord, pairs: Mapping[str, bytes] | None, marker: RestoreRecord) -> None:
-    """Of pairs that were checked; None: etcd has them already. The term ends with it, however it ends. Raises
-    CurveError."""
+    """Write the verified records `pairs` and the restore marker to etcd, and end the leadership term.
+
+    If `pairs` is None, the records in etcd are kept. The term ends even if loading fails.
+    """
     state = core.state
     core.restoring = str(interrupted())
     store = await state.surrender(interrupted())
@@ -96,11 +119,11 @@ async def load(core: Core, cluster: ClusterRecord, pairs: Mapping[str, bytes] | 
                 await store.commit(dict(changed[start : start + MAX_CHANGES]), ())
         await store.commit({marker.key: encode(marker)}, ())
     finally:
-        state.abandon(Unavailable("other metadata were loaded into etcd"))
+        state.abandon(Unavailable("a metadata backup was loaded into etcd"))
 
 
 def _kept(core: Core, pairs: Mapping[str, bytes], cluster: ClusterRecord) -> list[Record]:
-    """What never goes back, where etcd still knows it."""
+    """Return the counters and the feature level that must survive the restore, because they never decrease."""
     tables = core.tables
     if tables.cluster is None or tables.cluster.cluster_id != cluster.cluster_id:
         return []

@@ -1,4 +1,4 @@
-"""Pools that were made after the backup, from what the leaders of their copysets report. No I/O."""
+"""Recreate the records of pools and copysets that were created after the backup, from their leaders' reports."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from curve_storage.mds.view.reports import Monitor
 
 
 def unrecorded(tables: Tables, monitor: Monitor) -> list[CopysetKey]:
-    """Copysets that somebody holds, and the records lack."""
+    """Return the copysets that chunkservers hold but that have no record."""
     held = (key for key, holders in monitor.holders.items() if holders and key[0] not in tables.deleted_pools)
     return sorted(key for key in held if key not in tables.copysets)
 
 
 def found(tables: Tables, monitor: Monitor) -> list[Record]:
-    """Records for those of them that have a leader, each pool before its copysets."""
+    """Return records for the unrecorded copysets that have a leader, each pool before its copysets."""
     by_pool: dict[int, list[CopysetRecord]] = {}
     for key in unrecorded(tables, monitor):
         if (report := monitor.leaders.get(key)) is not None:

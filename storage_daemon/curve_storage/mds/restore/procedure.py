@@ -1,13 +1,14 @@
-"""From restored records to metadata that can be served.
+"""Bring restored records up to date, so that they can be served.
 
-1. Chunkservers report: those that the records lack are taken in, leaders say who the members are.
-2. Every copyset tells what it holds, and counters jump over all that the lost history can have given out.
-3. Writers that live claim their volumes, for as long as a session lasts. Each goes on at once.
-4. Volumes that were in use and are not claimed get a new epoch, fenced in every copyset; only then is it certain what
-   the copysets hold of them.
-5. The `RestoreRecord` goes.
+1. Wait for chunkserver reports. Unknown chunkservers are registered, and leaders report the current members.
+2. Collect the inventory of every copyset, and advance the counters past every ID that may have been issued since the
+   backup.
+3. Accept claims from live writers for one session TTL. Each claimed volume is served immediately.
+4. Give each volume that was in use but was not claimed a new epoch, and fence it in every copyset. Only then is the
+   inventory of its chunks final.
+5. Delete the `RestoreRecord`.
 
-Every step may be repeated: a new term begins with the first.
+Every step is idempotent, and a new leadership term starts again from step 1.
 """
 
 from __future__ import annotations
@@ -41,15 +42,18 @@ from curve_storage.units import SEGMENT_SIZE
 
 _PAUSE = 0.25
 _UNSEEN_IDS = 1000
-"""Of chunkservers and pools: given out after the highest one that has shown itself."""
+"""The number of chunkserver and pool IDs to skip, in case some were issued after the highest one that is seen."""
 _MAX_SERIAL_LEAD = 1 << 30
 """How far a segment's serial number can be ahead of both the restored counter and the clock: about one year."""
 _STAMPS_PER_MS = 1 << 12
-"""More than a cluster can count, with a jump in every term."""
+"""The factor that converts wall time into a stamp above any that a cluster can reach, even with a jump per term."""
 
 
 class Recovery:
-    """led: waits while it is in doubt whether this MDS leads."""
+    """Runs the restore procedure in one leadership term, and processes the claims of writers.
+
+    `wait_for_leadership` blocks while it is uncertain whether this MDS is still the leader.
+    """
 
     def __init__(
         self,
@@ -71,7 +75,7 @@ class Recovery:
         self._survey = Survey()
         self._surveyed = asyncio.Event()
         self._settled: set[int] = set()
-        """Volumes whose records are complete."""
+        """The volumes whose records are complete, and which can be served."""
         self._naming = asyncio.Lock()
         self._heard_until = 0.0
 
@@ -80,11 +84,11 @@ class Recovery:
         return self._core.tables.restore is not None
 
     def excuse(self, seconds: float) -> None:
-        """No writer could be heard in the last so many seconds."""
+        """Extend the period for claims by `seconds`, during which this MDS was not accepting requests."""
         self._heard_until += seconds
 
     async def persist(self) -> None:
-        """Until it is done, or the term ends."""
+        """Run the restore, retrying after errors, until it is complete or the term ends."""
         while self.running and self._core.state.refusal is None:
             try:
                 await self.begin()
@@ -94,12 +98,15 @@ class Recovery:
             except NotLeader:
                 return
             except CurveError as error:
-                self._core.restoring = f"it is repeated after an error: {error}"
+                self._core.restoring = f"retrying after an error: {error}"
                 self._core.on_event("restore_waits", {"why": str(error)})
                 await asyncio.sleep(1.0)
 
     async def _listen(self, until: Callable[[], float]) -> None:
-        """A doubt puts the end off only when it is over."""
+        """Sleep until the monotonic time that `until` returns.
+
+        A period of uncertain leadership extends the deadline only when it ends, so wait for that before each check.
+        """
         while True:
             if self._led is not None:
                 await self._led()
@@ -108,26 +115,29 @@ class Recovery:
             await asyncio.sleep(left + _PAUSE)
 
     async def begin(self) -> None:
-        """Up to where writers are heard. Raises CurveError."""
+        """Run steps 1 and 2, after which claims are accepted."""
         await self._hear_chunkservers()
         self._survey = await self._take_survey()
         await self._raise_counters()
         await self._raise_level()
         self._surveyed.set()
-        self._core.restoring = "writers of volumes are being heard"
+        self._core.restoring = "waiting for writers to claim their volumes"
 
     async def end(self) -> None:
-        """Raises CurveError."""
+        """Run steps 4 and 5: fence the unclaimed volumes and finish the restore."""
         while silent := self._unclaimed():
             await self._supersede(silent)
         await self._finish()
 
-    # ---- chunkservers and copysets
+    # ---- Chunkservers and copysets
 
     async def _hear_chunkservers(self) -> None:
-        """Always for the whole grace period: nobody knows how many there are."""
+        """Wait for chunkserver reports, and record the pools and copysets that they reveal.
+
+        This always takes the whole grace period, because the number of chunkservers is unknown.
+        """
         core = self._core
-        core.restoring = "chunkservers are being heard"
+        core.restoring = "waiting for chunkservers to report"
         await self._listen(lambda: core.monitor.started + core.config.heartbeat.grace)
         while True:
             async with core.topology:
@@ -142,8 +152,9 @@ class Recovery:
 
     async def _wait_for(self, copysets: dict[CopysetKey, str]) -> None:
         self._core.restoring = (
-            f"copysets {_names(sorted(copysets))} do not tell what they hold ({copysets[min(copysets)]}). Start their "
-            "chunkservers; if most are lost for good: curve metadata restore --in-place --skip-unreachable"
+            f"waiting for the inventory of copysets {_names(sorted(copysets))} ({copysets[min(copysets)]}). Start "
+            "their chunkservers. If a majority of them is permanently lost: curve metadata restore --in-place "
+            "--skip-unreachable"
         )
         await asyncio.sleep(_PAUSE)
 
@@ -158,8 +169,11 @@ class Recovery:
             await self._wait_for(found.unreached)
 
     async def _raise_counters(self) -> None:
-        """By what was seen, and by the time where something may have left no trace: so a second restore of the same
-        backup passes what followed the first."""
+        """Advance the ID counters past the highest IDs in the inventory.
+
+        Counters whose IDs may have left no trace also advance to a value derived from the wall time. A second restore
+        of the same backup thereby skips the IDs that were issued after the first.
+        """
         core, found = self._core, self._survey
         tables, now = core.tables, core.later_than(0)
         # Clients choose the ids that they write to, so an invented one must not exhaust the counter.
@@ -189,20 +203,25 @@ class Recovery:
         if level > tables.level:
             await self._core.state.commit(LevelRecord(level=level))
 
-    # ---- volumes
+    # ---- Volumes
 
     def serves(self, volume: int) -> bool:
+        """Return whether a restore is running and has already completed this volume's records."""
         return self.running and volume in self._settled
 
     def wants_claim(self, volume: int, session: str) -> bool:
-        """Whether the client has to say what it knows before its session is renewed. One that was cut off for the whole
-        restore may still do so, when it had written nothing by then."""
+        """Return whether the client must send a claim before its session is renewed.
+
+        A client that was cut off during the whole restore may still claim afterwards, if it had written nothing by
+        then.
+        """
         tables = self._core.tables
         if self.running:
             return volume not in self._settled or self._is_newer(volume, session)
         if tables.cluster is None or not tables.cluster.restored_ms or not self._is_newer(volume, session):
             return False
-        # No token proves a generation. They go by the time, so a later one is made up.
+        # A token does not prove the generation. Generations follow the wall time, so one that is later than the restore
+        # is forged.
         return self._sessions.parse(tables.entries[volume], session).generation < tables.cluster.restored_ms // 1000
 
     def _is_newer(self, volume: int, session: str) -> bool:
@@ -213,7 +232,13 @@ class Recovery:
         return told.write and (told.epoch, told.generation) > (entry.epoch, entry.generation)
 
     async def claim(self, claim: Claim, timeout: float) -> None:
-        """Of a session that is proven by its token. Raises Fenced, NotFound; Unavailable: not yet."""
+        """Process a claim that has passed `validate_claim`, and complete the volume's records from it.
+
+        Raises:
+            Fenced: The client is not the volume's latest writer, or the segments are not the volume's.
+            NotFound: The volume was deleted.
+            Unavailable: The claim cannot be processed yet.
+        """
         core, session = self._core, claim.session
         if self.running and not self._surveyed.is_set():
             with suppress(TimeoutError):
@@ -231,9 +256,9 @@ class Recovery:
             older = (session.epoch, session.generation) < newest
             if older or not await self._owns_segments(claim):
                 raise Fenced(
-                    "the metadata were restored, and this is not the volume's last writer",
+                    "the metadata was restored, and this client is not the volume's last writer",
                     where=claim.path,
-                    todo="Open the volume again where it is meant to be used",
+                    todo="Reopen the volume on the node that should use it",
                 )
             await self._take_claim(entry, claim, traces)
         core.on_event("volume_claimed", {"volume": session.volume, "epoch": session.epoch})
@@ -260,7 +285,8 @@ class Recovery:
 
     async def _take_claim(self, entry: Entry | None, claim: Claim, traces: Traces) -> None:
         core, volume = self._core, claim.session.volume
-        if not self.running:  # nobody asks again once the writer is recorded
+        # Store the segments first, because the client is not asked to claim again once its session is recorded.
+        if not self.running:
             late = volumes.layout(core.tables, volume, traces, claim.segments)
             async with self._allocations.recording(late.segments, core.config.fence_timeout):
                 await self._commit([*late.freed, *late.segments])
@@ -269,7 +295,8 @@ class Recovery:
             if entry is None:
                 entry, path = await self._named(replace(claim.entry, hosts=(), attach_epoch=0), claim.path)
                 more.append(restore_findings.volume_found(volume, path, told=True))
-            elif entry.parent == RECYCLE_ID:  # recovered since
+            # The volume was recovered from the recycle bin after the backup.
+            elif entry.parent == RECYCLE_ID:
                 entry, _ = await self._named(entry, claim.path)
             entry = volumes.claimed(entry, claim)
             await core.state.commit(entry, claim.session, *more)
@@ -277,7 +304,7 @@ class Recovery:
         self._settled.add(volume)
 
     async def _named(self, entry: Entry, path: str) -> tuple[Entry, str]:
-        """At this path if it is free, else among the found ones. Under `_naming`."""
+        """Place a volume at `path` if that is free, or else in /lost+found. The caller must hold `_naming`."""
         for wanted in (path, f"{restore_findings.FOLDER}/{entry.id}", f"{restore_findings.FOLDER}-{entry.id}"):
             with suppress(InvalidArgument):
                 names = paths.split_new(wanted)
@@ -287,7 +314,10 @@ class Recovery:
         raise Unavailable(f"no path is free for volume {entry.id}", where=restore_findings.FOLDER)
 
     async def _lay_out(self, entry: Entry, traces: Traces, told: Sequence[Segment] = ()) -> None:
-        """Under the volume's lock. What a person must know is stored first: a repetition would not find it again."""
+        """Store the volume's recovered segments. The caller must hold the volume's lock.
+
+        Findings are stored before the segments, because a repeated run would not detect them again.
+        """
         core = self._core
         layout = volumes.layout(core.tables, entry.id, traces, told)
         path, records = core.tables.path(entry), list[Record]()
@@ -310,8 +340,9 @@ class Recovery:
         return sorted(volume for volume in every if volumes.in_use(tables, volume, traces.get(volume, Traces())))
 
     async def _supersede(self, silent: list[int]) -> None:
+        """Fence the unclaimed volumes with a new epoch, take the inventory again, and store their segments."""
         core = self._core
-        core.restoring = f"{len(silent)} volumes whose writers have not answered are being fenced"
+        core.restoring = f"fencing {len(silent)} volumes that no writer has claimed"
         ended = [entry for volume in silent if (entry := await self._end_writers(volume)) is not None]
         if not ended:
             return
@@ -325,7 +356,7 @@ class Recovery:
                 self._settled.add(entry.id)
 
     async def _end_writers(self, volume: int) -> Entry | None:
-        """None: it was claimed at the last moment."""
+        """Commit a new epoch for an unclaimed volume and return its record, or None if it has just been claimed."""
         core, traces = self._core, self._survey.volumes[volume]
         async with core.locks.hold(volume), self._naming:
             if volume in self._settled:
@@ -340,9 +371,11 @@ class Recovery:
                 entry, path = await self._named(blank, "/")
                 await core.state.commit(entry, restore_findings.volume_found(volume, path, told=False))
             elif traces.newest[0] > entry.epoch or (traces.newest[1] > entry.generation and not entry.attached_node):
-                if entry.parent == RECYCLE_ID and traces.written > (entry.epoch, entry.generation):  # recovered since
+                # The volume was recovered from the recycle bin after the backup.
+                if entry.parent == RECYCLE_ID and traces.written > (entry.epoch, entry.generation):
                     entry, _ = await self._named(entry, entry.original_path)
-                lost = [] if VOLUME_LABEL in entry.labels else [core.tables.path(entry)]  # object servers take it anew
+                # An object server attaches its volume again automatically, so that needs no finding.
+                lost = [] if VOLUME_LABEL in entry.labels else [core.tables.path(entry)]
                 await core.state.commit(entry, *(restore_findings.attachment_lost(volume, path) for path in lost))
             entry = volumes.superseded(entry, traces, core.later_than(max(entry.epoch, traces.newest[0])))
             await self._sessions.commit_epoch(entry)
@@ -355,7 +388,7 @@ class Recovery:
         keys = {key for pool in mine for key in core.tables.pool_copysets.get(pool, ())} - self._survey.unreached.keys()
         await self._caller.fence(entry.id, entry.epoch, sorted(keys), core.config.fence_timeout)
 
-    # ---- the end
+    # ---- Completion
 
     async def _finish(self) -> None:
         core, found = self._core, self._survey
@@ -380,7 +413,11 @@ class Recovery:
         core.on_event("metadata_restored", {"findings": len(tables.findings)})
 
     async def _finish_removal(self, volume: int, traces: Traces) -> None:
-        """Copysets hear of a removal only when it is for good, and have dropped chunks of it."""
+        """Mark a volume for permanent removal.
+
+        Copysets learn of a deletion only when it is permanent, and have then already deleted some of the volume's
+        chunks.
+        """
         core = self._core
         async with core.locks.hold(volume):
             entry = core.tables.entries.get(volume) or Entry(id=volume, parent=RECYCLE_ID, name=str(volume))

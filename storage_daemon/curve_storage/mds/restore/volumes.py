@@ -1,8 +1,8 @@
-"""A volume's records, brought up to what the copysets and its writer know. No I/O.
+"""Reconcile the restored records of a volume with the inventory of the copysets and its writer's claim.
 
-Chunks tell their volume and their place in it. They cannot tell in which copysets the unwritten chunks of their
-segment were meant to be, and a writer that lives still goes by that. So it has to say it (`Claim`), or be fenced before
-those places are chosen anew.
+A chunk identifies its volume and its position in it. It does not reveal which copysets were assigned to the unwritten
+chunks of its segment, and a live writer still relies on that assignment. The writer must therefore either report it in
+a `WriterClaim` or be fenced before those copysets are chosen again.
 """
 
 from __future__ import annotations
@@ -21,8 +21,13 @@ from curve_storage.units import CHUNKS_PER_SEGMENT
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """What a client that has the volume open says. entry, path: as the MDS last described it. segments: all that a
-    writer has asked for."""
+    """What a client reports about a volume that it has open.
+
+    Attributes:
+        entry: The volume, as the MDS last described it to the client.
+        path: The volume's path at that time.
+        segments: All segments that the client has requested, if it is a writer.
+    """
 
     session: Session
     entry: Entry
@@ -32,8 +37,13 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """segments: to be stored. freed: chunks that have no place in the volume; they go when it goes. unplaced: how many
-    of those may hold data of it."""
+    """The segment records to store for a volume.
+
+    Attributes:
+        segments: New or replaced segments.
+        freed: Chunks that have no position in the volume. They are deleted when the volume is removed.
+        unplaced: How many of those chunks may contain data of the volume.
+    """
 
     segments: list[Segment]
     freed: list[Freed]
@@ -41,7 +51,7 @@ class Layout:
 
 
 def in_use(tables: Tables, volume: int, traces: Traces) -> bool:
-    """Whether it may have a writer that knows more than the records."""
+    """Return whether the volume may have a writer that knows more than the records do."""
     entry = tables.entries.get(volume)
     if not volume or traces.deleted or (entry is not None and entry.status == DELETING):
         return False
@@ -53,7 +63,7 @@ def in_use(tables: Tables, volume: int, traces: Traces) -> bool:
 
 
 def claimed(entry: Entry, claim: Claim) -> Entry:
-    """Its writer goes on as it is."""
+    """Return the volume's record updated from a claim, so that the writer can continue with its session."""
     session, told = claim.session, claim.entry
     if session.epoch != entry.epoch or not entry.hosts:
         attach_epoch = told.attach_epoch if told.attach_epoch < session.epoch else 0
@@ -66,14 +76,18 @@ def claimed(entry: Entry, claim: Claim) -> Entry:
 
 
 def superseded(entry: Entry, traces: Traces, epoch: int) -> Entry:
-    """At a new `epoch`, which ends all writers. The node that it is attached to may open it as before."""
-    if traces.newest[0] > entry.epoch:  # attached since, nobody knows where
+    """Return the volume's record with a new epoch that fences all writers. Its node may still reopen it."""
+    # The volume was attached to an unknown node after the backup.
+    if traces.newest[0] > entry.epoch:
         entry = replace(entry, attached_node="", read_only_attach=False, hosts=(), attach_epoch=traces.newest[0])
     return replace(entry, attach_epoch=entry.attach_epoch or entry.epoch, epoch=epoch, generation=0, fenced_epoch=0)
 
 
 def layout(tables: Tables, volume: int, traces: Traces, told: Sequence[Segment] = ()) -> Layout:
-    """Of several segments at one index the latest counts: the others were given back. told: by its writer."""
+    """Work out the volume's segments from its records, its unrecorded chunks and the claimed segments.
+
+    If several segments have the same index, the newest is kept, because the older ones must have been deallocated.
+    """
     present = tables.segments.get(volume, {})
     freed = [each for each in tables.freed.values() if each.volume == volume]
     known = recorded([*present.values(), *freed, *told])
@@ -97,7 +111,7 @@ def layout(tables: Tables, volume: int, traces: Traces, told: Sequence[Segment] 
 
 
 def _whole(volume: int, first: int, chunks: dict[int, CopysetKey]) -> Segment:
-    """Unwritten chunks go to the copysets of the written ones."""
+    """Rebuild a segment from its written chunks, assigning the unwritten ones to the same copysets."""
     used = sorted(set(chunks.values()))
     places = [chunks.get(number, used[number % len(used)])[1] for number in range(CHUNKS_PER_SEGMENT)]
     index = chunk_ids.index_of(first)
@@ -129,7 +143,7 @@ def were_allocated(survey: Survey, volume: int, segments: Sequence[Segment]) -> 
 
 
 def contradicts(tables: Tables, volume: int, told: Sequence[Segment]) -> bool:
-    """Whether a writer would write elsewhere than the records say, or to chunks of another volume."""
+    """Return whether claimed segments conflict with the records or overlap the chunks of another volume."""
     present = tables.segments.get(volume, {})
     new = []
     for segment in told:
@@ -146,7 +160,8 @@ def contradicts(tables: Tables, volume: int, told: Sequence[Segment]) -> bool:
         return True
     if any((each.pool, copyset) not in tables.copysets for each in new for copyset in set(each.copyset_ids())):
         return True
-    if all(chunk_ids.index_of(each.first_chunk) is not None for each in new):  # only the same index can have its ids
+    # These IDs encode the segment index, so only segments with the same index can collide.
+    if all(chunk_ids.index_of(each.first_chunk) is not None for each in new):
         indices = {each.index for each in new}
         taken = recorded([mine[index] for mine in tables.segments.values() for index in mine.keys() & indices])
     else:

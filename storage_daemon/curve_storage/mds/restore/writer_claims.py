@@ -1,4 +1,7 @@
-"""A client's request → what it may be believed. Its token proves volume, epoch and rights."""
+"""Validate the claim that a client sends for its open volume after a restore.
+
+The client's token proves only the volume ID, the epoch and the access rights. The rest is checked for plausibility.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,13 @@ from curve_storage.wire.token import VOLUME
 
 
 def proven(core: Core, sessions: Sessions, request: pb.ClaimVolumeRequest, node: str = "") -> Claim:
-    """node: see `check_node`. Raises Fenced, PermissionDenied, InvalidArgument."""
+    """Validate a claim request and convert it to a `WriterClaim`. For `node`, see `check_node`.
+
+    Raises:
+        Fenced: The token cannot be verified, or the volume is not attached to the node.
+        PermissionDenied: The token does not match the session.
+        InvalidArgument: The session ID or a segment is malformed.
+    """
     told = request.volume
     entry = Entry(
         id=told.id, parent=ROOT_ID, name=str(told.id), owner=told.owner, created_ms=told.created_ms,
@@ -27,19 +36,21 @@ def proven(core: Core, sessions: Sessions, request: pb.ClaimVolumeRequest, node:
     session = sessions.parse(entry, request.session)
     try:
         identity = core.signer.issued(request.token)
-    except Unauthenticated as error:  # no later token will prove it, and it must not go on unheard
+    # The client cannot obtain a better token, and it must not keep writing without the MDS knowing its segments.
+    except Unauthenticated as error:
         raise Fenced(
-            f"the metadata were restored, and the writer's token proves nothing: {error.what}",
+            f"the metadata was restored, and the writer's token cannot be verified: {error.what}",
             where=told.path,
-            todo="Open the volume again where it is meant to be used",
+            todo="Reopen the volume on the node that should use it",
         ) from error
     identity.check(VOLUME, told.id, write=session.write)
     if identity.epoch != session.epoch:
-        raise PermissionDenied("the token is of another epoch than the session", where=told.path)
+        raise PermissionDenied("the epoch of the token does not match the epoch of the session", where=told.path)
     check_node(entry, node)
     known = core.tables.entries.get(told.id)
     if known is not None and known.epoch == session.epoch and known.generation:
-        check_node(known, node)  # the holder of this epoch is known: an old token does not undo a release
+        # The records name the holder of this epoch. An old token must not undo a release.
+        check_node(known, node)
     if len({each.index for each in request.segments}) < len(request.segments):
         raise InvalidArgument("the claim names several segments at the same index", where=told.path)
     segments = []
@@ -48,7 +59,9 @@ def proven(core: Core, sessions: Sessions, request: pb.ClaimVolumeRequest, node:
         ends = (each.first_chunk, each.first_chunk + CHUNKS_PER_SEGMENT - 1)
         placed = {chunk_ids.index_of(chunk) for chunk in ends} in ({None}, {each.index})
         if not (inside and placed and len(each.copyset_ids) == CHUNKS_PER_SEGMENT):
-            raise InvalidArgument(f"segment {each.index} is none that an MDS has made", where=told.path)
+            raise InvalidArgument(
+                f"the claimed segment {each.index} cannot have been allocated by an MDS", where=told.path
+            )
         places = pack_ids(each.copyset_ids)
         segments.append(
             Segment(volume=told.id, index=each.index, pool=each.pool_id, first_chunk=each.first_chunk, copysets=places)

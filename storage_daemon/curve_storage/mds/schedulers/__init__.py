@@ -1,1 +1,12 @@
-"""Pure decisions over a cluster view: each scheduler returns the steps it wants done now."""
+"""The schedulers, which decide how to repair and balance copysets. This package performs no I/O.
+
+Each scheduler takes a `view.model.ClusterView` and returns the steps to start now. It registers each step in the view,
+so that later decisions of the same run account for it. A copyset has at most one step at a time.
+
+`mds.scheduler_loop` runs them in order of urgency:
+
+- `recover` replaces replicas that are offline, lost or corrupt.
+- `replica_count` adds missing replicas and removes surplus ones.
+- `copyset_balance` drains chunkservers, spreads replicas over zones and balances copysets.
+- `leader_balance` balances Raft leaders.
+"""

@@ -1,4 +1,4 @@
-"""Empties chunkservers that are being drained, and evens out the number of copysets per chunkserver."""
+"""Drain chunkservers, spread replicas over zones, and balance the number of copysets per chunkserver."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ NAME = "copyset"
 
 
 def drain(view: View) -> list[Step]:
-    """Failed disks come first: their copysets lack a replica, while one that is only drained still serves."""
+    """Return steps that move replicas off chunkservers that are being drained.
+
+    Failed disks come first, because their copysets lack a replica, whereas a healthy draining disk still serves.
+    """
     steps: list[Step] = []
     failed = {node.id for node in view.nodes.values() if node.failed}
     for group in sorted(view.noticed(), key=lambda g: failed.isdisjoint(g.members) or bool(view.tried.get(g.key))):
@@ -27,7 +30,7 @@ def drain(view: View) -> list[Step]:
 
 
 def stuck(view: View) -> dict[int, list[Group]]:
-    """By chunkserver that is being drained: copysets that no other one can take, for the health report."""
+    """Return, for each draining chunkserver, the copysets that no other chunkserver can take."""
     found: dict[int, list[Group]] = {}
     free = view.unhurried()
     for group in view.noticed():
@@ -41,12 +44,12 @@ def stuck(view: View) -> dict[int, list[Group]]:
 
 
 def crowded(view: View) -> list[Group]:
-    """Copysets in fewer zones than their pool wants: a chunkserver has got another zone."""
+    """Return the copysets that span fewer zones than their pool requires, as after a chunkserver's zone changed."""
     return [group for group in view.noticed() if _whole(view, group) and _shared(view, group)]
 
 
 def _shared(view: View, group: Group) -> list[int]:
-    """Members that share their zone with another one, while there should be more zones. The leader comes last."""
+    """Return the members that share a zone, with the leader last. Return none if the copyset spans enough zones."""
     zones = [view.nodes[member].zone for member in group.members]
     if len(set(zones)) >= min(group.zones, len(zones)):
         return []
@@ -55,7 +58,7 @@ def _shared(view: View, group: Group) -> list[int]:
 
 
 def spread(view: View) -> list[Step]:
-    """Moves a replica out of a zone that has two of its copyset."""
+    """Return steps that move a replica out of each zone that holds two replicas of one copyset."""
     steps: list[Step] = []
     for group in crowded(view):
         if not view.idle(group):
@@ -70,10 +73,10 @@ def spread(view: View) -> list[Step]:
 
 
 def balance(view: View, tolerance: float) -> list[Step]:
-    """Moves replicas from fuller to emptier chunkservers while that makes the spread smaller.
+    """Return steps that move replicas from chunkservers with many copysets to those with few.
 
-    A spread of max(1, tolerance × average) is left alone. One replica at a time leaves or enters a chunkserver, and
-    nothing is moved while a copyset of the pool is not whole.
+    A difference of up to max(1, tolerance × average) copysets is accepted. Each chunkserver gives up one replica at a
+    time, and nothing is moved while a copyset in the same physical pool lacks a replica.
     """
     steps: list[Step] = []
     pools = {node.place for node in view.nodes.values()}
@@ -97,7 +100,8 @@ def _balance_pool(view: View, nodes: list[Node], tolerance: float) -> list[Step]
             continue
         least = view.places(source.place).least()
         if least is None or view.load[source.id] - least <= spread:
-            break  # the rest is as even as it need be, or waits for a chunkserver that can take more
+            # The remaining chunkservers are balanced, or no target can take another replica now.
+            break
         step = _move(view, source, spread, emptiest, least)
         if step is not None:
             steps.append(view.take(step))
@@ -106,11 +110,20 @@ def _balance_pool(view: View, nodes: list[Node], tolerance: float) -> list[Step]
 
 
 def _move(view: View, source: Node, spread: float, emptiest: Mapping[str, int], least: int) -> Step | None:
-    """The move to the emptiest chunkserver reachable; copysets led by the source go last. emptiest: the least load of a
-    chunkserver per zone at the beginning of the round, to pass quickly over zones that offer nothing; least: the load
-    of the emptiest that can take a replica."""
+    """Return the move from `source` to the least loaded eligible chunkserver, or None.
+
+    Copysets that `source` leads are moved last.
+
+    Args:
+        view: The cluster view.
+        source: The chunkserver to move a replica from.
+        spread: The accepted difference in the number of copysets.
+        emptiest: The lowest load in each zone at the start of the run, used to skip zones without a target.
+        least: The lowest load of any chunkserver that can take a replica.
+    """
     best: tuple[int, bool, Group, int] | None = None
-    floor = view.load[source.id] - spread  # a target must be below this to be worth a move
+    # A move is worthwhile only if the target has fewer copysets than this.
+    floor = view.load[source.id] - spread
     for group in view.groups_on(source.id):
         if not view.idle(group) or group.place != source.place:
             continue
@@ -127,14 +140,18 @@ def _move(view: View, source: Node, spread: float, emptiest: Mapping[str, int], 
         if best is None or rank < best[:2]:
             best = (*rank, group, target)
             if rank == (least, False):
-                break  # none can be better
+                # No other move can rank higher.
+                break
     if best is None:
         return None
-    return _replace(view, best[2], source.id, best[3], "evens out the copysets")
+    return _replace(view, best[2], source.id, best[3], "balancing copysets")
 
 
 def _replace(view: View, group: Group, old: int, target: int, why: str) -> Step:
-    """A leader hands over before it leaves its copyset, so that writes do not wait for an election."""
+    """Return the step that replaces member `old` with `target`.
+
+    If `old` is the leader, return a leader transfer first, so that writes do not have to wait for an election.
+    """
     if group.leader == old:
         heirs = [m for m in view.alive(group) if m != old and not view.nodes[m].draining]
         if heirs:
@@ -149,7 +166,7 @@ def _keeps_zones(view: View, group: Group, source: Node, remaining: Sequence[int
 
 
 def _keeps_servers(view: View, group: Group, old: int, target: int) -> bool:
-    """The copyset is on as many machines after the move as before it."""
+    """Return whether the copyset spans at least as many machines after the move as before it."""
 
     def count(members: Iterable[int]) -> int:
         return len({view.nodes[m].server or m for m in members if m in view.nodes})

@@ -1,9 +1,9 @@
-"""Evens out the number of leaders per chunkserver.
+"""Balance the number of Raft leaders per chunkserver.
 
-A leader moves from a chunkserver to another member of the copyset. Where a single move does not help, a chain does: a
-→ b for one copyset and b → c for another. Searching for the shortest such chain from the fullest chunkserver to one
-with at least two leaders less, until there is none, reaches the best distribution that the memberships allow, and
-moves nothing when it is reached.
+Leadership can move only to another member of the same copyset. Where a single transfer does not help, a chain can: a →
+b for one copyset and b → c for another. The scheduler repeatedly searches for the shortest chain from the chunkserver
+with the most leaders to one with at least two fewer. This reaches the best distribution that the memberships allow, and
+then moves nothing.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ NAME = "leader"
 
 
 def leaders(view: View, limit: int, pool: int = 0) -> list[Step]:
-    """At most `limit` moves under way per pool. pool: only this one."""
+    """Return leader transfers, keeping at most `limit` in progress per pool. If `pool` is 0, balance all pools."""
     assert view.led is not None
     counts: dict[int, dict[int, int]] = {}
     for node, keys in view.led.items():
@@ -43,7 +43,7 @@ def leaders(view: View, limit: int, pool: int = 0) -> list[Step]:
 
 
 def _idle_nodes(view: View, counts: dict[int, dict[int, int]]) -> None:
-    """Counts 0 for chunkservers that lead none of a pool's copysets and could."""
+    """Add a count of 0 for chunkservers that could lead copysets of a pool but lead none."""
     assert view.on is not None
     for node, keys in view.on.items():
         if _wanted(view, node) and view.nodes[node].settled:
@@ -60,20 +60,23 @@ def _even_out(view: View, pool: int, count: dict[int, int], limit: int) -> list[
         sources = [n for n in count if n not in exhausted]
         if not sources:
             break
-        # A chunkserver that is drained or whose disk is failing gives its leaders away whatever the counts.
+        # A chunkserver that is draining or has an unwritable disk gives up its leaders regardless of the counts.
         source = max(sources, key=lambda n: (not _wanted(view, n) and count[n] > 0, count[n], -n))
         if _wanted(view, source) and count[source] - min(count.values()) < 2:
-            break  # and so it is for those that lead no more than this one
+            # The other sources have no more leaders than this one, so they are balanced too.
+            break
         chain, reached = _chain(view, pool, count, source)
         if not chain:
-            # Whoever is reached from here leads to nobody else, and has no more to give away.
+            # The chunkservers reachable from this source cannot reach any others, so they have no useful chain either.
             exhausted.update(n for n in reached if n == source or (_wanted(view, n) and count[n] <= count[source]))
             continue
         if len(steps) + len(chain) > max(limit, len(chain) if not steps else 0):
             exhausted.add(source)
             continue
         for group, _, there in chain:
-            steps.append(view.take(Step(group.key, StepKind.TRANSFER_LEADER, there, scheduler=NAME, why="evens out")))
+            steps.append(
+                view.take(Step(group.key, StepKind.TRANSFER_LEADER, there, scheduler=NAME, why="balancing leaders"))
+            )
         count[source] -= 1
         count[chain[-1][2]] += 1
     return steps
@@ -82,8 +85,11 @@ def _even_out(view: View, pool: int, count: dict[int, int], limit: int) -> list[
 def _chain(
     view: View, pool: int, count: dict[int, int], source: int
 ) -> tuple[list[tuple[Group, int, int]], Iterable[int]]:
-    """The shortest chain of moves (group, from, to) from `source` to a node with two leaders less, empty when there is
-    none; and who was reached."""
+    """Find the shortest chain of transfers from `source` to a chunkserver with at least two fewer leaders.
+
+    Returns:
+        The chain as (copyset, from, to) tuples. If there is none, an empty chain and the chunkservers visited.
+    """
     forced = not _wanted(view, source)
     goal = count[source] - 2
     came: dict[int, tuple[Group, int]] = {}
@@ -124,5 +130,6 @@ def _can_lead(view: View, group: Group, member: int) -> bool:
         _wanted(view, member)
         and view.nodes[member].settled
         and member not in group.lost
-        and member not in group.unreached  # its I/O would wait until the members hand over again
+        # A client's I/O would stall until leadership moved to a member that it can reach.
+        and member not in group.unreached
     )

@@ -1,4 +1,4 @@
-"""Replaces members on chunkservers that are offline for good, and replicas that are lost or corrupt."""
+"""Replace replicas that are lost, corrupt, or on a chunkserver that is offline."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ NAME = "recover"
 
 
 def recover(view: View) -> list[Step]:
-    """Copysets with the fewest live members come first: they are nearest to losing data."""
+    """Return replacement steps, starting with the copysets that are closest to losing data."""
     steps: list[Step] = []
     for group in sorted(damaged(view), key=lambda g: len(view.alive(g)) - len(g.members)):
         dead = [m for m in group.members if _dead(view, group, m)]
         if not view.has_quorum(group):
-            continue  # only its members coming back can help
+            # Without a quorum the membership cannot be changed, so wait for members to return.
+            continue
         replaceable = (m for m in dead if view.target_for(group, set(group.members) - {m}))
         in_place = [m for m in dead if _renewable(view, group, m)]
         old = dead[0] if len(dead) == 1 else next(replaceable, (in_place or dead)[0])
@@ -29,13 +30,14 @@ def recover(view: View) -> list[Step]:
                 view.take(Step(group.key, StepKind.CHANGE_PEER, target, old, NAME, "its chunkserver is offline"))
             )
         elif old in in_place and len(remaining) > 1:
-            # Nowhere else to go: the replica leaves the group, is deleted, and the replica scheduler adds it anew.
-            # On a full disk too: it may be this replica that fills it.
+            # There is no other target. Remove the replica from the copyset, so that it is deleted and the replica count
+            # scheduler adds it again. Do this even on a full disk, because this replica may be what fills it.
             steps.append(view.take(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="replica is lost")))
     return steps
 
 
 def damaged(view: View) -> list[Group]:
+    """Return the copysets that have a lost or offline member and can be changed now."""
     return [g for g in view.noticed() if view.idle(g) and any(_dead(view, g, m) for m in g.members)]
 
 
@@ -45,13 +47,13 @@ def _dead(view: View, group: Group, member: int) -> bool:
 
 
 def _renewable(view: View, group: Group, member: int) -> bool:
-    """Its replica is lost, and its chunkserver can be given a new one."""
+    """Return whether the member's replica is lost and can be recreated on the same chunkserver."""
     node = view.nodes.get(member)
     return member in group.lost and node is not None and node.online and not node.draining
 
 
 def stuck(view: View) -> list[Group]:
-    """Damaged copysets that no chunkserver can take, for the health report."""
+    """Return the damaged copysets for which no replacement chunkserver exists."""
     found = []
     free = view.unhurried()
     for group in damaged(view):

@@ -1,4 +1,4 @@
-"""Brings the number of members to the pool's number of replicas, and ends what changes have left behind."""
+"""Keep the number of members of each copyset equal to its pool's replica count, and remove leftover learners."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ NAME = "replica"
 
 
 def replica(view: View) -> list[Step]:
+    """Return steps that add a missing replica, or remove a surplus replica or learner."""
     steps: list[Step] = []
     for group in view.noticed():
         if not view.idle(group):
@@ -23,21 +24,30 @@ def replica(view: View) -> list[Step]:
             surplus = _surplus(view, group)
             steps.append(view.take(Step(group.key, StepKind.REMOVE_PEER, surplus, scheduler=NAME, why="surplus")))
         elif group.learners and len(view.alive(group)) == len(group.members) and _ends_copies(view, group):
-            # Its change ended with the leader that led it. While a member is away its copy may be needed yet.
+            # The learner was left behind when the leader changed during a membership change. It is kept while any
+            # member is down, because its data may still be useful.
             learner = min(group.learners)
-            steps.append(view.take(Step(group.key, StepKind.REMOVE_PEER, learner, scheduler=NAME, why="not needed")))
+            steps.append(
+                view.take(Step(group.key, StepKind.REMOVE_PEER, learner, scheduler=NAME, why="leftover learner"))
+            )
     return steps
 
 
 def _ends_copies(view: View, group: Group) -> bool:
-    """Release 0.1 does not take the order, and while it is given a lost member could not be replaced."""
+    """Return whether the copyset's leader supports removing a learner.
+
+    Release 0.1 ignores the order, and the pending operation would block the replacement of a lost member.
+    """
     leader = view.nodes.get(group.leader)
     return leader is not None and leader.level > OLDEST
 
 
 def _surplus(view: View, group: Group) -> int:
-    """The member that is missed least: not online, draining, in a zone used twice, on the fullest chunkserver; the
-    leader only when it is the only choice."""
+    """Choose the member to remove.
+
+    Prefer one that is not online, then one that is draining, then one that shares its zone, then a follower, and then
+    the one with the most copysets.
+    """
 
     def rank(member: int) -> tuple[bool, bool, bool, bool, int]:
         node = view.nodes.get(member)

@@ -1,7 +1,7 @@
-"""The store in etcd: reads by pages, writes only under the leader's guard.
+"""The `Store` implementation for etcd: paginated reads, and writes that succeed only for the elected leader.
 
-A member of which a key has rotted has one record too few, or one that was deleted long ago, and nothing in what it
-answers shows that. So the members' numbers of records are compared with each load; most of them are right.
+If a key is corrupt on one etcd member, that member lacks a record or returns one that was deleted long ago, and its
+responses show no error. Each load therefore compares the number of records on all members and trusts the majority.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ log = logs.get("mds.records")
 
 
 class EtcdStore:
-    """See store.Store for the contract."""
+    """Stores the records of the MDS in etcd. See `store.Store` for the contract."""
 
     def __init__(self, client: EtcdClient, guarded: GuardedStore) -> None:
         self._client = client
@@ -28,26 +28,32 @@ class EtcdStore:
 
     async def load(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
         if not self._marked:
-            # Later commits depend on this one: none gets into other data than those that were read.
-            with suppress(NoSpace):  # a full etcd is still read
+            # All later commits are conditional on this one, so none of them can be applied to data other than what is
+            # loaded here.
+            # An etcd that is out of space can still be read.
+            with suppress(NoSpace):
                 await self._guarded.commit()
             self._marked = True
         pairs, revision = await self._client.get_prefix(prefix.encode())
         counts = await self._client.count_on_each(prefix.encode(), revision, len(pairs))
         if any(count != len(pairs) for count in counts.values()):
             log.error(
-                "members of etcd differ in the number of records", read=len(pairs), counts=counts,
-                todo="Remove the member that differs from the others and add it again, empty",
+                "etcd members disagree on the number of metadata records; one of them may be corrupt", read=len(pairs), counts=counts,
+                todo="Remove the etcd member that differs from the others and add it again with an empty data "
+"directory",
             )  # fmt: skip
             if not most(len(pairs), counts.values()):
                 self.turn_away()
                 raise Corruption(
-                    f"a member of etcd has {len(pairs)} records, others differ",
+                    f"cannot load the metadata: the etcd member that was read has {len(pairs)} records, but the "
+                    "others have a different number",
                     where=", ".join(f"{member}: {count}" for member, count in counts.items()),
-                    todo="Remove the member that differs from the others and add it again, empty",
+                    todo="Remove the etcd member that differs from the others and add it again with an empty "
+                    "data directory",
                 )
         for pair in pairs:
-            yield pair.key.decode(errors="backslashreplace"), pair.value  # a rotten key need not be text
+            # A corrupt key may not be valid UTF-8.
+            yield pair.key.decode(errors="backslashreplace"), pair.value
 
     async def commit(self, puts: Mapping[str, bytes], deletes: Iterable[str]) -> None:
         await self._guarded.commit(
@@ -63,5 +69,5 @@ class EtcdStore:
 
 
 def most(number: int, counts: Collection[int]) -> bool:
-    """Whether more than half of the members that answered have this number."""
+    """Return whether more than half of the responding members reported this number of records."""
     return 2 * sum(count == number for count in counts) > len(counts)

@@ -1,4 +1,4 @@
-"""Locks by id: one volume, directory or copyset at a time, without a lock object for each that exists."""
+"""Asynchronous locks keyed by ID, such as one lock per volume or directory."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from contextlib import asynccontextmanager
 
 
 class KeyedLocks:
+    """A set of locks by integer key. A lock object exists only while it is held or awaited."""
+
     def __init__(self) -> None:
         self._locks: dict[Hashable, tuple[asyncio.Lock, int]] = {}
 
     @asynccontextmanager
     async def hold(self, *keys: int) -> AsyncIterator[None]:
-        """Takes all locks in ascending order (so that two callers never wait for each other) and gives them back."""
+        """Hold the locks of all given keys, acquiring them in ascending order to prevent deadlocks."""
         taken: list[int] = []
         try:
             for key in sorted(set(keys)):

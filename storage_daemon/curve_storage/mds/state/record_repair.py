@@ -1,8 +1,8 @@
-"""A record that has rotted on the disk of one etcd member is taken from another member and written anew.
+"""Repair a record that is corrupt on one etcd member with an intact copy from another member.
 
-Every member answers from its own copy, so a flipped bit shows only where that member is asked. An ordinary put replaces
-the value on all of them. It has no condition on the record itself: each member judges conditions by its own copy, and
-the one with the rot could come to another result than the rest.
+Each member serves reads from its own disk, so corruption is visible only on the affected member. An ordinary put
+replaces the value on all members. The put is not conditional on the record's value: each member evaluates conditions on
+its own copy, so the corrupt member could reach a different result from the rest.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from curve_storage.telemetry import logs, metrics
 
 log = logs.get("mds.records")
 _repaired = metrics.counter(
-    "curve_mds_records_repaired", "Damaged records in etcd that were written anew from another member's copy"
+    "curve_mds_records_repaired", "Corrupt records in etcd that were repaired from another member's copy"
 )
 
 
@@ -29,35 +29,41 @@ def intact(key: str, copy: Copy) -> bool:
 
 
 def choose(key: str, copies: Sequence[Copy]) -> Copy | None:
-    """An intact copy as new as the newest of all, damaged ones included: an older one would take back a change that
-    was acknowledged."""
+    """Return an intact copy that has the newest revision, or None.
+
+    The revisions of corrupt copies count too, because an older copy would undo an acknowledged change.
+    """
     newest = max((copy.revision for copy in copies), default=0)
     return next((copy for copy in copies if copy.revision == newest and intact(key, copy)), None)
 
 
 async def repair(store: Store, key: str, damage: Corruption | NewerVersion) -> Record:
-    """The record, whole again on all members. Raises `damage` when none has a copy to take, else as `store.commit`. A
-    flipped bit can make a record look like one of a newer version, too."""
+    """Rewrite a corrupt record on all etcd members and return it.
+
+    `damage` can be NewerVersion, because corruption can make a record look like one from a newer version. It is raised
+    again if no member has a usable copy. Errors of `store.commit` are propagated.
+    """
     copies = await store.copies(key)
     good = choose(key, copies)
     if good is None:
         if len(copies) < 2 and isinstance(damage, Corruption):
-            # Nobody else has such a key: it is the key that has rotted. What the member read from says cannot be used.
+            # No other member has this key, so the key itself is corrupt. Read from another member next time.
             store.turn_away()
         raise damage
     damaged = [copy.member for copy in copies if not intact(key, copy)]
     try:
         await store.commit({key: good.value}, [])
-    except ResourceExhausted as error:  # refused; what was read is whole all the same
+    # etcd rejected the write, but the intact copy can still be used.
+    except ResourceExhausted as error:
         log.warning(
-            "a damaged record in etcd cannot be written anew yet",
+            "failed to rewrite a corrupt record in etcd; using an intact copy from another member",
             key=key, damaged_on=damaged, intact_on=good.member, error=str(error),
         )  # fmt: skip
     else:
         _repaired.inc()
         log.error(
-            "a record had rotted in etcd; it was written anew from another member's copy",
+            "a record was corrupt on an etcd member; repaired it from another member's copy",
             key=key, damaged_on=damaged, taken_from=good.member,
-            todo="Watch this member's disk, replace it if it recurs",
+            todo="Monitor the disk of that member, and replace it if this happens again",
         )  # fmt: skip
     return decode(key, good.value)

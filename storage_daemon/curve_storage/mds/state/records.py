@@ -1,9 +1,12 @@
-"""What the MDS keeps in etcd: one record type per table, its key, and the envelope every value has.
+"""The records that the MDS stores in etcd, and their encoding.
 
-Key: `state/<table>/<hex id>[/<hex id>]`, fixed width, so that ranges are ordered by id. Value: magic byte, envelope
-version, CRC32C (little-endian) of key and body, body = MessagePack map. The key is under the CRC, so a value that was
-copied to another key is found as well. Fields added later get defaults; those of a newer version are kept and written
-back. Fields are never removed, and a record that an older version must not take part with goes into a table of its own.
+A key has the form `state/<table>/<hex id>[/<hex id>]`. IDs have a fixed width, so that keys sort by ID. A value
+consists of a magic byte, the envelope version, a little-endian CRC32C of the key and the body, and the body as a
+MessagePack map. The checksum covers the key, so a value stored under the wrong key is detected too.
+
+Fields are stored by name and must never be renamed or removed. New fields need defaults. Fields written by a newer
+version are preserved when a record is rewritten. Data that must stop an older version from leading goes into a new
+table.
 """
 
 from __future__ import annotations
@@ -29,16 +32,20 @@ _VERSION = 1
 CREATED = 0
 DELETING = 1
 BLOCK = 0
-"""Of proto PoolKind: what a record is whose writer knew no kinds."""
+"""The `PoolKind` of block pools, and the default for records that were written before pools had kinds."""
 META = 1
 
 
 Place = tuple[int, str]
-"""Kind and physical pool: replicas move only between daemons that have both in common."""
+"""A pool kind and a physical pool. Replicas move only between daemons that have both in common."""
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """Base of all records: immutable, replaced as a whole. newer: fields that this version does not know."""
+    """The base class of all records. A record is immutable and is always replaced as a whole.
+
+    Attributes:
+        newer: Fields from a newer version that this version does not know.
+    """
 
     newer: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
@@ -48,13 +55,17 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Entry(Record, frozen=True, kw_only=True):
-    """A directory or a volume. `parent` and `name` are its place; paths are derived.
+    """A volume or directory. Its path is derived from `parent` and `name`.
 
-    epoch: attach epoch; fenced_epoch: the epoch that every copyset with a segment of the volume is known to have.
-    generation: number of OpenVolume for writing in this epoch. previous_path: where the last rename took it from, so
-    that a repeated rename is recognised. hosts: machines that wrote to it in this attachment, the present one last;
-    attach_epoch: the epoch that the attachment began with, 0: the present one. Times in milliseconds since 1970, sizes
-    in bytes.
+    Times are in milliseconds since 1970, and sizes are in bytes.
+
+    Attributes:
+        epoch: The fencing epoch. It increases when the volume passes to another node or machine.
+        fenced_epoch: The epoch that every copyset with a segment of the volume is known to have committed.
+        generation: Increases each time the volume is opened for writing. It is 0 at the start of an epoch.
+        hosts: The machines that have written to the volume during this attachment, with the current one last.
+        attach_epoch: The epoch at which the attachment began, or 0 if that is the current epoch.
+        previous_path: The path before the last rename, which is used to recognize a retry of that rename.
     """
 
     id: int
@@ -86,8 +97,11 @@ class Entry(Record, frozen=True, kw_only=True):
 
 
 class Segment(Record, frozen=True, kw_only=True):
-    """One allocated segment. Its chunks have the ids first_chunk, first_chunk + 1, …; `copysets` holds each one's
-    copyset id as u32 little-endian."""
+    """An allocated segment of a volume.
+
+    Its chunks have consecutive IDs, starting at `first_chunk`. `copysets` holds the copyset ID of each chunk as a
+    little-endian 32-bit integer.
+    """
 
     volume: int
     index: int
@@ -103,7 +117,7 @@ class Segment(Record, frozen=True, kw_only=True):
         return unpack_ids(self.copysets)
 
     def chunks(self) -> list[tuple[int, int]]:
-        """(chunk id, copyset id) in order of offset."""
+        """Return the (chunk ID, copyset ID) of each chunk, in order of offset."""
         return [(self.first_chunk + i, copyset) for i, copyset in enumerate(self.copyset_ids())]
 
 
@@ -116,7 +130,7 @@ def unpack_ids(packed: bytes) -> tuple[int, ...]:
 
 
 class Freed(Record, frozen=True, kw_only=True):
-    """A segment that its volume gave back. Its chunk ids are deleted on the chunkservers again when the volume goes."""
+    """A segment that was deallocated. Its chunks are deleted once more when the volume is removed."""
 
     volume: int
     first_chunk: int
@@ -129,6 +143,8 @@ class Freed(Record, frozen=True, kw_only=True):
 
 
 class Session(Record, frozen=True, kw_only=True):
+    """A client's session on an open volume. See `volumes.sessions`."""
+
     id: str
     volume: int
     write: bool
@@ -146,11 +162,19 @@ class Session(Record, frozen=True, kw_only=True):
 
 
 class ChunkServerRecord(Record, frozen=True, kw_only=True):
-    """secret: what the disk's identity file must present. confirmed: it has presented it once, so that a registration
-    without the secret is refused from then on. admin: proto AdminState. level: the feature level it knows.
-    disk_failures: when the disk failed lately, in milliseconds since 1970, and what it last said; forgiven_ms: failures
-    up to then do not count any more. kind: proto PoolKind, of the pools it can serve. kept_ms: an age that was
-    on the disk, see `set_back`."""
+    """A registered chunkserver or metaserver, which corresponds to one disk.
+
+    Attributes:
+        secret: The secret in the disk's identity file.
+        admin: The `AdminState` of mds.proto.
+        confirmed: The daemon has presented the secret once, so registrations without it are rejected.
+        disk_failures: The times of recent disk failures, in milliseconds since 1970.
+        disk_failure: The error message of the latest failure.
+        forgiven_ms: Failures up to this time are ignored, because an administrator has reactivated the disk.
+        level: The highest feature level that the daemon supports.
+        kind: The `PoolKind` of the pools that it can serve.
+        kept_ms: A recent value of the age counter on the disk; see `topology.disk_rollback`.
+    """
 
     id: int
     uuid: str
@@ -179,7 +203,11 @@ class ChunkServerRecord(Record, frozen=True, kw_only=True):
 
     @property
     def machine(self) -> str:
-        """A server has one zone: a machine that stands in for several is `<machine>-zone1` in `zone1` and so on."""
+        """The name of the physical machine.
+
+        A server belongs to exactly one zone, so a machine that simulates several zones registers as `<machine>-zone1`
+        in `zone1`, and so on.
+        """
         pretended = self.zone.startswith("zone") and self.zone[4:].isdecimal()
         return self.server.removesuffix(f"-{self.zone}") if pretended else self.server
 
@@ -189,8 +217,12 @@ class ChunkServerRecord(Record, frozen=True, kw_only=True):
 
 
 class PoolRecord(Record, frozen=True, kw_only=True):
-    """A logical pool. complete: all its copysets are stored (a creation that was cut short is taken up again). kind:
-    proto PoolKind."""
+    """A logical pool: a set of copysets with the same number of replicas.
+
+    Attributes:
+        complete: All of its copysets are stored. Otherwise a repeated creation request resumes the work.
+        kind: The `PoolKind` of mds.proto.
+    """
 
     id: int
     name: str
@@ -218,8 +250,14 @@ class PoolRecord(Record, frozen=True, kw_only=True):
 
 
 class CopysetRecord(Record, frozen=True, kw_only=True):
-    """epoch, members: the newest configuration a leader has reported. established: every first member has reported its
-    replica once; from then on a missing replica is a lost one and is never made again with the voters it had."""
+    """A copyset: one Raft group in a pool.
+
+    Attributes:
+        members: The voters in the newest configuration that a leader has reported.
+        epoch: The epoch of that configuration.
+        established: Every initial member has reported its replica once. From then on a missing replica counts as lost,
+            and is never recreated with the initial voters.
+    """
 
     pool: int
     id: int
@@ -233,8 +271,15 @@ class CopysetRecord(Record, frozen=True, kw_only=True):
 
 
 class FilesystemRecord(Record, frozen=True, kw_only=True):
-    """store, store_options, prefix: where its objects are, see `objectstore.location`. partitions: (pool, copyset) of
-    each, by its number. status: proto FilesystemStatus. nodes: those whose certificates may mount it."""
+    """A file system.
+
+    Attributes:
+        store: The object store that holds its data; see `objectstore.location`.
+        prefix: The common prefix of its object names.
+        partitions: The (pool ID, copyset ID) of each metadata partition, by partition number.
+        status: The `FilesystemStatus` of filesystems.proto.
+        nodes: The nodes whose certificates may mount it.
+    """
 
     id: int
     name: str
@@ -252,6 +297,8 @@ class FilesystemRecord(Record, frozen=True, kw_only=True):
 
 
 class MountRecord(Record, frozen=True, kw_only=True):
+    """One mount of a file system on a node. The client chooses the ID."""
+
     id: int
     filesystem: int
     node: str
@@ -265,7 +312,7 @@ class MountRecord(Record, frozen=True, kw_only=True):
 
 
 class Counter(Record, frozen=True, kw_only=True):
-    """Ids below `reserved` may have been given out."""
+    """A persistent counter. IDs below `reserved` may already have been issued."""
 
     name: str
     reserved: int
@@ -276,8 +323,13 @@ class Counter(Record, frozen=True, kw_only=True):
 
 
 class ClusterRecord(Record, frozen=True, kw_only=True):
-    """terms: the newest terms of leadership, (random id, first stamp) each; settled: what chunkservers have seen up to
-    this stamp and these metadata lack was given up. See mds.lineage. restored_ms: when a restore last ended."""
+    """The identity and the version history of the cluster. See `topology.metadata_version`.
+
+    Attributes:
+        terms: The (random ID, first stamp) of the most recent leadership terms.
+        settled: Marks up to this stamp are accepted even if they come from a history that the metadata lacks.
+        restored_ms: When the last restore finished, in milliseconds since 1970.
+    """
 
     cluster_id: str
     created_ms: int = 0
@@ -293,7 +345,7 @@ class ClusterRecord(Record, frozen=True, kw_only=True):
 
 
 class LevelRecord(Record, frozen=True, kw_only=True):
-    """The cluster's feature level, once it is above the oldest. Release 0.1 refuses to lead where there is one."""
+    """The cluster's feature level, if it is above the oldest. Release 0.1 refuses to lead if this record exists."""
 
     level: int
 
@@ -303,7 +355,7 @@ class LevelRecord(Record, frozen=True, kw_only=True):
 
 
 class SchedulerRecord(Record, frozen=True, kw_only=True):
-    """A scheduler switched by hand; without one the configuration decides."""
+    """An administrator's override that enables or disables a scheduler, regardless of the configuration."""
 
     name: str
     enabled: bool
@@ -314,8 +366,12 @@ class SchedulerRecord(Record, frozen=True, kw_only=True):
 
 
 class RestoreRecord(Record, frozen=True, kw_only=True):
-    """The other records are from a backup, and not fit to be served yet, see `mds.restore`. id: of the request.
-    loading: not all of them are there."""
+    """Marks the other records as coming from a backup and not yet safe to serve. See `mds.restore`.
+
+    Attributes:
+        id: The ID of the restore request.
+        loading: The records of the backup have not all been written yet.
+    """
 
     id: int
     loading: bool = False
@@ -327,7 +383,12 @@ class RestoreRecord(Record, frozen=True, kw_only=True):
 
 
 class Finding(Record, frozen=True, kw_only=True):
-    """See `mds.restore.findings`. id: of what it is about. partitions: of a file system without a record."""
+    """Something that a restore has found and an administrator must review. See `restore_findings`.
+
+    Attributes:
+        id: The ID of the affected volume, pool, chunkserver or file system.
+        partitions: The partitions of a file system that has no record.
+    """
 
     kind: str
     id: int
@@ -365,17 +426,21 @@ _FIELDS = {name: len(cls.__struct_fields__) - 1 for name, cls in TABLES.items()}
 
 
 def _fields(body: memoryview) -> int:
-    """How many fields a MessagePack map has."""
+    """Return the number of entries in an encoded MessagePack map."""
     return body[0] & 0x0F if body[0] >> 4 == 8 else int.from_bytes(body[1:3], "big")
 
 
 def _checksum(version: int, key: str, body: bytes | memoryview) -> int:
-    """From version 2 on it covers the version, too: so a newer one is told from a flipped bit."""
+    """Return the CRC32C of a record's key and body.
+
+    From envelope version 2 on it also covers the version, so that a newer format can be distinguished from corruption.
+    """
     seed = 0 if version == 1 else crc32c.crc32c(bytes((version,)))
     return int(crc32c.crc32c(body, crc32c.crc32c(key.encode(), seed)))
 
 
 def encode(record: Record) -> bytes:
+    """Encode a record as an etcd value, including any fields that a newer version has added."""
     if isinstance(record.newer, dict):
         fields = msgspec.structs.asdict(record)
         body = _encoder.encode({**fields.pop("newer"), **fields})
@@ -386,30 +451,35 @@ def encode(record: Record) -> bytes:
 
 
 def decode(key: str, value: bytes) -> Record:
-    """Raises Corruption naming the key when anything about the value is not as it was written, NewerVersion when it is,
-    but by a version with records that are not known here."""
+    """Decode and verify an etcd value.
+
+    Raises:
+        Corruption: The value is damaged or belongs to another key.
+        NewerVersion: The value is intact, but this version does not know its format or its table.
+    """
 
     def corrupt(why: str) -> Corruption:
         return Corruption(
-            f"a metadata record in etcd is damaged: {why}",
+            f"a metadata record in etcd is corrupt: {why}",
             where=key,
-            todo="Start members of etcd that are down, one may have an intact copy. The MDS does not serve on damaged "
-            "metadata. Do not delete the key. Else start etcd empty, and restore a backup: curve metadata restore FILE",
+            todo="The MDS does not serve corrupt metadata. Do not delete the key. Start any etcd members that "
+            "are down, because one may have an intact copy. Otherwise start an empty etcd and restore a "
+            "backup: curve metadata restore FILE",
         )
 
     def newer(what: str) -> NewerVersion:
         return NewerVersion(
-            f"the metadata in etcd hold {what}, which this version of the MDS does not know",
+            f"the metadata in etcd contains {what}, which this version of the MDS does not support",
             where=key,
-            todo="Run the version of the MDS that wrote it, or a newer one. Leave the key as it is",
+            todo="Run the version of the MDS that wrote it, or a newer one. Do not modify the key",
         )
 
     table = key.removeprefix(PREFIX).split("/", 1)[0]
     if len(value) < _ENVELOPE.size:
-        raise corrupt(f"{len(value)} bytes are too few")
+        raise corrupt(f"the value is only {len(value)} bytes long")
     magic, version, crc = _ENVELOPE.unpack_from(value)
     if magic != _MAGIC:
-        raise corrupt("it does not start as a record does")
+        raise corrupt("the magic byte is wrong")
     body = memoryview(value)[_ENVELOPE.size :]
     if _checksum(version, key, body) != crc:
         raise corrupt("the checksum does not match")
@@ -426,5 +496,5 @@ def decode(key: str, value: bytes) -> Record:
     except msgspec.MsgspecError as error:
         raise corrupt(str(error)) from error
     if record.key != key:
-        raise corrupt(f"it says it belongs to {record.key}")
+        raise corrupt(f"the value belongs to the key {record.key}")
     return record

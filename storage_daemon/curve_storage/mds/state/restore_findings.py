@@ -1,4 +1,7 @@
-"""What a restore tells a person. A finding stays, and the cluster counts as degraded, until somebody accepts it."""
+"""The findings of a restore: messages about what an administrator must review.
+
+The cluster is degraded until each finding is accepted with `curve metadata accept`.
+"""
 
 from __future__ import annotations
 
@@ -7,48 +10,51 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.units import format_size
 
 FOLDER = "/lost+found"
+"""The directory for volumes whose path is unknown or taken."""
 VOLUME, RECYCLED, FILESYSTEM = "volume_found", "volume_recycled", "filesystem_found"
 
 
 def volume_found(volume: int, path: str, *, told: bool) -> Finding:
+    """Report a volume that was created after the backup. `claimed` means that its writer has described it."""
     if told:
-        text = f"volume {volume} was made after the backup. Its writer has said what it is, and it is back as {path}"
+        text = f"volume {volume} was created after the backup. It was recovered from its writer's information as {path}"
     else:
         text = (
-            f"volume {volume} was made after the backup, and is now {path}. Its name and size are not known. Keep it: "
-            f"curve metadata adopt {volume} PATH --size SIZE. Or remove it: curve volume delete {volume}"
+            f"volume {volume} was created after the backup, and is now {path}. Its name and size are unknown. To "
+            f"keep it: curve metadata adopt {volume} PATH --size SIZE. To remove it: curve volume delete {volume}"
         )
     return Finding(kind=VOLUME, id=volume, message=text)
 
 
 def volume_grown(volume: int, path: str, size: int) -> Finding:
     text = (
-        f"{path} was extended after the backup. It has {format_size(size)} now, up to its last data; if it was larger: "
-        f"curve volume extend {volume} SIZE"
+        f"{path} was extended after the backup. Its size is now {format_size(size)}, which covers all of its data. "
+        f"If it was larger, run: curve volume extend {volume} SIZE"
     )
     return Finding(kind="volume_grown", id=volume, message=text)
 
 
 def attachment_lost(volume: int, path: str) -> Finding:
     text = (
-        f"{path} was used after the backup, and no node has said that it holds it. If one does, attach it there again; "
-        "on Kubernetes: stop its pod until the VolumeAttachment is gone"
+        f"{path} was used after the backup, but no node has claimed it. If a node is using it, attach it there "
+        "again. On Kubernetes, stop its pod until the VolumeAttachment is gone"
     )
     return Finding(kind="attachment_lost", id=volume, message=text)
 
 
 def volume_recycled(volume: int, path: str) -> Finding:
     text = (
-        f"{path} is in the recycle bin, and may have been recovered after the backup. It is kept until this is "
-        f"accepted; if it is needed: curve volume recover {volume}"
+        f"{path} is in the recycle bin, but may have been recovered after the backup. It is kept until this finding "
+        f"is accepted. If it is needed, run: curve volume recover {volume}"
     )
     return Finding(kind=RECYCLED, id=volume, message=text)
 
 
 def data_unplaced(volume: int, path: str, chunks: int) -> Finding:
     text = (
-        f"{path} LACKS DATA: {chunks} chunks, allocated after the backup by an MDS of an earlier version, do not tell "
-        "their place in it, and read as zeros. Restore a later backup, or the volume's contents from a copy"
+        f"{path} LACKS DATA: {chunks} chunks were allocated after the backup by an earlier version of the MDS. Their "
+        "position in the volume is unknown, so those ranges read as zeros. Restore a later backup, or restore the "
+        "volume's contents from a copy"
     )
     return Finding(kind="data_unplaced", id=volume, message=text)
 
@@ -63,27 +69,29 @@ def chunks_invented(volume: int, chunks: int) -> Finding:
 
 def chunks_nameless(chunks: int) -> Finding:
     text = (
-        f"{chunks} chunks were written after the backup and no longer tell their volume, which LACKS DATA. They are "
-        "kept. Restore a later backup, or check the contents of the volumes"
+        f"{chunks} chunks were written after the backup, but their volume cannot be identified, so that volume LACKS "
+        "DATA. The chunks are kept. Restore a later backup, or check the contents of the volumes"
     )
     return Finding(kind="chunks_nameless", id=0, message=text)
 
 
 def copysets_skipped(pool: int, names: str) -> Finding:
     text = (
-        f"copysets {names} have not answered, and were skipped. Any volume may LACK DATA that it has put there after "
+        f"copysets {names} did not respond and were skipped. Any volume may LACK DATA that it wrote to them after "
         "the backup"
     )
     return Finding(kind="copysets_skipped", id=pool, message=text)
 
 
 def pool_found(pool: int, name: str) -> Finding:
-    return Finding(kind="pool_found", id=pool, message=f"pool {pool} was made after the backup; it is in use as {name}")
+    return Finding(
+        kind="pool_found", id=pool, message=f"pool {pool} was created after the backup; it is now in use as {name}"
+    )
 
 
 def chunkserver_gone(chunkserver: int, name: str) -> Finding:
     text = (
-        f"{name} is silent and holds no copysets. If it was retired after the backup, do that again: "
+        f"{name} sends no heartbeats and holds no copysets. If it was retired after the backup, retire it again: "
         f"curve chunkserver drain {chunkserver}"
     )
     return Finding(kind="chunkserver_gone", id=chunkserver, message=text)
@@ -91,12 +99,16 @@ def chunkserver_gone(chunkserver: int, name: str) -> Finding:
 
 def filesystem_found(filesystem: int, partitions: tuple[CopysetKey, ...]) -> Finding:
     text = (
-        f"file system {filesystem} was made after the backup; its name and store are not known. Keep it: "
-        f"curve metadata adopt-fs {filesystem} NAME --store STORE. To remove it, adopt it and use curve fs delete"
+        f"file system {filesystem} was created after the backup; its name and object store are unknown. To keep it: "
+        f"curve metadata adopt-fs {filesystem} NAME --store STORE. To remove it, adopt it and then run curve fs "
+        "delete"
     )
     return Finding(kind=FILESYSTEM, id=filesystem, message=text, partitions=partitions)
 
 
 def filesystem_deleted(filesystem: int, name: str, objects: str) -> Finding:
-    text = f"file system {name} was deleted after the backup. If that was cut short, objects are left in {objects}"
+    text = (
+        f"file system {name} was deleted after the backup. If the deletion was interrupted, objects may remain "
+        f"in {objects}"
+    )
     return Finding(kind="filesystem_deleted", id=filesystem, message=text)

@@ -1,11 +1,6 @@
-"""Where the MDS's state lives, as an interface with two implementations that pass the same tests.
+"""The interface to the persistent storage of the MDS, and an in-memory implementation for tests.
 
-Contract. `load` yields every pair of the prefix, in key order, page by page. `commit` applies all puts and deletes or
-none, and only while the caller leads; when it returns, the change is durable. It raises NotLeader when the caller
-does not lead (nothing was applied), and Unavailable, DeadlineExceeded or Aborted when the outcome is unknown: the
-caller must then give up leading and load again, because the change may still arrive. `copies` asks each member of the
-store for its own copy of one value, since a bit may have flipped on the disk of one; members that do not answer, or do
-not have the key, are left out. `turn_away` makes the next `load` read from another member.
+`MemoryStore` and `etcd_store.EtcdStore` pass the same tests.
 """
 
 from __future__ import annotations
@@ -17,12 +12,12 @@ from typing import Protocol
 from curve_storage.errors import NotLeader
 
 MAX_CHANGES = 100
-"""Puts and deletes of one transaction; etcd's default limit is 128 operations."""
+"""The maximum number of puts and deletes in one transaction. etcd's default limit is 128 operations."""
 
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """What one member has under a key. revision: of the key's last change, equal on all members that are whole."""
+    """One etcd member's copy of a value. `revision` is that of its last change, and is equal on all intact members."""
 
     member: str
     revision: int
@@ -30,19 +25,30 @@ class Copy:
 
 
 class Store(Protocol):
-    def load(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]: ...
+    """A replicated key-value store that accepts writes only from the MDS leader."""
 
-    async def commit(self, puts: Mapping[str, bytes], deletes: Iterable[str]) -> None: ...
+    def load(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
+        """Yield all (key, value) pairs with the prefix, in key order."""
 
-    async def copies(self, key: str) -> list[Copy]: ...
+    async def commit(self, puts: Mapping[str, bytes], deletes: Iterable[str]) -> None:
+        """Atomically and durably apply all puts and deletes, provided that the caller is the leader.
 
-    def turn_away(self) -> None: ...
+        NotLeader means that nothing was applied. Unavailable, DeadlineExceeded and Aborted mean that the outcome is
+        unknown. The caller must then resign and reload, because the change may still take effect.
+        """
+
+    async def copies(self, key: str) -> list[Copy]:
+        """Return each member's own copy of a value, omitting members that do not respond or lack the key."""
+
+    def turn_away(self) -> None:
+        """Make the next `load` read from a different member."""
 
 
 class MemoryStore:
-    """Keeps the pairs in a dict that several stores may share, as several MDSs share etcd.
+    """A `Store` in a dict, which several instances can share just as several MDSs share etcd.
 
-    others: what further members hold of a key, where a test says that it is not what `pairs` has.
+    Attributes:
+        others: The copies of a key on further simulated members, for tests in which they differ from `pairs`.
     """
 
     def __init__(self, pairs: dict[str, bytes] | None = None) -> None:

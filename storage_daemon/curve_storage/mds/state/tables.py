@@ -1,7 +1,8 @@
-"""The whole state in memory while this MDS leads, and the only way to change it: `commit`.
+"""The leader's in-memory copy of all records, and `ClusterState.commit`, the only way to change them.
 
-A change is first a guarded transaction in etcd and only then visible in memory. When the outcome of a transaction is
-unknown the state is given up (`abandoned`): the leader resigns, and whoever leads next reads what etcd really holds.
+A change is first committed to etcd, conditional on this MDS being the leader, and only then applied in memory. If the
+outcome of a transaction is unknown, the state is abandoned: the leader resigns, and the next leader loads what etcd
+really contains.
 """
 
 from __future__ import annotations
@@ -52,12 +53,12 @@ from curve_storage.mds.state.store import MAX_CHANGES, Store
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
 CopysetKey = tuple[int, int]
-"""(pool id, copyset id)"""
+"""Identifies a copyset by (pool ID, copyset ID)."""
 
 
 @dataclass(slots=True)
 class Tables:
-    """Records by id, and the indices kept in step with them."""
+    """All records by ID, with secondary indices that `put` and `remove` keep up to date."""
 
     entries: dict[int, Entry] = field(default_factory=dict)
     children: dict[int, dict[str, int]] = field(default_factory=dict)
@@ -80,20 +81,28 @@ class Tables:
     """The cluster's feature level."""
     schedulers: dict[str, bool] = field(default_factory=dict)
     chunks_in: Tally[CopysetKey] = field(default_factory=Tally)
-    chunks_on: Tally[int] = field(default_factory=Tally)  # by chunkserver
-    members_in: dict[int, Tally[int]] = field(default_factory=dict)  # pool → its chunkservers → their copysets of it
+    # The number of allocated chunks on each chunkserver.
+    chunks_on: Tally[int] = field(default_factory=Tally)
+    # For each pool, the number of its copysets on each chunkserver.
+    members_in: dict[int, Tally[int]] = field(default_factory=dict)
     pool_copysets: dict[int, dict[CopysetKey, None]] = field(default_factory=dict)
-    unsized: set[CopysetKey] = field(default_factory=set)  # with more or fewer members than the pool's replicas
-    fresh: set[CopysetKey] = field(default_factory=set)  # not established
-    crowded: set[CopysetKey] = field(default_factory=set)  # in fewer zones than the pool wants
+    # Copysets with more or fewer members than their pool's replica count.
+    unsized: set[CopysetKey] = field(default_factory=set)
+    # Copysets that are not established yet.
+    fresh: set[CopysetKey] = field(default_factory=set)
+    # Copysets that span fewer zones than their pool requires.
+    crowded: set[CopysetKey] = field(default_factory=set)
     volume_copysets: dict[int, Tally[CopysetKey]] = field(default_factory=dict)
     pool_segments: Tally[int] = field(default_factory=Tally)
-    live_bytes: Tally[str] = field(default_factory=Tally)  # poolset → sizes of volumes outside the recycle bin
-    address_version: int = 0  # grows when the address of a chunkserver changes
-    # By chunkserver: grows when one of its copysets changes members.
+    # The total size of the volumes outside the recycle bin, by poolset.
+    live_bytes: Tally[str] = field(default_factory=Tally)
+    # Increases whenever the address of a chunkserver changes.
+    address_version: int = 0
+    # For each chunkserver, increases whenever the membership of one of its copysets changes.
     versions: Tally[int] = field(default_factory=Tally)
 
     def find(self, record: Record) -> Record | None:
+        """Return the stored record with the same key, or None. Only record types that can be removed are supported."""
         match record:
             case Entry():
                 return self.entries.get(record.id)
@@ -233,7 +242,7 @@ class Tables:
                     self._check_members(key, pool)
 
     def _put_copyset(self, record: CopysetRecord) -> None:
-        """Most changes are of the epoch alone: the indices by member are left as they are then."""
+        """Insert or replace a copyset, updating the per-member indices only if its members have changed."""
         key = (record.pool, record.id)
         old = self.copysets.get(key)
         self.copysets[key] = record
@@ -276,7 +285,7 @@ class Tables:
         zones = {known.zone for member in members if (known := self.chunkservers.get(member)) is not None}
         (self.crowded.add if len(zones) < min(pool.zones, len(members)) else self.crowded.discard)(key)
 
-    # ---- questions asked everywhere
+    # ---- Queries
 
     def path(self, entry: Entry) -> str:
         names = [entry.name]
@@ -291,14 +300,15 @@ class Tables:
         return "/" + "/".join(reversed(names))
 
     def allocated(self, volume: int) -> int:
+        """Return the bytes of all segments that are allocated to a volume."""
         return len(self.segments.get(volume, ())) * SEGMENT_SIZE
 
     def allocated_in(self, pool: int) -> int:
-        """Bytes of segments in a pool, without replication."""
+        """Return the bytes of all segments in a pool, without replication."""
         return self.pool_segments[pool] * SEGMENT_SIZE
 
     def allocated_on(self, chunkserver: int) -> int:
-        """Bytes of chunks given to volumes on one chunkserver, written or not."""
+        """Return the bytes of all chunks that are allocated on a chunkserver, whether written or not."""
         return self.chunks_on[chunkserver] * CHUNK_SIZE
 
     def recycled(self) -> list[Entry]:
@@ -313,10 +323,14 @@ class Tables:
 
 
 def _without_half_a_backup(pairs: list[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
-    """Records of two histories do not fit together."""
+    """Keep only the cluster-wide records if a backup is partly loaded.
+
+    The other records would be a mixture of two histories and could be inconsistent with each other.
+    """
     marker = RestoreRecord(id=0).key
     for key, value in (pair for pair in pairs if pair[0] == marker):
-        with suppress(Corruption):  # it is repaired in its turn
+        # A corrupt marker is repaired later, like any other record.
+        with suppress(Corruption):
             if isinstance(record := decode(key, value), RestoreRecord) and record.loading:
                 whole = (marker, f"{PREFIX}cluster/", f"{PREFIX}counter/", f"{PREFIX}level/")
                 return [pair for pair in pairs if pair[0].startswith(whole)]
@@ -324,7 +338,13 @@ def _without_half_a_backup(pairs: list[tuple[str, bytes]]) -> list[tuple[str, by
 
 
 class ClusterState:
-    """`tables` is for reading only; changes go through `commit`."""
+    """The records of one leadership term. Treat `tables` as read-only, and make all changes with `commit`.
+
+    Attributes:
+        refusal: The error with which requests fail because the records must not be served, or None.
+        commits: The number of transactions committed in this term.
+        surrendered: A restore has taken over the store in order to replace its contents.
+    """
 
     def __init__(self, store: Store, on_abandoned: Callable[[CurveError], None]) -> None:
         self._store = store
@@ -339,9 +359,12 @@ class ClusterState:
         self.tables = Tables()
 
     async def load(self) -> int:
-        """Reads everything; returns the number of records. A record damaged on one member of the store is repaired.
+        """Load all records and return their number, repairing any that are corrupt on one etcd member.
 
-        Raises Corruption or NewerVersion naming the first one of which no member has an intact copy."""
+        Raises:
+            Corruption: No member has an intact copy of a record.
+            NewerVersion: A record needs a newer version of the MDS.
+        """
         count = 0
         for key, value in _without_half_a_backup([pair async for pair in self._store.load(PREFIX)]):
             try:
@@ -354,7 +377,7 @@ class ClusterState:
         return count
 
     async def stored(self, *records: Record) -> bool:
-        """False when the store has another version of one of them. Raises as `load`."""
+        """Return False if the store holds a different version of any of these records."""
         for record in records:
             async for key, value in self._store.load(record.key):
                 if key == record.key and decode(key, value) != record:
@@ -362,16 +385,24 @@ class ClusterState:
         return True
 
     async def commit(self, *puts: Record, delete: Iterable[Record] = ()) -> None:
-        """All or nothing, durable when it returns; at most MAX_CHANGES records. Raises NotLeader or Unavailable."""
+        """Atomically store and delete up to `MAX_CHANGES` records. The change is durable when this returns.
+
+        Raises:
+            NotLeader: This MDS is no longer the leader, and nothing was changed.
+            Unavailable: The outcome is unknown, which ends the term, or the records must not be served.
+        """
         deletes = list(delete)
         if not puts and not deletes:
             return
         if len(puts) + len(deletes) > MAX_CHANGES:
             raise ValueError(f"{len(puts) + len(deletes)} changes in one transaction, at most {MAX_CHANGES}")
         if self._abandoned is not None:
-            raise NotLeader("this MDS is giving up leadership", todo="Repeat the request; the next leader answers it")
+            raise NotLeader(
+                "this MDS is giving up leadership", todo="Retry the request; the next leader will handle it"
+            )
         self.check()
-        encoded = {r.key: encode(r) for r in puts}  # an error here leaves nothing in doubt
+        # Encode before sending, so that an encoding error cannot leave the outcome unknown.
+        encoded = {r.key: encode(r) for r in puts}
         self._under_way += 1
         try:
             await self._store.commit(encoded, [r.key for r in deletes])
@@ -379,14 +410,16 @@ class ClusterState:
             self.abandon(error)
             raise
         except (InvalidArgument, ResourceExhausted):
-            raise  # refused: nothing was changed
+            # etcd rejected the transaction, so nothing was changed.
+            raise
         except CurveError as error:
             self.abandon(error)
             raise Unavailable(
-                f"etcd did not confirm the change ({error.what}); whether it was made is not known",
-                todo="Repeat the request; every request may be repeated",
+                f"etcd did not confirm the metadata change ({error.what}); it may or may not have been applied",
+                todo="Retry the request; all requests are safe to retry",
             ) from error
-        except BaseException as error:  # also cancellation: the transaction may have been sent
+        # This includes cancellation, because the transaction may already have been sent.
+        except BaseException as error:
             self.abandon(Unavailable(f"a metadata transaction was interrupted: {error!r}"))
             raise
         finally:
@@ -400,35 +433,38 @@ class ClusterState:
                 self.tables.remove(present)
 
     def refuse(self, error: CurveError) -> None:
-        """These tables must not be served: `check` and `commit` raise `error` from now on."""
+        """Stop serving these records: `check` and `commit` raise `error` from now on."""
         self.refusal = self.refusal or error
 
     async def surrender(self, error: CurveError) -> Store:
-        """The store, for who replaces what it holds: these tables are refused with `error`, and no commit is under
-        way."""
+        """Stop serving with `error`, wait for running commits, and return the store so that it can be overwritten."""
         self.refusal, self.surrendered = error, True
         while self._under_way:
             await asyncio.sleep(0.01)
         return self._store
 
     def check(self) -> None:
-        """Raises what `refuse` was told."""
+        """Raise the error that was passed to `refuse`, if any."""
         if self.refusal is not None:
             raise self.refusal
 
     def abandon(self, error: CurveError) -> None:
+        """Reject all further commits, and notify the owner that this MDS must resign."""
         if self._abandoned is None:
             self._abandoned = error
             self._on_abandoned(error)
 
     async def skip(self, name: str, first: int) -> None:
-        """No id below `first` is given from now on."""
+        """Advance a counter so that it never issues an ID below `first`."""
         self._next[name] = max(self._next.get(name, 0), first)
         await self.commit(Counter(name=name, reserved=max(self.tables.counters.get(name, 0), first)))
 
     async def reserve(self, name: str, count: int = 1, batch: int = 1000, floor: int = 0) -> int:
-        """The first of `count` new consecutive ids. Ids are never given twice; a change of leader leaves a gap.
-        floor: the first id of this term is no lower."""
+        """Reserve `count` consecutive IDs from a counter and return the first.
+
+        IDs are never issued twice. They are reserved in etcd in batches, so a leader change leaves a gap. `floor` is a
+        lower bound for the first ID of this term.
+        """
         start = FIRST_ENTRY_ID if name == "entry" else 1
         if floor and name not in self._floored:
             self._floored.add(name)

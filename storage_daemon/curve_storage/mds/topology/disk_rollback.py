@@ -1,8 +1,11 @@
-"""Disks that were set back: to a snapshot of their virtual machine, or to an old copy.
+"""Detect disks that were rolled back to a VM snapshot or an old copy.
 
-Such a replica has forgotten writes that it had acknowledged, and votes. So it could elect a leader that lacks them.
-Chunkservers keep an age on their disks and show it; the metadata remember it roughly. It grows with the time of day,
-and stays when that goes back: whatever clocks do, only a disk that was set back shows less than once before.
+The replicas on such a disk have lost acknowledged writes and Raft votes, so they could help elect a leader that lacks
+those writes.
+
+Each chunkserver keeps an age counter on its disk and reports it, and the MDS stores it periodically. The counter
+advances with the wall clock but never decreases, even if the clock does. Only a disk that was rolled back can therefore
+report less than it did before.
 """
 
 from __future__ import annotations
@@ -15,24 +18,27 @@ from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.state.records import ChunkServerRecord
 
 _REMEMBER_EVERY_MS: Final = 1_800_000
+"""The stored age is updated when the reported age is this many milliseconds ahead of it."""
 _SET_BACK_MS: Final = 3_600_000
+"""A disk is rejected if its age is more than this many milliseconds behind the stored age."""
 
 
 def remembered(record: ChunkServerRecord, kept_ms: int) -> ChunkServerRecord:
-    """The record with what a chunkserver that runs shows, when that is news."""
+    """Return the record with the reported age if that has advanced enough to be worth storing."""
     if kept_ms - record.kept_ms >= _REMEMBER_EVERY_MS:
         return msgspec.structs.replace(record, kept_ms=kept_ms)
     return record
 
 
 def refuse_set_back(record: ChunkServerRecord, kept_ms: int) -> None:
-    """At the start of a chunkserver. Raises FailedPrecondition."""
+    """Raise FailedPrecondition if the disk of a registering chunkserver was rolled back."""
     behind = record.kept_ms - kept_ms
     if kept_ms and behind > _SET_BACK_MS:
         raise FailedPrecondition(
-            f"the disk of chunkserver {record.id} is {behind / 3_600_000:.1f} hours older than it was: it was set back "
-            "to a snapshot or a copy, and has forgotten writes that it had acknowledged",
+            f"the disk of chunkserver {record.id} was rolled back by {behind / 3_600_000:.1f} hours, probably to a "
+            "snapshot or a copy, and has lost acknowledged writes",
             where=record.address,
-            todo="Empty its data directory: it joins as a new one. Then have the old one replaced: curve chunkserver "
-            f"drain {record.id}. Only when no other replica is left: curve chunkserver activate {record.id}",
+            todo="Empty its data directory so that it joins as a new chunkserver, then replace the old one: "
+            f"curve chunkserver drain {record.id}. Only if no other replica is left: curve chunkserver "
+            f"activate {record.id}",
         )

@@ -1,7 +1,7 @@
-"""Heartbeats: reports in, orders out.
+"""Process chunkserver heartbeats: record the reports, and reply with orders such as "create this replica".
 
-Orders are level-triggered: they follow from state and reports alone and are given again with every reply until a
-report shows their effect.
+Orders are level-triggered. They are derived only from the records and the reports, and are repeated in every reply
+until a report shows that they have taken effect.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ from curve_storage.mds.view.reports import Beat, Disk, Replica
 
 
 class OrderKind(Enum):
+    """What a chunkserver is ordered to do with a copyset. The values match `CopysetOrder.Kind` in mds.proto."""
+
     CREATE = 0
     REMOVE_REPLICA = 1
     TRANSFER_LEADER = 2
@@ -45,6 +47,8 @@ _ORDER_OF = {
 
 @dataclass(frozen=True, slots=True)
 class Order:
+    """An instruction about one copyset, sent to a chunkserver in a heartbeat reply."""
+
     kind: OrderKind
     copyset: CopysetKey
     epoch: int
@@ -55,23 +59,29 @@ class Order:
 
 @dataclass(slots=True)
 class Answer:
+    """The reply to a heartbeat, before its conversion to protobuf."""
+
     orders: list[Order] = field(default_factory=list)
     addresses: dict[int, str] = field(default_factory=dict)
     want_full: bool = False
     retired: bool = False
     quiet: float = 0.0
-    """Seconds for which the chunkserver may leave out beats without news."""
+    """Seconds for which the chunkserver may skip heartbeats that contain no changes."""
     mark: Mark = NO_MARK
     now_ms: int = 0
-    """The time of day, milliseconds since 1970; 0: not sure yet, the chunkserver goes by what it was told last."""
+    """The cluster time in milliseconds since 1970. If it is 0, the chunkserver keeps the last time it received."""
     level: int = 0
     """The cluster's feature level."""
 
 
 def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
-    """A leader reports a membership before it is committed. The end of a joint one comes again under any leader; the
-    removal of learners does not, when that entry was lost. Who leaves may be needed for an election until the change
-    has ended, and must not be retired before."""
+    """Return whether the membership that a leader reports should replace the recorded one.
+
+    A leader reports a membership before it is committed. The end of a joint configuration is reached again under any
+    later leader, but the removal of learners is not if that log entry was lost, so the record may have to go back by
+    one epoch. A departing member may be needed for an election until the change has finished, so it stays in the
+    record, and cannot be retired, until then.
+    """
     if report.change is Change.RUNNING and report.epoch == record.epoch + 1 and not report.learners:
         return False
     undone = bool(report.learners) and report.epoch + 1 == record.epoch and set(report.voters) == set(record.members)
@@ -79,6 +89,8 @@ def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
 
 
 class Heartbeats:
+    """Applies heartbeats to the state of the MDS and builds the replies."""
+
     def __init__(self, core: Core, topology: Topology, lineage: Lineage) -> None:
         self._core = core
         self._topology = topology
@@ -95,12 +107,17 @@ class Heartbeats:
         replicas: Sequence[tuple[CopysetKey, Replica]],
         mark: Mark = NO_MARK,
     ) -> Answer:
-        """mark: what this disk was told of the metadata. Raises Unavailable when they are older than that."""
+        """Process one heartbeat and return the reply.
+
+        Raises:
+            Unavailable: `mark`, the metadata version stored on the chunkserver's disk, is newer than the metadata.
+        """
         if chunkserver not in self._core.tables.chunkservers:
             self._lineage.hear_stranger(address, mark)
         record = self._topology.authenticate(chunkserver, secret)
         check_chunkserver(self._core, beat.level, record.address)
-        last_word = beat.disk is Disk.ERROR and not mark.term  # said in haste, without what the disk was told
+        # The final report after a disk failure does not include the mark, so it cannot confirm the metadata.
+        last_word = beat.disk is Disk.ERROR and not mark.term
         self._lineage.hear(chunkserver, mark, witness=not last_word)
         core = self._core
         now = core.clock.monotonic()
@@ -136,14 +153,16 @@ class Heartbeats:
         self._addresses(chunkserver, answer, full=full)
         return answer
 
-    # ---- reports in
+    # ---- Processing reports
 
     def _count_servers(self) -> int:
         return len({each.server for each in self._core.tables.chunkservers.values() if each.admin != RETIRED})
 
     async def _learn_configurations(self, chunkserver: int, keys: list[CopysetKey]) -> None:
-        """Stores the members that leaders report under a newer epoch, and that a copyset has come to life. Equal
-        epoch with other members is a change half done: not believed."""
+        """Store the memberships that leaders report with a newer epoch, and mark new copysets as established.
+
+        A different membership with the same epoch is a change in progress, and is ignored.
+        """
         if not any(self._news(chunkserver, key) for key in keys):
             return
         async with self._core.topology:
@@ -152,6 +171,7 @@ class Heartbeats:
                 await self._core.state.commit(*changed[start : start + MAX_CHANGES])
 
     def _news(self, chunkserver: int, key: CopysetKey) -> CopysetRecord | None:
+        """Return the copyset's record as updated by the latest reports, or None if it is unchanged."""
         record = self._core.tables.copysets.get(key)
         if record is None:
             return None
@@ -165,9 +185,10 @@ class Heartbeats:
             changed = msgspec.structs.replace(changed, established=True)
         return None if changed == record else changed
 
-    # ---- orders out
+    # ---- Building orders
 
     def _membership_orders(self, chunkserver: int, answer: Answer) -> None:
+        """Add orders to create the replicas that the chunkserver lacks and to delete those it no longer needs."""
         core = self._core
         state = core.monitor.servers[chunkserver]
         mine = state.replicas
@@ -185,14 +206,18 @@ class Heartbeats:
                 elif ghost is not None and self._is_ghost(chunkserver, mine[key], ghost):
                     answer.orders.append(Order(OrderKind.REMOVE_REPLICA, key, mine[key].epoch))
             if mine.keys() == wanted:
-                state.in_order = versions  # nothing to look at until one of them changes
+                # Skip this comparison until the records or the reported replicas change.
+                state.in_order = versions
         for key in core.operators.by_target.get(chunkserver, ()):
             if self._to_be_blank(core.operators.running[key], chunkserver) and key not in mine:
                 record = core.tables.copysets[key]
                 answer.orders.append(Order(OrderKind.CREATE, key, record.epoch, members=record.members))
 
     def _may_exist(self, key: CopysetKey) -> bool:
-        """Restored records may be from before a copyset came to life, and its members may be others by now."""
+        """Return whether, during a restore, the copyset may already exist although its record says otherwise.
+
+        The backup may predate the copyset's first start, and the copyset may have different members by now.
+        """
         core = self._core
         if core.tables.restore is None:
             return False
@@ -202,13 +227,16 @@ class Heartbeats:
 
     @staticmethod
     def _to_be_blank(operator: Operator, chunkserver: int) -> bool:
-        """The new member of an add or change first gets an empty replica, which waits to be caught up."""
+        """Return whether the operation adds this chunkserver, which then needs an empty replica to be caught up."""
         return operator.step.target == chunkserver and operator.step.kind in (StepKind.ADD_PEER, StepKind.CHANGE_PEER)
 
     def _is_ghost(self, chunkserver: int, replica: Replica, record: CopysetRecord) -> bool:
-        """A replica may be deleted only when the present leader says, under no older configuration than the replica's
-        own, that it is neither a member nor about to become one. A copyset that is not in the metadata is never
-        touched."""
+        """Return whether a replica has been removed from its copyset and can safely be deleted.
+
+        The current leader must report that the chunkserver is neither a member nor about to become one, in a
+        configuration that is at least as new as the replica's own. Replicas of copysets that are not in the metadata
+        are never deleted.
+        """
         key = (record.pool, record.id)
         operator = self._core.operators.running.get(key)
         leader = self._core.monitor.leaders.get(key)
@@ -227,6 +255,7 @@ class Heartbeats:
         )
 
     def _operator_orders(self, chunkserver: int, now: float, answer: Answer) -> None:
+        """Add orders for the running operations on copysets that this chunkserver leads."""
         core = self._core
         leads, running = core.monitor.servers[chunkserver].leads, core.operators.running
         for key in sorted(running.keys() & leads) if running else ():
@@ -241,7 +270,8 @@ class Heartbeats:
             step = operator.step
             adds = step.kind in (StepKind.ADD_PEER, StepKind.CHANGE_PEER)
             if adds and step.target not in core.monitor.holders.get(key, ()):
-                continue  # its empty replica is not there yet
+                # Wait until the new member has created its empty replica.
+                continue
             answer.orders.append(Order(_ORDER_OF[step.kind], key, operator.epoch, target=step.target, old=step.old))
 
     def _finished(self, finished: Finished) -> None:
@@ -253,8 +283,10 @@ class Heartbeats:
         )
 
     def _addresses(self, chunkserver: int, answer: Answer, *, full: bool) -> None:
-        """Peers of its copysets: when it may not know them (a full report), and when they have changed. What a lost
-        reply should have said follows on the full report that a chunkserver sends then."""
+        """Add the addresses of the chunkserver's peers if they have changed or if this is a full report.
+
+        If a reply is lost, the chunkserver sends a full report and so receives the addresses again.
+        """
         core = self._core
         state = core.monitor.servers[chunkserver]
         changing = core.operators.running.keys() & state.replicas.keys()
@@ -270,7 +302,9 @@ class Heartbeats:
             record = core.tables.copysets.get(key)
             if record is not None:
                 peers.update(record.members)
-        for replica in state.replicas.values():  # a change outlasts its operator, and is recorded only at its end
+        # A membership change can outlast its operation and is recorded only when it finishes, so include the members
+        # that the replicas report.
+        for replica in state.replicas.values():
             peers.update(replica.voters, replica.learners)
         for key in changing:
             peers.update(core.tables.copysets[key].members)

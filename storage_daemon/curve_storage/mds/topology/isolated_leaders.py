@@ -1,5 +1,8 @@
-"""Leaders that their members hear and no MDS does. Their copysets serve, but take no orders: no member of them would
-ever be replaced. So the members that are heard are asked to take over, as by a client whose link is broken."""
+"""Replace copyset leaders that can reach their followers but not the MDS.
+
+Such a copyset serves I/O but receives no orders, so none of its members could ever be replaced. The MDS therefore
+requests that a reachable member take over, just as a client does when it cannot reach the leader.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +14,17 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.reports import Online
 
 INTERVAL: Final = 5.0
-"""Seconds."""
+"""Seconds between checks for isolated leaders."""
 
 
 async def depose(core: Core) -> None:
-    """One round, for the copysets of chunkservers that count as lost."""
+    """Request a leader transfer in each copyset that may be led by an offline chunkserver."""
     if core.fencer is not None:
         await asyncio.gather(*(core.fencer.hand_over(key, heirs) for key, heirs in _heirs(core).items()))
 
 
 def _heirs(core: Core) -> dict[CopysetKey, list[int]]:
-    """The members that are online, where none of them leads although they are a majority."""
+    """Return the online members of each copyset that has an offline member and a quorum, but no online leader."""
     tables, monitor, now = core.tables, core.monitor, core.clock.monotonic()
     lost = [keys for number, keys in tables.copysets_of.items() if monitor.online(number, now) is Online.OFFLINE]
     found = {}

@@ -1,16 +1,19 @@
-"""Whether the metadata in etcd are as new as what the chunkservers have heard of.
+"""Detect metadata in etcd that is older than what the chunkservers have seen.
 
-After a restore of etcd from a backup, ids, epochs and chunk ids would be given a second time: new data would overwrite
-old data, and writes would be answered "already applied" and dropped. So the MDS counts stamps: one at the beginning of
-each term, and one whenever something was changed since the last. It tells a chunkserver the newest one that is durable
-in etcd, as a *mark*; the chunkserver keeps it on its disk and shows it with each heartbeat. The metadata name the terms
-that led to them, with the first stamp of each. A mark that is not among these is of a history that they lack.
+If etcd were restored from an old backup unnoticed, the MDS would issue volume IDs, epochs and chunk IDs a second time.
+New data would overwrite old data, and writes would be dropped as duplicates.
 
-Until enough chunkservers have shown their marks, a new leader does not answer for volumes.
+The MDS therefore versions its metadata with a counter, the *stamp*. The stamp increases at the start of each leadership
+term, and periodically while the metadata changes. Heartbeat replies carry a *mark*: the cluster ID, the term ID and the
+newest stamp that is durable in etcd. Each chunkserver stores the mark on its disk and sends it back in every heartbeat.
+The metadata lists the terms that led to it, with the first stamp of each. A mark that does not fit this list comes from
+a history that the metadata lacks, and the MDS then refuses to serve.
 
-When most of them have gone on with these metadata for as long as a chunkserver may be away, what any other one has seen
-beyond them is given up (*settled*): the stamps jump over all of that history, and who returns from it is taken back.
-A restore (`mds.restore`) does the same at its end, when it has taken from the chunkservers what the metadata lacked.
+A new leader does not serve volumes until enough chunkservers have presented matching marks.
+
+Once most chunkservers have worked with this metadata for `heartbeat.offline_after` seconds, any other history is
+abandoned (*settled*): the stamp jumps past it, and chunkservers that return with a mark from it are accepted again. A
+restore (`mds.restore`) does the same after it has recovered the missing metadata from the chunkservers.
 """
 
 from __future__ import annotations
@@ -32,15 +35,19 @@ from curve_storage.wire.messages import MessageType
 
 STAMP = "stamp"
 STAMP_INTERVAL = 2.0
-"""Seconds between stamps while metadata change. What was changed since the last one before a loss is not missed."""
+"""Seconds between stamps while the metadata changes. The loss of changes after the last stamp is not detected."""
 KEPT_TERMS = 512
+"""The number of recent leadership terms that the cluster record lists."""
 WITNESSES = 32
-"""So many chunkservers are enough in any cluster: each has heard of the newest stamp, unless it was away."""
+"""This many chunkservers suffice to confirm the metadata, because every online one knows the newest stamp."""
 PATIENCE = 1.0
-"""Seconds in which all of them may answer. After that half of them are enough, after the grace period one, and none
-when all have been away for so long that they are offline: new disks may join then."""
+"""Seconds for which a new leader waits for all required chunkservers.
+
+After that, half of them suffice, and after the grace period one does. Once all of them count as offline, none is
+needed, so that new disks can join.
+"""
 JUMP = 1 << 20
-"""Stamps that a history which is given up had at most beyond the one that went on: more than three weeks of changes."""
+"""How far the stamp jumps to pass an abandoned history. This covers more than three weeks of continuous changes."""
 _LOOK_AGAIN = 0.1
 _ASK_TIMEOUT = 1.0
 
@@ -48,7 +55,13 @@ log = logs.get("mds.lineage")
 
 
 class Mark(NamedTuple):
-    """cluster: its id. term: random id of a term of leadership. stamp: the newest one told in it. All empty: none."""
+    """A version of the metadata, as stored on a chunkserver's disk. All fields are empty if there is none.
+
+    Attributes:
+        cluster: The cluster ID.
+        term: The random ID of a leadership term.
+        stamp: The newest stamp that the chunkserver received in that term.
+    """
 
     cluster: str = ""
     term: int = 0
@@ -59,10 +72,14 @@ NO_MARK = Mark()
 
 
 def missing(terms: Sequence[tuple[int, int]], newest: int, mark: Mark, settled: int = 0) -> bool:
-    """Whether `mark` shows a history that these metadata lack, and that was not given up.
+    """Return whether `mark` comes from a history that the metadata lacks and that has not been abandoned.
 
-    terms: (id, first stamp), the oldest first, at most KEPT_TERMS; newest: the last stamp of the last term; settled:
-    `ClusterRecord.settled`."""
+    Args:
+        terms: The (ID, first stamp) of at most `KEPT_TERMS` terms, oldest first.
+        newest: The last stamp of the last term.
+        mark: The mark that a chunkserver presented.
+        settled: See `ClusterRecord.settled`.
+    """
     if mark.stamp <= settled:
         return False
     for position, (term, _) in enumerate(terms):
@@ -74,7 +91,10 @@ def missing(terms: Sequence[tuple[int, int]], newest: int, mark: Mark, settled: 
 
 
 class Lineage:
-    """on_confirmed: called once in a term, when volumes begin to be answered for."""
+    """Stamps the metadata, checks the marks of chunkservers, and blocks requests until the metadata is confirmed.
+
+    `on_confirmed` is called once per term, when the MDS starts serving volumes.
+    """
 
     def __init__(self, core: Core, transport: Transport, on_confirmed: Callable[[], None]) -> None:
         self._core = core
@@ -84,23 +104,28 @@ class Lineage:
         self._settled = False
         self._stamped = 0
         self.latest = 0
-        """The highest stamp that anybody has shown."""
+        """The highest stamp that any chunkserver has presented."""
         self._heard: set[int] = set()
         self._strangers = False
-        """Disks of this cluster have spoken that are not in `_heard`."""
+        """Whether a disk of this cluster that is not in the metadata has contacted the MDS."""
         self._new: set[int] = set()
-        """Registered in this term: they cannot have seen anything."""
+        """Chunkservers that first registered in this term, and so cannot have seen newer metadata."""
         self._looked = float("-inf")
         self._confirmation = asyncio.Event()
 
-    # ---- stamps
+    # ---- Stamps
 
     async def begin(self) -> None:
-        """The first stamp of this term. It waits while etcd has no space for it: then nothing can change, either."""
+        """Store the first stamp of this term.
+
+        If etcd is out of space, `stamp` retries later. That is safe, because no metadata can change until then.
+        """
         try:
             await self._begin()
         except NoSpace as error:
-            log.warning("this term has no stamp yet", error=str(error))
+            log.warning(
+                "failed to record the new leadership term because etcd is out of space; will retry", error=str(error)
+            )
 
     async def _begin(self) -> None:
         cluster = self._core.tables.cluster
@@ -114,7 +139,7 @@ class Lineage:
         self._stamped = self._core.state.commits
 
     async def stamp(self) -> None:
-        """A new one when something has changed."""
+        """Store a new stamp if the metadata has changed since the last one."""
         state = self._core.state
         if not self._begun:
             return await self._begin()
@@ -135,6 +160,7 @@ class Lineage:
         return most and (config.serve_older_metadata or age >= config.heartbeat.offline_after)
 
     async def _settle(self) -> None:
+        """Abandon all other histories by moving the stamp past them."""
         cluster = self._core.tables.cluster
         assert cluster is not None
         settled = max(self._core.tables.counters[STAMP], self.latest) + JUMP
@@ -145,21 +171,27 @@ class Lineage:
         self._stamped = self._core.state.commits
 
     def mark(self) -> Mark:
-        """What chunkservers are told: it is in etcd. None before the confirmation: a mark of metadata that are refused
-        a moment later would speak against the newest ones."""
+        """Return the mark to send to chunkservers. It is already durable in etcd.
+
+        The mark is empty until the metadata is confirmed. A mark of metadata that is rejected a moment later would make
+        the newest metadata look outdated.
+        """
         cluster = self._core.tables.cluster
         assert cluster is not None
         if not (self._begun and self._confirmation.is_set()):
             return NO_MARK
         return Mark(cluster.cluster_id, cluster.terms[-1][0], self._core.tables.counters[STAMP])
 
-    # ---- marks
+    # ---- Marks presented by chunkservers
 
     def hear(self, chunkserver: int, mark: Mark, *, witness: bool = True) -> None:
-        """Takes a chunkserver's mark in. A mark of another cluster, or none, says nothing about this one. witness: it
-        has shown all that it knows.
+        """Check the mark of a registered chunkserver. An empty mark, or one of another cluster, reveals no conflict.
 
-        Raises Unavailable when the metadata are refused, for this mark or an earlier one."""
+        If `witness` is true, the chunkserver has presented all that it knows and counts towards the confirmation.
+
+        Raises:
+            Unavailable: This mark or an earlier one shows that the metadata is outdated.
+        """
         cluster = self._core.tables.cluster
         assert cluster is not None
         newest = self._core.tables.counters.get(STAMP, 0)
@@ -173,7 +205,7 @@ class Lineage:
             self._look()
 
     def hear_stranger(self, address: str, mark: Mark) -> None:
-        """Takes in the mark of a disk that belongs to a cluster, and that these metadata do not know."""
+        """Check the mark of a disk that belongs to a cluster but is not in the metadata."""
         mine = self._core.tables.cluster
         if mine is None or not mark.cluster:
             return
@@ -184,18 +216,23 @@ class Lineage:
             self.latest = max(self.latest, mark.stamp)
         elif not 0 < mark.stamp <= mine.settled:
             self._strangers = True
-            self._refuse(f"the disk of the chunkserver at {address} belongs to it, and they do not know that disk")
+            self._refuse(
+                f"the disk of the chunkserver at {address} belongs to this cluster, but is not in the metadata"
+            )
             self._core.state.check()
 
     def restored_over(self, mark: Mark) -> bool:
-        """Whether it is of a history that a restore has given up."""
+        """Return whether the mark comes from a history that a restore has replaced."""
         tables = self._core.tables
         if tables.cluster is None or mark.cluster != tables.cluster.cluster_id:
             return False
         return tables.restore is not None or (bool(tables.cluster.restored_ms) and mark.stamp <= tables.cluster.settled)
 
     async def clusters_of_disks(self) -> set[str]:
-        """Those that running chunkservers say they belong to; a new term gives them the time to say it."""
+        """Return the IDs of the clusters to which the running chunkservers belong.
+
+        At the start of a term, wait up to the grace period for the first report.
+        """
         core = self._core
         assert core.tables.cluster is not None
         while not ((mine := self._heard or self._strangers or self.latest) or core.orphans):
@@ -205,45 +242,51 @@ class Lineage:
         return {*core.orphans, *([core.tables.cluster.cluster_id] if mine else ())}
 
     def not_restored_yet(self) -> Unavailable:
-        return Unavailable(f"the metadata are being restored: {self._core.restoring}", todo="Repeat the request")
+        """Return the error for requests that must wait until the restore has finished."""
+        return Unavailable(f"the metadata is being restored: {self._core.restoring}", todo="Retry the request")
 
     def welcome(self, chunkserver: int) -> None:
-        """A disk that is new to every cluster: it is no witness."""
+        """Note a newly initialized disk, which cannot help to confirm the metadata."""
         self._new.add(chunkserver)
 
     def _refuse(self, why: str) -> None:
-        """Nothing is served or changed in this term any more, unless the configuration wants it all the same."""
+        """Stop serving and changing the metadata for the rest of the term, unless `serve_older_metadata` is set."""
         core = self._core
         if core.state.refusal is not None:
             return
         if core.config.serve_older_metadata:
-            log.warning("older metadata are served, as `serve_older_metadata` says", why=why)
+            log.warning(
+                "serving outdated metadata because serve_older_metadata is set; recently written data may be lost",
+                why=why,
+            )
             return
         error = Unavailable(
-            f"the metadata in etcd are older than the data of this cluster: {why}. Serving them would destroy data",
+            f"the metadata in etcd is older than the data of this cluster: {why}. Serving it would destroy data",
             where=",".join(core.config.etcd.endpoints),
-            todo="Keep all disks of chunkservers as they are. Give etcd back the newest data directory of any member. "
-            "If there is none: curve metadata restore --in-place, or with the FILE of a later backup",
+            todo="Do not erase any chunkserver disk. Start etcd from the newest data directory of any member. If "
+            "there is none, run `curve metadata restore --in-place`, or restore the FILE of a later backup",
         )
-        log.error("metadata refused", error=str(error))
+        log.error("the metadata in etcd is outdated; refusing to serve requests", error=str(error))
         core.state.refuse(error)
 
     async def look_again(self) -> None:
-        """For refused metadata: ends the term when etcd holds others by now, so that the next one reads them. A quick
-        exchange of etcd's data does not end it: this leader's lease may be in the newest ones, too.
+        """End the term if etcd now holds different metadata from what was rejected, so that the next term loads it.
 
-        It is no new term each time: enough of them would make the older metadata look like the newest."""
+        Replacing etcd's data quickly does not end the term by itself, because this leader's lease may exist in the new
+        data too. The term is not simply restarted on every check, because enough new terms would make the outdated
+        metadata look like the newest.
+        """
         state, tables = self._core.state, self._core.tables
         assert tables.cluster is not None
         if not state.surrendered and not await state.stored(
             tables.cluster, Counter(name=STAMP, reserved=tables.counters.get(STAMP, 0))
         ):
-            state.abandon(Unavailable("etcd holds other metadata than those that were refused"))
+            state.abandon(Unavailable("the outdated metadata in etcd has been replaced"))
 
-    # ---- confirmation
+    # ---- Confirmation
 
     def _needed(self, known: int, waited: float) -> int:
-        """How many of `known` chunkservers must have shown their marks, `waited` seconds after the beginning."""
+        """Return how many of `known` chunkservers must have presented marks, `waited` seconds into the term."""
         all_of_them, beat = min(known, WITNESSES), self._core.config.heartbeat
         if waited < PATIENCE:
             return all_of_them
@@ -265,13 +308,17 @@ class Lineage:
             self._on_confirmed()
 
     async def confirmed(self, timeout: float) -> None:
-        """Returns when enough chunkservers have shown marks that fit. Raises Unavailable after `timeout` seconds, or
-        when the metadata are refused."""
+        """Wait until enough chunkservers have presented matching marks.
+
+        Raises:
+            Unavailable: That has not happened within `timeout` seconds, or the metadata was rejected as outdated.
+        """
         deadline = self._core.clock.monotonic() + timeout
         while True:
             self._core.state.check()
             now = self._core.clock.monotonic()
-            if now - self._looked >= _LOOK_AGAIN or timeout == 0:  # one look for all who wait
+            # Concurrent waiters share one check per interval.
+            if now - self._looked >= _LOOK_AGAIN or timeout == 0:
                 self._look()
             if self._confirmation.is_set():
                 return
@@ -280,21 +327,22 @@ class Lineage:
                     raise self.not_restored_yet()
                 known = self._known()
                 raise Unavailable(
-                    f"this MDS has just taken over, and {len(self._heard & known)} of {len(known)} chunkservers have "
-                    "reported: too few to know that its metadata are the newest",
-                    todo="Start the chunkservers that are missing",
+                    "this MDS has just become leader and cannot confirm that its metadata is up to date: only "
+                    f"{len(self._heard & known)} of {len(known)} chunkservers have reported",
+                    todo="Start the chunkservers that are down",
                 )
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(_LOOK_AGAIN, deadline - now)):
                     await self._confirmation.wait()
 
     async def ask(self) -> None:
-        """Has chunkservers report at once; else an idle one may be silent for some seconds."""
+        """Request an immediate heartbeat from a sample of chunkservers, because idle ones may wait several seconds."""
         known = [r.address for r in self._core.tables.chunkservers.values() if r.admin != RETIRED and r.address]
         chosen = known if len(known) <= 2 * WITNESSES else self._core.rng.sample(known, 2 * WITNESSES)
 
         async def one(address: str) -> None:
-            with suppress(CurveError):  # it may be away, or of a version that does not know the request
+            # The chunkserver may be down, or too old to support this request.
+            with suppress(CurveError):
                 await self._transport.call(address, MessageType.REPORT, b"", _ASK_TIMEOUT)
 
         await asyncio.gather(*(one(address) for address in chosen))

@@ -1,4 +1,4 @@
-"""Whether a copyset may be on its way to a chunkserver, which no record says yet: then it must not be retired."""
+"""Detect replica moves to a chunkserver that are not recorded yet. Such a chunkserver must not be retired."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ from curve_storage.mds.view.operations import Change
 
 
 def reports_missing(core: Core, chunkserver: int) -> bool:
-    """Those of the others, which tell what is being moved."""
+    """Return whether a new leader still awaits the reports of other chunkservers, which would reveal a move."""
     others = [r.id for r in core.tables.chunkservers.values() if r.admin != RETIRED and r.id != chunkserver]
     return core.monitor.in_grace(others, core.clock.monotonic())
 
 
 def untold(core: Core, chunkserver: int) -> bool:
-    """A copyset that could move there has no leader, and a member that has not reported to this MDS: that one alone
-    may know of a move. It may be gone for good, so this does not bind a person."""
+    """Return whether a move to this chunkserver may be known only to a chunkserver that has not reported.
+
+    That is possible if a copyset in the same physical pool has no known leader and a member without a full report. The
+    member may never return, so this blocks only automatic retirement, not an administrator's request.
+    """
     tables, monitor = core.tables, core.monitor
     place = tables.chunkservers[chunkserver].place
     return any(
@@ -27,7 +30,11 @@ def untold(core: Core, chunkserver: int) -> bool:
 
 
 def receives(core: Core, chunkserver: int) -> bool:
-    """It may be about to become a member. A change outlasts its operator when that times out or the MDS changes."""
+    """Return whether the chunkserver may be about to join a copyset.
+
+    The leaders' reports are checked too, because a membership change continues after its operation times out or the MDS
+    leader changes.
+    """
     if chunkserver in core.operators.by_target or _awaited(core, chunkserver):
         return True
     return any(
@@ -37,7 +44,7 @@ def receives(core: Core, chunkserver: int) -> bool:
 
 
 def _awaited(core: Core, chunkserver: int) -> bool:
-    """A copyset has lost its leader in the middle of a change, and may need this one's vote."""
+    """Return whether a copyset that lost its leader during a membership change may need this chunkserver's vote."""
     monitor, records = core.monitor, core.tables.copysets
     return any(
         chunkserver in replica.voters and replica.epoch >= records[key].epoch

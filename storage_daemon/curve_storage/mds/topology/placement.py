@@ -1,9 +1,9 @@
-"""Where the replicas of copysets go: pure functions over chunkservers and their zones.
+"""Choose the members of the copysets of a new pool. This module performs no I/O.
 
-Each copyset takes its members from the least loaded zones (load per chunkserver of the zone), inside a zone the
-chunkserver with the fewest copysets, and among equals the one that brings its partners the most new neighbours. That
-keeps the number of copysets per chunkserver within one of each other wherever zones allow it, and makes the scatter
-width (the number of different chunkservers one shares a copyset with) grow as fast as it can.
+Each copyset takes its members from the zones with the lowest load per chunkserver. Within a zone it takes the
+chunkserver with the fewest copysets, and among equals the one that has shared a copyset with the fewest of the other
+members. This keeps the number of copysets per chunkserver within one of each other where the zones allow it. It also
+increases the scatter width (the number of chunkservers with which one shares a copyset) as fast as possible.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from dataclasses import dataclass
 from curve_storage.errors import FailedPrecondition
 
 CONSIDERED = 32
-"""Equally loaded chunkservers that are compared by the new neighbours they bring."""
+"""The maximum number of equally loaded chunkservers that are compared by their effect on the scatter width."""
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
+    """A chunkserver that can hold replicas of the new pool."""
+
     id: int
     zone: str
     server: str = ""
@@ -27,9 +29,13 @@ class Candidate:
 
 @dataclass(slots=True)
 class Placement:
+    """The planned copysets of a pool, each as a tuple of chunkserver IDs."""
+
     copysets: list[tuple[int, ...]]
-    load: dict[int, int]  # chunkserver → copysets
-    scatter: dict[int, int]  # chunkserver → scatter width
+    # The number of copysets on each chunkserver.
+    load: dict[int, int]
+    # The scatter width of each chunkserver.
+    scatter: dict[int, int]
 
     @property
     def least_scatter(self) -> int:
@@ -37,27 +43,27 @@ class Placement:
 
 
 def require(candidates: Sequence[Candidate], *, replicas: int, zones: int, where: str) -> None:
-    """Raises FailedPrecondition that names what is missing."""
+    """Raise FailedPrecondition if there are too few zones or chunkservers for the pool."""
     counts: dict[str, int] = {}
     for candidate in candidates:
         counts[candidate.zone] = counts.get(candidate.zone, 0) + 1
     present = ", ".join(f"{zone}: {count}" for zone, count in sorted(counts.items())) or "none"
     if len(counts) < zones:
         raise FailedPrecondition(
-            f"{zones} zones with chunkservers that are online are needed, there are {len(counts)} ({present})",
+            f"the pool needs {zones} zones with online chunkservers, but there are {len(counts)} ({present})",
             where=where,
-            todo=f"Start chunkservers in {zones - len(counts)} more zones and repeat the request",
+            todo=f"Start chunkservers in {zones - len(counts)} more zones and retry",
         )
     if len(candidates) < replicas:
         raise FailedPrecondition(
-            f"{replicas} chunkservers that are online are needed, there are {len(candidates)} ({present})",
+            f"the pool needs {replicas} online chunkservers, but there are {len(candidates)} ({present})",
             where=where,
-            todo=f"Start {replicas - len(candidates)} more chunkservers and repeat the request",
+            todo=f"Start {replicas - len(candidates)} more chunkservers and retry",
         )
 
 
 def copyset_count(chunkservers: int, replicas: int, per_chunkserver: int, scatter_width: int) -> int:
-    """The number of copysets when the user gave none: enough for the load per chunkserver and for the scatter width."""
+    """Return the default number of copysets: enough to reach both `per_chunkserver` and `scatter_width`."""
     wanted = max(per_chunkserver, -(-scatter_width // max(1, replicas - 1)))
     return max(1, -(-chunkservers * wanted // replicas))
 
@@ -65,8 +71,10 @@ def copyset_count(chunkservers: int, replicas: int, per_chunkserver: int, scatte
 def generate(
     candidates: Sequence[Candidate], *, replicas: int, zones: int, count: int, rng: random.Random
 ) -> Placement:
-    """`count` copysets of `replicas` different chunkservers in at least `zones` different zones, on different servers
-    where that is possible. The caller has checked `require`."""
+    """Generate `count` copysets, each with `replicas` chunkservers in at least `zones` zones.
+
+    The members are on different servers where possible. The candidates must have passed `check_candidates`.
+    """
     members: dict[str, list[Candidate]] = {}
     for candidate in sorted(candidates, key=lambda c: c.id):
         members.setdefault(candidate.zone, []).append(candidate)
@@ -76,14 +84,15 @@ def generate(
     copysets: list[tuple[int, ...]] = []
     for _ in range(count):
         chosen: list[Candidate] = []
-        taken: dict[str, int] = {}  # zone → members chosen there
+        # The number of members chosen from each zone.
+        taken: dict[str, int] = {}
         while len(chosen) < replicas:
             open_zones = [
                 zone
                 for zone, group in members.items()
                 if (zone not in taken or len(taken) >= zones) and taken.get(zone, 0) < len(group)
             ]
-            # A zone not used yet comes first, then the least loaded per chunkserver.
+            # Prefer an unused zone, and then the zone with the lowest load per chunkserver.
             zone = min(open_zones, key=lambda z: (z in taken, zone_load[z] / len(members[z]), rng.random()))
             best = _choose(members[zone], chosen, load, partners, rng)
             chosen.append(best)
@@ -93,7 +102,7 @@ def generate(
         ids = [c.id for c in chosen]
         for one in ids:
             partners[one].update(other for other in ids if other != one)
-        # The first member tends to become the leader: rotate it.
+        # The first member tends to become the leader, so shuffle the order.
         rng.shuffle(ids)
         copysets.append(tuple(ids))
     return Placement(copysets, load, {one: len(others) for one, others in partners.items()})
@@ -106,7 +115,7 @@ def _choose(
     partners: Mapping[int, set[int]],
     rng: random.Random,
 ) -> Candidate:
-    """Of a zone: on a server not used yet, with the fewest copysets, bringing the most new neighbours, else any."""
+    """Choose a member from a zone, preferring an unused server, then a low load, then a wider scatter."""
     available = [c for c in zone if c not in chosen] if any(c.zone == zone[0].zone for c in chosen) else zone
     servers = {c.server for c in chosen if c.server}
     if servers:
@@ -129,8 +138,11 @@ def plan(
     where: str,
     rng: random.Random,
 ) -> Placement:
-    """The copysets of a new pool. count 0: as many as the load and the scatter width need. Raises FailedPrecondition
-    when chunkservers or zones are missing, or the scatter width cannot be had."""
+    """Plan the copysets of a new pool. If `count` is 0, use as many as the load and the scatter width require.
+
+    Raises:
+        FailedPrecondition: There are too few chunkservers or zones, or the scatter width cannot be reached.
+    """
     require(candidates, replicas=replicas, zones=zones, where=where)
     zone_sizes: dict[str, int] = {}
     for candidate in candidates:
@@ -138,7 +150,8 @@ def plan(
     reachable = len(candidates) - (max(zone_sizes.values()) if zones >= replicas else 1)
     if scatter_width > reachable:
         raise FailedPrecondition(
-            f"scatter width {scatter_width} is out of reach: a chunkserver has at most {reachable} possible neighbours",
+            f"scatter width {scatter_width} is out of reach: a chunkserver can share copysets with at most "
+            f"{reachable} others",
             where=where,
             todo=f"Ask for {reachable} or less, or add chunkservers",
         )

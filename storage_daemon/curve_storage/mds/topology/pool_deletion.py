@@ -1,7 +1,7 @@
-"""Deletes an empty pool.
+"""Delete an empty pool.
 
-The pool is first marked, so that nothing new is placed in it, and then its copysets are deleted. Its record stays as a
-tombstone: a chunkserver that was offline must be told to delete its replicas whenever it returns.
+The pool is first marked, so that nothing new is placed in it, and then its copysets are deleted. Its record remains as
+a tombstone, so that a chunkserver that was offline is ordered to delete its replicas when it returns.
 """
 
 from __future__ import annotations
@@ -17,7 +17,13 @@ from curve_storage.units import format_size
 
 
 async def delete_pool(core: Core, name: str) -> None:
-    """Deletes the pool, or continues a deletion that was interrupted. Raises NotFound, InUse and FailedPrecondition."""
+    """Delete the pool, or resume an interrupted deletion.
+
+    Raises:
+        NotFound: There is no such pool.
+        InUse: Volumes or file systems need the pool.
+        FailedPrecondition: A restore is unfinished, or the feature level is too low.
+    """
     tables = core.tables
     FeatureLevel(tables.level).require(Feature.POOL_DELETION)
     async with core.topology:
@@ -27,7 +33,7 @@ async def delete_pool(core: Core, name: str) -> None:
                 return
             raise NotFound("there is no such pool", where=f"pool {name}", todo="List the pools: curve pool list")
         _check_empty(core, pool)
-        # No await lies between the check and this mark, so no allocation can slip in.
+        # There is no await between the check and this mark, so no allocation can start in between.
         core.closing_pools.add(pool.id)
         try:
             pool = replace(pool, complete=False, deleting=True)

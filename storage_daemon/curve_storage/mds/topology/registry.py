@@ -1,7 +1,7 @@
-"""Chunkservers, pools and copysets: registration, pool creation, administrative states.
+"""Register chunkservers, change their administrative state, and create pools with their copysets.
 
-All changes are made under the topology lock. A chunkserver is who its disk's identity file says (uuid and secret),
-wherever it runs.
+All changes are made under the topology lock. A chunkserver is identified by the UUID and the secret in its disk's
+identity file, regardless of where it runs.
 """
 
 from __future__ import annotations
@@ -37,13 +37,15 @@ DEFAULT_PHYSICAL_POOL = "default"
 DEFAULT_REPLICAS = 3
 MAX_COPYSETS = 100_000
 PER_METASERVER = 6
-"""Copysets, unless a pool says how many: each is a database with buffers of its own."""
+"""The default number of copysets per metaserver. It is low because each one is a database with its own buffers."""
 _FORGOTTEN = 1000
-"""Ids that metadata may lack which are older than the newest."""
+"""The number of chunkserver IDs to skip when serving outdated metadata, which may not know the latest IDs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Registration:
+    """The request with which a chunkserver or metaserver registers its disk."""
+
     uuid: str
     secret: str
     address: str
@@ -57,22 +59,25 @@ class Registration:
     version: str = ""
     level: int = 0
     mark: Mark = NO_MARK
-    """Its cluster is the one that the disk belongs to, empty for a new disk."""
+    """The metadata version stored on the disk. Its cluster ID is empty for a new disk."""
     kind: int = BLOCK
     kept_ms: int = 0
-    """The age of what is on the disk, see `set_back`; 0: none."""
+    """The age counter on the disk, or 0 if it has none. See `disk_rollback`."""
     id: int = 0
-    """What the disk says it is called."""
+    """The chunkserver ID stored on the disk, or 0 for a new disk."""
 
 
 class Topology:
+    """Maintains the records of chunkservers and pools."""
+
     def __init__(self, core: Core, lineage: Lineage) -> None:
         self._core = core
         self._lineage = lineage
 
-    # ---- chunkservers
+    # ---- Chunkservers
 
     def authenticate(self, chunkserver: int, secret: str) -> ChunkServerRecord:
+        """Return a chunkserver's record. Raise NotFound if it is unknown, or Unauthenticated if the secret is wrong."""
         record = self._core.tables.chunkservers.get(chunkserver)
         if record is None:
             raise NotFound(
@@ -96,8 +101,11 @@ class Topology:
         return uuid in self._core.tables.by_uuid
 
     async def register(self, wish: Registration) -> ChunkServerRecord:
-        """The record of a new or returning chunkserver. A repeated first registration (its answer was lost) gives the
-        same; once the secret was presented it is always required."""
+        """Register a new or returning chunkserver and return its record.
+
+        A first registration can be repeated without the secret, in case its reply was lost. Once the secret has been
+        presented, it is always required.
+        """
         for what, value in (
             ("uuid", wish.uuid),
             ("address", wish.address),
@@ -106,7 +114,9 @@ class Topology:
         ):
             if not value:
                 raise InvalidArgument(
-                    f"a registration without {what}", where=wish.address, todo="Correct its configuration"
+                    f"cannot register the chunkserver: the {what} is missing",
+                    where=wish.address,
+                    todo="Correct the chunkserver's configuration",
                 )
         check_chunkserver(self._core, wish.level, wish.address)
         async with self._core.topology:
@@ -118,8 +128,8 @@ class Topology:
                     raise Unauthenticated(
                         f"this cluster does not know the uuid {wish.uuid}",
                         where=wish.address,
-                        todo="The disk belongs to another cluster: attach it there. If this cluster has lost its etcd, "
-                        "restore a backup, and keep the disk as it is",
+                        todo="The disk belongs to another cluster; use it there. If this cluster has lost its "
+                        "etcd data instead, do not erase the disk, and restore a metadata backup",
                     )
                 if lost := self._core.lost_clusters():
                     raise Unavailable(f"etcd has lost the metadata of cluster {lost[0]}", todo="See `curve status`")
@@ -134,15 +144,21 @@ class Topology:
             return record
 
     def _is_forgotten(self, wish: Registration) -> bool:
-        """Its record went with the newest metadata, and older ones are to be served: copysets may need it."""
+        """Return whether the disk belongs to this cluster but is missing from restored or outdated metadata.
+
+        Such a disk is accepted, because copysets may need its replicas.
+        """
         cluster, tables = self._core.tables.cluster, self._core.tables
         mine = cluster is not None and wish.mark.cluster == cluster.cluster_id
         wanted = self._core.config.serve_older_metadata or self._lineage.restored_over(wish.mark)
         return wanted and mine and wish.id > 0 and wish.id not in tables.chunkservers
 
     def _heard_of(self, record: ChunkServerRecord) -> None:
-        """A registration is a sign of life: a pool can be made at once, without waiting for the first heartbeat.
-        It says nothing of replicas: a process that dies at every start, while it loads them, must count as lost."""
+        """Count a registration as a heartbeat, so that a pool can be created without waiting for the first one.
+
+        This does not apply to a chunkserver that holds copysets and has reported before. One that crashes at every
+        start while loading its replicas must still be declared offline.
+        """
         state = self._core.monitor.servers.get(record.id)
         if state is not None and self._core.tables.copysets_of.get(record.id):
             return
@@ -150,7 +166,10 @@ class Topology:
         self._core.monitor.beat(record.id, beat, self._core.clock.monotonic(), self._core.clock.wall())
 
     def _check_kind(self, kind: int) -> None:
-        """An MDS that knows of no kinds would take them all for pools of volumes. Raises FailedPrecondition."""
+        """Raise FailedPrecondition if the feature level does not allow this kind of pool.
+
+        An MDS that does not know pool kinds would treat every pool as a block pool.
+        """
         if kind != BLOCK:
             FeatureLevel(self._core.tables.level).require(Feature.POOL_KINDS)
 
@@ -179,7 +198,7 @@ class Topology:
         return record
 
     async def _free_id(self) -> int:
-        """Older metadata may have forgotten ids that they gave, to disks that have not come yet."""
+        """Reserve an unused chunkserver ID, skipping IDs that outdated metadata may have lost track of."""
         tables = self._core.tables
         floor = max(tables.chunkservers, default=0) + _FORGOTTEN if self._core.config.serve_older_metadata else 0
         while True:
@@ -196,14 +215,15 @@ class Topology:
             raise FailedPrecondition(
                 f"chunkserver {record.id} was retired",
                 where=wish.address,
-                todo="Empty its data directory to use the disk anew",
+                todo="Empty its data directory to reuse the disk as a new chunkserver",
             )
         refuse_set_back(record, wish.kept_ms)
         if wish.kind != record.kind:
             raise FailedPrecondition(
-                f"the disk of {record.id} was registered for pools of kind {record.kind}, not {wish.kind}",
+                f"the disk of daemon {record.id} was registered for pools of kind {record.kind}, not {wish.kind}",
                 where=wish.address,
-                todo="Start the daemon that its data belong to, or empty its data directory",
+                todo="Start the kind of daemon (chunkserver or metaserver) that wrote the data, or empty the "
+                "data directory",
             )
         changed = msgspec.structs.replace(
             record,
@@ -217,7 +237,8 @@ class Topology:
             capacity=wish.capacity or record.capacity,
             version=wish.version,
             level=wish.level,
-            kept_ms=record.kept_ms if wish.kept_ms else 0,  # it has lost count, and begins anew
+            # A disk that reports no age restarts its counter, so reset the stored one too.
+            kept_ms=record.kept_ms if wish.kept_ms else 0,
         )
         moved = (changed.physical_pool, changed.poolset) != (record.physical_pool, record.poolset)
         if moved and self._core.tables.copysets_of.get(record.id):
@@ -233,6 +254,7 @@ class Topology:
         return changed
 
     def _check_place(self, record: ChunkServerRecord) -> None:
+        """Raise FailedPrecondition if the record puts a server in two zones or a physical pool in two poolsets."""
         for other in self._core.tables.chunkservers.values():
             if other.id == record.id or other.admin == RETIRED or other.physical_pool != record.physical_pool:
                 continue
@@ -250,7 +272,7 @@ class Topology:
                 )
 
     async def _take_address(self, record: ChunkServerRecord) -> None:
-        """An address given to another pod must no longer lead to the chunkserver that had it."""
+        """Remove this chunkserver's address from any other record, because pod IP addresses are reused."""
         former = [
             msgspec.structs.replace(other, address="")
             for other in self._core.tables.chunkservers.values()
@@ -262,7 +284,7 @@ class Topology:
     async def learn(
         self, record: ChunkServerRecord, *, address: str, capacity: int, version: str, level: int = 0, kept_ms: int = 0
     ) -> ChunkServerRecord:
-        """Keeps what a heartbeat says and a later leader needs before the first heartbeat reaches it."""
+        """Store the changes in a heartbeat that a future MDS leader needs before it receives a heartbeat itself."""
         grown = abs(capacity - record.capacity) * 50 > record.capacity if capacity else False
         same = version in ("", record.version) and level == record.level
         kept_ms = remembered(record, kept_ms).kept_ms
@@ -290,7 +312,7 @@ class Topology:
         return changed
 
     async def learn_failure(self, chunkserver: int, beat: Beat) -> None:
-        """Remembers that the disk has failed; one that goes on failing is drained from now on."""
+        """Record a disk failure that a heartbeat reports, and start draining a disk that fails repeatedly."""
 
         def changed() -> ChunkServerRecord:
             record = self._core.tables.chunkservers[chunkserver]
@@ -308,6 +330,7 @@ class Topology:
         self._core.on_event(event, {"chunkserver": chunkserver, "why": beat.failure, "count": len(after.disk_failures)})
 
     async def set_state(self, chunkserver: int, admin: int) -> None:
+        """Activate, drain or retire a chunkserver. Activating it also clears its failure history and disk age."""
         async with self._core.topology:
             record = self._core.tables.chunkservers.get(chunkserver)
             if record is None:
@@ -319,9 +342,9 @@ class Topology:
             copysets = len(self._core.tables.copysets_of.get(chunkserver, ()))
             if record.admin == RETIRED:
                 raise FailedPrecondition(
-                    f"chunkserver {chunkserver} is retired for good",
+                    f"chunkserver {chunkserver} is permanently retired",
                     where=record.address,
-                    todo="Empty its data directory and start it: it registers as a new one",
+                    todo="Empty its data directory and start it, so that it registers as a new chunkserver",
                 )
             if admin == RETIRED and copysets:
                 raise FailedPrecondition(
@@ -331,9 +354,10 @@ class Topology:
                 )
             if admin == RETIRED and pending_moves.reports_missing(self._core, chunkserver):
                 raise Unavailable(
-                    f"this MDS has just taken over: a copyset may be on its way to chunkserver {chunkserver}",
+                    f"cannot retire chunkserver {chunkserver} yet: this MDS has just become leader and does not know "
+                    "whether a replica is being moved to it",
                     where=record.address,
-                    todo="Repeat the request in a few seconds",
+                    todo="Retry in a few seconds",
                 )
             if admin == RETIRED and pending_moves.receives(self._core, chunkserver):
                 raise FailedPrecondition(
@@ -349,8 +373,11 @@ class Topology:
             self._core.on_event("chunkserver_state", {"chunkserver": chunkserver, "admin": admin})
 
     async def retire_drained(self) -> list[int]:
-        """A drained chunkserver that holds nothing any more is retired: for good, so only where a person wanted it
-        empty. One that failed again and again may be good after all, and its process must be able to start again."""
+        """Retire the draining chunkservers that are empty, and return their IDs.
+
+        Retirement is permanent, so it applies only where an administrator requested the drain. A disk that was drained
+        because of repeated failures may turn out to be healthy, and its chunkserver must be able to start again.
+        """
         retired = []
         for record in list(self._core.tables.chunkservers.values()):
             if record.admin != PENDING or failing_disks.failing(record) or self._core.tables.copysets_of.get(record.id):
@@ -364,7 +391,7 @@ class Topology:
             retired.append(record.id)
         return retired
 
-    # ---- pools
+    # ---- Pools
 
     async def create_pool(
         self,
@@ -378,10 +405,12 @@ class Topology:
         zones: int = 0,
         kind: int = BLOCK,
     ) -> PoolRecord:
-        """Stores the pool and its copysets; chunkservers are told with their next heartbeats. A creation that was cut
-        short is taken up where it stopped."""
+        """Create a pool and its copysets, or resume an interrupted creation.
+
+        The chunkservers are ordered to create the replicas in the replies to their next heartbeats.
+        """
         if not name:
-            raise InvalidArgument("a pool needs a name", todo="Give one")
+            raise InvalidArgument("a pool needs a name", todo="Specify a name")
         self._check_kind(kind)
         replicas = replicas or DEFAULT_REPLICAS
         zones = zones or replicas
@@ -390,7 +419,7 @@ class Topology:
             raise InvalidArgument(
                 f"{replicas} replicas in {zones} zones are not possible",
                 where=name,
-                todo="Replicas from 1 to 7, zones from 1 to the number of replicas",
+                todo="Use 1 to 7 replicas, and between 1 and that many zones",
             )
         if copysets > MAX_COPYSETS:
             raise InvalidArgument(f"{copysets} copysets are too many", where=name, todo=f"At most {MAX_COPYSETS}")
@@ -405,7 +434,8 @@ class Topology:
                 if pool.complete:
                     return pool
             candidates = self._candidates((kind, physical_pool))
-            # In a thread: for thousands of chunkservers it takes seconds, and the lease must be renewed meanwhile.
+            # Planning takes seconds for thousands of chunkservers. Run it in a thread, so that the etcd lease can still
+            # be renewed.
             plan = await asyncio.to_thread(
                 placement.plan,
                 candidates,
@@ -440,6 +470,7 @@ class Topology:
             return await self._fill(pool, plan)
 
     async def _fill(self, pool: PoolRecord, plan: placement.Placement) -> PoolRecord:
+        """Store the planned copysets that do not exist yet, and mark the pool as complete."""
         present = {copyset for pool_id, copyset in self._core.tables.copysets if pool_id == pool.id}
         missing = [
             CopysetRecord(pool=pool.id, id=number, members=members)
@@ -479,7 +510,9 @@ class Topology:
         ]
         if differs:
             raise AlreadyExists(
-                f"a pool of this name exists with {' and '.join(differs)}", where=pool.name, todo="Choose another name"
+                f"a pool with this name already exists with {' and '.join(differs)}",
+                where=pool.name,
+                todo="Choose another name",
             )
 
     def _candidates(self, place: Place) -> Sequence[placement.Candidate]:
@@ -494,7 +527,7 @@ class Topology:
         return found
 
     async def wait_for_leaders(self, pool: PoolRecord, timeout: float) -> None:
-        """Until every copyset of the pool has a leader, or the time is up."""
+        """Wait until every copyset of the pool has a leader, or until `timeout` seconds have passed."""
         keys = [key for key in self._core.tables.copysets if key[0] == pool.id]
         deadline = self._core.clock.monotonic() + timeout
         while True:

@@ -1,4 +1,4 @@
-"""State and reports → the view that schedulers decide on."""
+"""Build the cluster view for the schedulers from the records and the chunkserver reports."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ from curve_storage.mds.view.operations import Change
 from curve_storage.mds.view.reports import Beat, Disk, Monitor, Online
 
 READWRITE, PENDING, RETIRED = 0, 1, 2
+"""The administrative states of a chunkserver, as in `AdminState` in mds.proto. PENDING means "being drained"."""
 
 
 def node(tables: Tables, monitor: Monitor, chunkserver: int, now: float) -> Node:
+    """Describe one chunkserver for the schedulers."""
     record = tables.chunkservers[chunkserver]
     online = monitor.online(chunkserver, now)
     state = monitor.servers.get(chunkserver)
@@ -39,7 +41,7 @@ def node(tables: Tables, monitor: Monitor, chunkserver: int, now: float) -> Node
 
 
 class Groups(Mapping[CopysetKey, Group]):
-    """The copysets as schedulers see them, each made when it is asked for."""
+    """A mapping of all copysets as the schedulers see them. Each value is built on first access."""
 
     def __init__(self, tables: Tables, monitor: Monitor, now: float) -> None:
         self._tables, self._monitor, self._now = tables, monitor, now
@@ -80,8 +82,11 @@ class Groups(Mapping[CopysetKey, Group]):
 
 
 def attention(tables: Tables, monitor: Monitor, now: float) -> set[CopysetKey]:
-    """All copysets that may be anything but in order: a leader and as many members as there should be, all of them on
-    chunkservers that are online, stay in use and have reported a sound replica. In a large cluster they are few."""
+    """Return the copysets that may be unhealthy, so that the rest need not be examined.
+
+    A copyset is omitted if it has a leader and the right number of members, and all members are online, are not being
+    drained and have reported an intact replica. In a large cluster the result is small.
+    """
     found = tables.unsized | tables.crowded | tables.fresh | monitor.unled | monitor.lagging
     for number, record in tables.chunkservers.items():
         state = monitor.servers.get(number)
@@ -102,6 +107,7 @@ def attention(tables: Tables, monitor: Monitor, now: float) -> set[CopysetKey]:
 
 
 def view(tables: Tables, monitor: Monitor, steps: Mapping[CopysetKey, Step], *, now: float, per_node: int) -> View:
+    """Build the cluster view. `steps` are in progress, and `per_node` limits concurrent copies to a chunkserver."""
     return View(
         {i: node(tables, monitor, i, now) for i, r in tables.chunkservers.items() if r.admin != RETIRED},
         Groups(tables, monitor, now),
@@ -114,7 +120,7 @@ def view(tables: Tables, monitor: Monitor, steps: Mapping[CopysetKey, Step], *, 
 
 
 class Led(Mapping[int, set[CopysetKey]]):
-    """Copysets by the chunkserver that leads them; only those that are in the metadata."""
+    """A mapping from each chunkserver to the copysets that it leads, limited to copysets in the metadata."""
 
     def __init__(self, tables: Tables, monitor: Monitor) -> None:
         self._tables, self._monitor = tables, monitor

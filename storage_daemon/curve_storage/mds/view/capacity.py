@@ -1,4 +1,4 @@
-"""How much can be stored, and how much has been promised. Pure arithmetic, all in bytes."""
+"""Calculate the usable capacity of pools and the space that is left for new volumes. All sizes are in bytes."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from curve_storage.units import format_size
 
 
 def usable(zone_capacities: Sequence[int], replicas: int, zones: int) -> int:
-    """The most data that fits `replicas` times when no zone may hold more than `replicas - zones + 1` copies of a byte.
+    """Return how many bytes fit into the zones when each byte is stored `replicas` times.
 
-    With as many zones as replicas this is the largest x with sum(min(capacity, x)) ≥ replicas · x: a zone much larger
-    than the others cannot be used up.
+    No zone may hold more than `replicas - zones + 1` copies of a byte. With as many zones as replicas, the result is
+    the largest x for which sum(min(capacity, x)) ≥ replicas · x. A zone that is much larger than the others therefore
+    cannot be filled.
     """
     copies_per_zone = max(1, replicas - zones + 1)
     if len(zone_capacities) < zones or not zone_capacities:
@@ -28,18 +29,22 @@ def usable(zone_capacities: Sequence[int], replicas: int, zones: int) -> int:
 
 
 def left(*, capacity: int, promised: int, over_provisioning: float) -> int:
-    """Bytes that can still be promised to volumes: creation, growth and reported capacity all go by this."""
+    """Return the bytes that can still be provisioned to volumes.
+
+    Volume creation, volume expansion and the reported free capacity all use this value.
+    """
     return max(0, int(capacity * over_provisioning) - promised)
 
 
 def check_promise(*, poolset: str, capacity: int, promised: int, wanted: int, over_provisioning: float) -> None:
-    """Raises PoolsetFull with the figures when `wanted` more bytes are more than are `left`."""
+    """Raise PoolsetFull if the poolset has too little unprovisioned space for the requested number of bytes."""
     remaining = left(capacity=capacity, promised=promised, over_provisioning=over_provisioning)
     if wanted <= remaining:
         return
     raise PoolsetFull(
-        f"{format_size(wanted)} more do not fit: poolset {poolset} holds {format_size(capacity)} of data, "
-        f"{format_size(promised)} are promised to volumes and {format_size(remaining)} are left"
+        f"cannot provision {format_size(wanted)}: poolset {poolset} has a usable capacity of "
+        f"{format_size(capacity)}, of which {format_size(promised)} is provisioned to volumes and "
+        f"{format_size(remaining)} is left"
         + (f" (over-provisioning {over_provisioning:g})" if over_provisioning != 1 else ""),
         where=f"poolset {poolset}",
         todo="Add chunkservers, delete volumes, empty the recycle bin, or raise over_provisioning of the MDS",
@@ -49,8 +54,11 @@ def check_promise(*, poolset: str, capacity: int, promised: int, wanted: int, ov
 def counted(
     present: Mapping[int, tuple[str, int]], lost: Mapping[int, tuple[str, int]], zones: int
 ) -> Mapping[int, tuple[str, int]]:
-    """The disks that make a pool's capacity; all are chunkserver → (zone, capacity). Lost ones count while nothing can
-    take their zone's place and the majority serves: else one node of three that is down would leave no room at all."""
+    """Return the disks that count towards a pool's capacity. Each mapping is chunkserver ID → (zone, capacity).
+
+    Offline disks still count while a majority of the required zones is serving and no other zone can replace theirs.
+    Otherwise a three-node cluster with one node down would have no capacity at all.
+    """
     serving = {zone for zone, _ in present.values()}
     if not zones // 2 < len(serving) < zones:
         return present
@@ -58,7 +66,7 @@ def counted(
 
 
 def by_zone(capacities: Mapping[int, tuple[str, int]]) -> list[int]:
-    """chunkserver → (zone, capacity) summed up per zone."""
+    """Return the total capacity of each zone, given a mapping of chunkserver ID → (zone, capacity)."""
     zones: dict[str, int] = {}
     for zone, capacity in capacities.values():
         zones[zone] = zones.get(zone, 0) + capacity

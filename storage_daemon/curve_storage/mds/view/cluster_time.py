@@ -1,7 +1,8 @@
-"""The time of day that an MDS tells and goes by: its own, unless most servers of the cluster agree on another.
+"""The cluster's wall-clock time: that of the MDS, unless a majority of the servers agree on a different time.
 
-A machine may be hours or years off: no time service, a hardware clock with an empty battery. By such a time the recycle
-bin would be emptied at once, and tokens and epochs would jump with each change of leader.
+A machine's clock can be wrong by hours or years, for example without NTP or with an empty clock battery. If the MDS
+trusted such a clock, it could purge the recycle bin prematurely, and token expiry times and epochs would jump at each
+leader change.
 """
 
 from __future__ import annotations
@@ -13,23 +14,26 @@ from typing import Final
 from curve_storage.clock import Clock
 
 TOLERANCE: Final = 30.0
-"""Seconds by which clocks may differ, with the time that a heartbeat takes."""
+"""Seconds by which clocks may differ and still agree. This includes the latency of a heartbeat."""
 _LASTS: Final = 600.0
+"""Seconds for which a server's clock sample is used."""
 _MANY: Final = 32
+"""Above this number of servers, the correction is not recalculated for every heartbeat."""
 _LOOK_EVERY: Final = 1.0
 
 
 class CommonTime:
-    """Implements Clock."""
+    """A `Clock` whose wall time is corrected by the times that servers report in their heartbeats."""
 
     def __init__(self, own: Clock) -> None:
         self._own = own
-        self._offsets: dict[str, tuple[float, float]] = {}  # server → seconds ahead of this machine, heard when
+        # By server: the seconds by which its clock is ahead of the local one, and when that was measured.
+        self._offsets: dict[str, tuple[float, float]] = {}
         self._looked = float("-inf")
         self.correction = 0.0
-        """Seconds that the own clock is behind the others."""
+        """Seconds by which the local clock is behind the majority."""
         self.disputed = False
-        """Too few servers tell theirs, and one of them differs: nobody knows who is right."""
+        """Whether too few servers have reported to form a majority, and at least one of them disagrees."""
 
     def monotonic(self) -> float:
         return self._own.monotonic()
@@ -38,9 +42,16 @@ class CommonTime:
         return self._own.wall() + self.correction
 
     def hear(self, server: str, wall: float, count: Callable[[], int] = lambda: 1) -> None:
-        """The time of day of a server's machine, just now. count: how many servers the cluster has; until more than
-        half of them have told theirs (older versions do not), nothing changes. When they are many, all together are
-        looked at once a second at most: each heartbeat comes by here."""
+        """Record the current wall time of a server and update the correction.
+
+        The correction changes only after more than half of the servers have reported; older versions do not report
+        their time. Every heartbeat calls this, so large clusters recalculate at most once per second.
+
+        Args:
+            server: The name of the server.
+            wall: Its time, in seconds since 1970.
+            count: Returns the number of servers in the cluster.
+        """
         now = self._own.monotonic()
         self._offsets[server] = wall - self._own.wall(), now
         if len(self._offsets) > _MANY and now - self._looked < _LOOK_EVERY:
@@ -54,14 +65,17 @@ class CommonTime:
         self.disputed = not enough and any(abs(offset - self.correction) > TOLERANCE for offset in offsets)
 
     def wrong(self) -> dict[str, float]:
-        """Servers whose clock differs from this time, with the seconds that it is ahead; "" is this machine."""
+        """Return the servers whose clock is wrong, with the seconds by which it is ahead. "" is the local machine."""
         found = {server: offset - self.correction for server, (offset, _) in self._offsets.items()}
         found[""] = -self.correction
         return {server: ahead for server, ahead in found.items() if abs(ahead) > 2 * TOLERANCE}
 
 
 def agreed(offsets: list[float], servers: int = 1) -> float:
-    """What more than half of all servers say, 0 when they do not agree or agree with this machine."""
+    """Return the clock offset on which more than half of all servers agree.
+
+    The result is 0 if there is no such majority, or if it agrees with the local clock.
+    """
     if not offsets:
         return 0.0
     middle = median_low(offsets)

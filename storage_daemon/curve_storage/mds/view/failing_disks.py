@@ -1,8 +1,11 @@
-"""Disks that fail now and then. One error may pass; a disk that goes on failing is emptied as if it were drained by
-hand, since each failure ends its chunkserver and costs copysets their leader.
+"""Drain disks that fail repeatedly.
 
-Disks that fail at the same time have a cause in common: a controller, a storage behind them, a kernel. Emptying them
-all would leave no place for the data of one that is really lost, so such failures are told and drain nothing."""
+A single I/O error may be transient. A disk that keeps failing is drained automatically, because each failure restarts
+its chunkserver and forces leader elections.
+
+Disks that fail at the same time probably have a common cause, such as a controller, a storage array or the kernel.
+Draining all of them would leave no space to rebuild a disk that is really lost, so such failures are only reported.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,27 @@ from curve_storage.mds.state.records import ChunkServerRecord
 from curve_storage.mds.view.builder import PENDING, READWRITE
 
 FAILURES: Final = 3
+"""A disk is drained after this many failures within `WITHIN_DAYS` days."""
 WITHIN_DAYS: Final = 7
 _WITHIN_MS: Final = WITHIN_DAYS * 86_400_000
 _TOGETHER_MS: Final = 600_000
-"""A process that is started again and again waits up to five minutes in between."""
+"""Failures within this many milliseconds count as simultaneous. A restart backoff can last up to five minutes."""
 _MANY: Final = 2
-"""So many other disks at the same time are no coincidence."""
+"""Failures are correlated if at least this many other disks failed at the same time."""
 
 
 def failed(
     record: ChunkServerRecord, at_ms: int, message: str, now_ms: int, every: Iterable[ChunkServerRecord] = ()
 ) -> ChunkServerRecord:
-    """The record with this failure, which may have been told before. at_ms: when, by which failures are told apart.
-    every: all chunkservers."""
+    """Add a disk failure to a chunkserver's record, and start draining the disk if it has failed too often.
+
+    Args:
+        record: The record. It is returned unchanged if the failure is already known or no longer counts.
+        at_ms: When the disk failed. This also identifies the failure.
+        message: The error that the chunkserver reported.
+        now_ms: The current time.
+        all_chunkservers: The records in which to look for simultaneous failures.
+    """
     if not at_ms or at_ms <= record.forgiven_ms or at_ms in record.disk_failures:
         return record
     lately = tuple(sorted(at for at in (*record.disk_failures, at_ms) if now_ms - at < _WITHIN_MS))
@@ -40,16 +51,17 @@ def failed(
 
 
 def failing(record: ChunkServerRecord) -> bool:
+    """Return whether the disk has reached the number of failures at which it is drained."""
     return len(record.disk_failures) >= FAILURES
 
 
 def spared(record: ChunkServerRecord, now_ms: int) -> bool:
-    """It failed as often as one that is drained, but others did with it."""
+    """Return whether a repeatedly failing disk stays in use because other disks failed at the same time."""
     return failing(record) and record.admin == READWRITE and now_ms - record.disk_failures[0] < _WITHIN_MS
 
 
 def _shared(record: ChunkServerRecord, every: Iterable[ChunkServerRecord]) -> bool:
-    """Whether other disks failed with this one, at least once."""
+    """Return whether at least one failure of this disk coincided with failures of several other disks."""
     others = [each.disk_failures for each in every if each.disk_failures and each.id != record.id]
     return any(
         sum(any(abs(at - other) < _TOGETHER_MS for other in failures) for failures in others) >= _MANY
@@ -58,6 +70,6 @@ def _shared(record: ChunkServerRecord, every: Iterable[ChunkServerRecord]) -> bo
 
 
 def forgiven(record: ChunkServerRecord) -> ChunkServerRecord:
-    """An administrator says that the disk is good."""
+    """Return the record without its failure history, after an administrator has declared the disk healthy."""
     latest = max(record.disk_failures, default=record.forgiven_ms)
     return msgspec.structs.replace(record, disk_failures=(), disk_failure="", forgiven_ms=latest)

@@ -1,4 +1,7 @@
-"""What schedulers see: a picture of the cluster at one moment. Plain data, so that decisions can be simulated."""
+"""The input and output of the schedulers: a view of the cluster at one moment, and the steps to take.
+
+These are plain data structures, so that scheduling decisions can be simulated.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,12 @@ from curve_storage.mds.state.records import BLOCK, Place
 from curve_storage.mds.state.tables import CopysetKey
 
 _DOUBTS_PER_TURN = 4
+"""After this many penalties, a target ranks below one in a zone or on a server that the copyset already uses."""
 
 
 class StepKind(Enum):
+    """The kinds of change that a scheduler can make to a copyset."""
+
     TRANSFER_LEADER = "transfer_leader"
     ADD_PEER = "add_peer"
     REMOVE_PEER = "remove_peer"
@@ -24,8 +30,12 @@ class StepKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One thing to be done to one copyset. target: the new member, the new leader, or the member to remove; old: the
-    member that CHANGE_PEER replaces."""
+    """One change to one copyset.
+
+    Attributes:
+        target: The new member, the new leader or the member to remove, depending on `kind`.
+        old: The member that CHANGE_PEER replaces.
+    """
 
     copyset: CopysetKey
     kind: StepKind
@@ -37,7 +47,7 @@ class Step:
     def __str__(self) -> str:
         match self.kind:
             case StepKind.CHANGE_PEER:
-                return f"replace chunkserver {self.old} by {self.target}"
+                return f"replace chunkserver {self.old} with {self.target}"
             case StepKind.ADD_PEER:
                 return f"add chunkserver {self.target}"
             case StepKind.REMOVE_PEER:
@@ -48,10 +58,21 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A chunkserver. online: heard of lately. offline: given up. draining: to be emptied. writable: its disk takes
-    new data. settled: online for long enough to be given leaders. level: the feature level that its version knows.
-    free, capacity: bytes, None when not known; per_copyset: bytes that its replicas have on average. failed: it is
-    draining because its disk stores nothing any more. chunks: given to volumes in its copysets, written or not."""
+    """A chunkserver or metaserver, as the schedulers see it.
+
+    Attributes:
+        online: It has sent a heartbeat recently.
+        offline: It has been down for so long that its replicas must be rebuilt elsewhere.
+        draining: Its replicas must be moved elsewhere.
+        writable: Its disk accepts new data.
+        warmed_up: It has been online for long enough to be given leaders.
+        level: The highest feature level that it supports.
+        free: Its free bytes, or None if unknown.
+        capacity: Its total bytes, or None if unknown.
+        per_copyset: The average size of its replicas in bytes.
+        failed: It is draining because its disk has failed.
+        chunks: The number of chunks allocated in its copysets, whether written or not.
+    """
 
     id: int
     zone: str
@@ -74,7 +95,7 @@ class Node:
         return self.online and not self.draining and self.writable
 
     def size_of(self, group: Group) -> int:
-        """Bytes that its replica of this copyset may have: its share of what is used, by the chunks given to it."""
+        """Estimate the bytes of this chunkserver's replica of a copyset from its share of the allocated chunks."""
         if not self.chunks or self.capacity is None or self.free is None:
             return self.per_copyset
         return (self.capacity - self.free) * group.chunks // self.chunks
@@ -82,10 +103,16 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """A copyset. leader: 0 when there is none that is online. lost: members whose replica is gone or corrupt. ghosts:
-    nodes that still hold a replica although they are not members. learners: those that are about to become one, or were
-    when the change ended. unreached: members that should not lead, since a client does not reach them or they wait for
-    a newer version. chunks: given to volumes, written or not."""
+    """A copyset, as the schedulers see it.
+
+    Attributes:
+        leader: The leader, or 0 if there is none that is online.
+        lost: Members whose replica is missing or corrupt.
+        stale_holders: Chunkservers that still hold a replica although they are not members.
+        learners: Chunkservers that are joining, or were joining when a membership change was interrupted.
+        unreached: Members that should not lead, because a client cannot reach them, or they are halted or lagging.
+        chunks: The number of chunks allocated to volumes, whether written or not.
+    """
 
     key: CopysetKey
     members: tuple[int, ...]
@@ -106,11 +133,20 @@ Keys = Collection[CopysetKey]
 
 @dataclass(slots=True)
 class View:
-    """nodes, groups: what there is. on, led: copysets by member, and by leader; attention: all copysets that may need
-    another member or have no leader, and perhaps more. Where these three are not given they are made of the groups. In
-    a large cluster they are given, and `groups` makes a group when it is asked for.
+    """The chunkservers and copysets of the cluster at one moment, and the steps that are in progress.
 
-    steps: what is under way already, one per copyset at most; `copying` counts replicas on their way to a node.
+    The two indices are computed from `groups` if they are not given. For a large cluster they are given, and `groups`
+    builds each value on first access.
+
+    Attributes:
+        nodes: The chunkservers that are not retired.
+        groups: The copysets.
+        steps: The steps in progress, at most one per copyset.
+        per_node: The maximum number of replicas that are copied to one chunkserver at a time.
+        by_member: An index of the copysets that each chunkserver is a member of.
+        by_leader: An index of the copysets that each chunkserver leads.
+        suspects: A superset of the copysets that need a new member or have no leader. None means all.
+        copying: The number of replicas that are being copied to each chunkserver.
     """
 
     nodes: dict[int, Node]
@@ -120,9 +156,11 @@ class View:
     on: Mapping[int, Keys] | None = None
     led: Mapping[int, Keys] | None = None
     attention: Keys | None = None
-    load: dict[int, int] = field(default_factory=dict)  # copysets per node, as if all steps were done
+    # The number of copysets on each chunkserver once all steps have finished.
+    load: dict[int, int] = field(default_factory=dict)
     copying: dict[int, int] = field(default_factory=dict)
-    tried: Mapping[CopysetKey, Mapping[int, int]] = field(default_factory=dict)  # see `Operators`
+    # See `Operations.failed_attempts`.
+    tried: Mapping[CopysetKey, Mapping[int, int]] = field(default_factory=dict)
     _places: dict[Place, Places] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -163,7 +201,7 @@ class View:
         return node.takes_replicas and self.copying.get(node.id, 0) < self.per_node
 
     def take(self, step: Step) -> Step:
-        """Counts a step as under way, so that the rest of the round sees it."""
+        """Register a step as in progress, so that later decisions account for it, and return it."""
         self.steps[step.copyset] = step
         self._count(step)
         return step
@@ -173,39 +211,42 @@ class View:
         return (self.groups[key] for key in sorted(self.on.get(node, ())))
 
     def groups_led(self, node: int) -> Iterable[Group]:
-        """By what is said of the leader; whether it is online is another question."""
+        """Return the copysets that a chunkserver was last reported to lead, even if it is no longer online."""
         assert self.led is not None
         return (self.groups[key] for key in sorted(self.led.get(node, ())))
 
     def noticed(self) -> list[Group]:
-        """All groups that may need another member, in order. Those with attempts in vain come last, or they would keep
-        the only target busy for ever."""
+        """Return the copysets that may need a new member, in the order in which to handle them.
+
+        Those with failed attempts come last, because they could otherwise occupy the only target forever.
+        """
         keys = sorted(self.groups if self.attention is None else self.attention)
         if self.tried:
             keys.sort(key=lambda key: sum(self.tried.get(key, {}).values()))
         return [self.groups[key] for key in keys]
 
     def idle(self, group: Group) -> bool:
-        """It can be changed now: a leader that is online, no change and no step under way."""
+        """Return whether the copyset can be changed now: it has an online leader and no change or step in progress."""
         return bool(group.leader) and not group.changing and group.key not in self.steps
 
     def drains(self, number: int) -> bool:
-        """Whether this chunkserver is there and to be emptied."""
+        """Return whether the chunkserver is being drained and is not offline."""
         node = self.nodes.get(number)
         return node is not None and node.draining and not node.offline
 
     def alive(self, group: Group) -> list[int]:
+        """Return the members that are online and have an intact replica."""
         return [m for m in group.members if m in self.nodes and self.nodes[m].online and m not in group.lost]
 
     def has_quorum(self, group: Group) -> bool:
         return len(self.alive(group)) > len(group.members) // 2
 
     def unhurried(self) -> View:
-        """The same, as if no chunkserver were busy with copies, to see whether there is a place at all."""
+        """Return a view without steps or copy limits, to find out whether a replica has any possible target."""
         return View(self.nodes, self.groups, per_node=1 << 30, on=self.on, led=self.led, attention=self.attention)
 
     def places(self, place: Place) -> Places:
-        """Where replicas can go now."""
+        """Return the chunkservers of a physical pool that can take a replica now."""
         found = self._places.get(place)
         if found is None:
             found = self._places[place] = Places()
@@ -217,13 +258,16 @@ class View:
         return found
 
     def _has_room(self, number: int, size: int, replicas: int) -> bool:
-        """For so many of `size` bytes, beside those on their way to it."""
+        """Return whether `replicas` more replicas of `size` bytes fit, in addition to those being copied there."""
         free = self.nodes[number].free
         return free is None or free >= size * (replicas + self.copying.get(number, 0))
 
     def _too_small(self, number: int, size: int, chunks: int) -> bool:
-        """For one more replica of `size` bytes in so many chunks, by its free space and by what it has been given.
-        Sizes are estimates: by the free space alone, a disk as large as a full one would not get its last replica."""
+        """Return whether a disk cannot hold one more replica of `size` bytes and `chunks` chunks.
+
+        Both its free space and its allocated chunks must indicate this. Sizes are estimates, and by free space alone a
+        disk of the same size as a full one would never receive its last replica.
+        """
         node = self.nodes[number]
         if node.capacity is None or self._has_room(number, size, 1):
             return False
@@ -231,12 +275,14 @@ class View:
         return node.capacity < held + size
 
     def target_for(self, group: Group, remaining: Iterable[int], *, below: int | None = None) -> int:
-        """The node to get a new replica beside `remaining`; 0 when there is none. below: only nodes with fewer
-        copysets.
+        """Choose the chunkserver for a new replica alongside the `remaining` members, or return 0 if there is none.
 
-        The copyset must reach its number of zones; a zone that is used already is taken only when the others suffice.
-        Among the rest `Rank` decides. With `below`, for a move that need not be, only a node with room for the replica
-        twice: a full member makes writes wait, and so does a learner. Therefore never one that is too small.
+        The copyset must reach its required number of zones, so a zone is used twice only if the others suffice. Among
+        the eligible chunkservers, `TargetRank` decides. A disk that is too small is never chosen, because a full member
+        or learner blocks writes.
+
+        `below` marks an optional move for balancing. The target must then have fewer than `below` copysets, and free
+        space for twice the size of the replica.
         """
         keep = [self.nodes[m] for m in remaining if m in self.nodes]
         used_zones = {node.zone for node in keep}
@@ -272,10 +318,12 @@ class View:
                 if best is None or found < best:
                     best = found
                 if not (found.server_used or learners or found.doubts):
-                    break  # the best of its zone
+                    # No later chunkserver in this zone can rank higher.
+                    break
         if best is None:
             return 0
-        if best.blank and best.tight:  # one with room may only be busy
+        # Wait if a better target with enough space is merely busy with another copy.
+        if best.blank and best.tight:
             busy = [self.nodes[n] for n in (self.copying.keys() & self.nodes.keys()) - {*group.members, *group.ghosts}]
             ranks = [rank(node) for node in busy if node.place == group.place and node.takes_replicas]
             if any(other < best and not other.tight and not (strict and other.zone_used) for other in ranks):
@@ -284,9 +332,16 @@ class View:
 
 
 class Rank(NamedTuple):
-    """Of a node as the place of a new replica; the least is the best. blank: it is no learner, which would have most of
-    the data. tight: it seems to lack the room. doubts: that, and each attempt in vain. load: copysets.
-    turns: after a few doubts, a zone or server that is used already is better than no replica."""
+    """The sort key of a chunkserver as the target of a new replica. The lowest is the best.
+
+    Attributes:
+        penalty_tier: The penalties in coarse steps. After several, sharing a zone or server is better than having no
+            replica.
+        needs_full_copy: It is not a learner, which would already have most of the data.
+        penalties: The number of its failed attempts, plus one if it is low on space.
+        low_on_space: It appears to lack the free space for the replica.
+        load: The number of its copysets.
+    """
 
     turns: int
     zone_used: bool
@@ -300,7 +355,7 @@ class Rank(NamedTuple):
 
 @dataclass(slots=True)
 class Places:
-    """Nodes that can take a replica now, by zone: (copysets, node), the emptiest first."""
+    """The chunkservers that can take a replica now, by zone, as sorted (number of copysets, ID) pairs."""
 
     zones: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
 
@@ -313,5 +368,5 @@ class Places:
             insort(ranked, (after, node.id))
 
     def least(self) -> int | None:
-        """The fewest copysets of a node that can take one more; None when there is none."""
+        """Return the lowest number of copysets on any of these chunkservers, or None if there are none."""
         return min((ranked[0][0] for ranked in self.zones.values() if ranked), default=None)

@@ -1,7 +1,8 @@
-"""Steps under way: at most one per copyset, each with the configuration it was made for and a time limit.
+"""Track the scheduler steps that are in progress, such as replica moves and leader transfers.
 
-Operators live in memory. After a change of leader none is left; a change that is still running in a copyset is seen
-in its leader's report, and its result is learned from the epoch.
+Each copyset has at most one operation, with a deadline and the configuration epoch for which it was planned. Operations
+exist only in memory and are lost when the MDS leader changes. The new leader sees a running membership change in the
+report of the copyset's leader, and learns the result from the new epoch.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.model import Step, StepKind
 
 COOL_DOWN = 15.0
-"""Seconds a copyset is left alone after a step failed on it, so that a hopeless step is not repeated at every beat."""
+"""Seconds for which a copyset gets no new operation after one has failed, so that it is not retried constantly."""
 
 
 MAX_REFUSALS = 5
-"""A leader's FAILED may still be about an earlier change; after this many beats it is about this one."""
+"""A reported failure may refer to an earlier change. After this many reports it is attributed to the current one."""
 
 
 class Change(Enum):
-    """What a copyset's leader says about its latest change of membership."""
+    """The state of a copyset's latest membership change, as reported by its leader."""
 
     NONE = 0
     RUNNING = 1
@@ -33,6 +34,8 @@ class Change(Enum):
 
 @dataclass(frozen=True, slots=True)
 class LeaderReport:
+    """The latest report from the leader of a copyset."""
+
     leader: int
     term: int
     epoch: int
@@ -41,14 +44,20 @@ class LeaderReport:
     change: Change = Change.NONE
     change_error: str = ""
     unreached: tuple[int, ...] = ()
-    """Members that some client does not reach."""
+    """Members that at least one client cannot reach."""
     behind: tuple[int, ...] = ()
-    """Voters that have stored nothing of what is committed for a while."""
+    """Voters that have not stored any committed entries for some time."""
 
 
 @dataclass(slots=True)
 class Operator:
-    """epoch: of the configuration the step was decided for. started, deadline: monotonic seconds."""
+    """A scheduler step that is being carried out.
+
+    Attributes:
+        epoch: The epoch of the copyset configuration for which the step was planned.
+        started: The start time, in monotonic seconds.
+        deadline: The time at which the operation is abandoned, in monotonic seconds.
+    """
 
     step: Step
     epoch: int
@@ -56,18 +65,22 @@ class Operator:
     deadline: float
     started_wall: float
     seen_running: bool = False
-    refused: int = 0  # orders after which the leader reported a failure without having been seen at it
+    # The number of failure reports received without the change ever having been reported as running.
+    refused: int = 0
 
 
 class Verdict(Enum):
-    ORDER = "order"  # tell the leader (again)
+    # Send the order to the leader, possibly again.
+    """What to do with an operation after a report from the copyset's leader."""
+
+    ORDER = "order"
     WAIT = "wait"
     DONE = "done"
     FAILED = "failed"
 
 
 def judge(operator: Operator, report: LeaderReport) -> tuple[Verdict, str]:
-    """What the leader's report means for the operator, and why."""
+    """Decide from the leader's report how an operation proceeds, and return the reason if it has failed."""
     step = operator.step
     voters = set(report.voters)
     match step.kind:
@@ -75,7 +88,7 @@ def judge(operator: Operator, report: LeaderReport) -> tuple[Verdict, str]:
             if report.leader == step.target:
                 return Verdict.DONE, ""
             if step.target not in voters:
-                return Verdict.FAILED, f"chunkserver {step.target} is not a member any more"
+                return Verdict.FAILED, f"chunkserver {step.target} is no longer a member"
         case StepKind.ADD_PEER:
             if step.target in voters:
                 return Verdict.DONE, ""
@@ -89,27 +102,35 @@ def judge(operator: Operator, report: LeaderReport) -> tuple[Verdict, str]:
         operator.seen_running = True
         return Verdict.WAIT, ""
     if report.change is Change.FAILED and operator.seen_running:
-        return Verdict.FAILED, report.change_error or "the leader gave the change up"
+        return Verdict.FAILED, report.change_error or "the copyset leader abandoned the membership change"
     if report.change is Change.FAILED:
         operator.refused += 1
         if operator.refused > MAX_REFUSALS:
-            return Verdict.FAILED, report.change_error or "the leader refuses the change"
+            return Verdict.FAILED, report.change_error or "the copyset leader rejected the membership change"
     if report.epoch != operator.epoch:
-        return Verdict.FAILED, "the configuration was changed otherwise"
+        return Verdict.FAILED, "the membership was changed by another operation"
     return Verdict.ORDER, ""
 
 
 @dataclass(slots=True)
 class Finished:
+    """An operation that has ended, with its outcome and the reason for a failure."""
+
     operator: Operator
-    outcome: str  # done | failed | timeout
+    # One of "done", "failed" and "timeout".
+    outcome: str
     why: str
 
 
 @dataclass(slots=True)
 class Operators:
-    """transfer_timeout, change_timeout: seconds. tried: how often chunkservers did not become members of a copyset,
-    since one last did."""
+    """The operations in progress, at most one per copyset.
+
+    Attributes:
+        transfer_timeout: Seconds allowed for a leader transfer.
+        change_timeout: Seconds allowed for a membership change.
+        failed_attempts: For each copyset, how often each chunkserver has failed to join it since one last succeeded.
+    """
 
     transfer_timeout: float
     change_timeout: float
@@ -119,7 +140,7 @@ class Operators:
     tried: dict[CopysetKey, Counter[int]] = field(default_factory=dict)
 
     def add(self, step: Step, epoch: int, *, now: float, wall: float) -> bool:
-        """False when the copyset has one already or is cooling down."""
+        """Start an operation. Return False if the copyset already has one or is in its cooldown."""
         if step.copyset in self.running or self.cooling.get(step.copyset, 0.0) > now:
             return False
         limit = self.transfer_timeout if step.kind is StepKind.TRANSFER_LEADER else self.change_timeout
@@ -128,7 +149,7 @@ class Operators:
         return True
 
     def on_report(self, key: CopysetKey, report: LeaderReport, now: float) -> tuple[Operator | None, Finished | None]:
-        """(the operator to be ordered now, the operator that has come to its end)."""
+        """Process a leader's report, and return (the operation to order now, the operation that has ended)."""
         operator = self.running.get(key)
         if operator is None:
             return None, None
@@ -140,9 +161,10 @@ class Operators:
         return None, self._finish(operator, "done" if verdict is Verdict.DONE else "failed", why, now)
 
     def expire(self, now: float) -> list[Finished]:
+        """End and return the operations whose deadline has passed."""
         late = [op for op in self.running.values() if op.deadline <= now]
         self.cooling = {key: until for key, until in self.cooling.items() if until > now}
-        return [self._finish(op, "timeout", "no end within the time limit", now) for op in late]
+        return [self._finish(op, "timeout", "the operation did not finish within its timeout", now) for op in late]
 
     def cancel(self, keys: Iterable[CopysetKey], why: str, now: float) -> list[Finished]:
         return [self._finish(self.running[key], "failed", why, now) for key in keys if key in self.running]

@@ -1,6 +1,6 @@
-"""What chunkservers have said since this MDS became leader. In memory only: a new leader asks for full reports.
+"""The reports that chunkservers have sent since this MDS became leader.
 
-`now` is monotonic seconds everywhere.
+They are kept only in memory; a new leader requests full reports. In this module `now` is always in monotonic seconds.
 """
 
 from __future__ import annotations
@@ -13,16 +13,20 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.operations import Change, LeaderReport
 
 _QUIET = 0.65
-"""Part of the time after which a chunkserver counts as unstable. The rest is for a beat that comes late."""
+"""The fraction of `unhealthy_after` for which an idle chunkserver may skip heartbeats. The rest allows for delay."""
 
 
 class Online(Enum):
+    """The liveness of a chunkserver, judged by its last heartbeat. The values match `OnlineState` in mds.proto."""
+
     ONLINE = 0
     UNSTABLE = 1
     OFFLINE = 2
 
 
 class Disk(Enum):
+    """The state of a chunkserver's disk. The values match `DiskState` in mds.proto."""
+
     NORMAL = 0
     ERROR = 1
     FULL = 2
@@ -31,7 +35,7 @@ class Disk(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """One copyset as one chunkserver reported it."""
+    """One chunkserver's report about its replica of one copyset."""
 
     leader: bool
     term: int
@@ -43,15 +47,20 @@ class Replica:
     corrupt: bool = False
     unreached: tuple[int, ...] = ()
     halted: tuple[str, int] | None = None
-    """Why it applies nothing until a newer version runs there, and since when, ms since 1970."""
+    """If the replica has halted until its daemon is upgraded: the reason, and the time in milliseconds since 1970."""
     behind: tuple[int, ...] = ()
 
 
 @dataclass(slots=True)
 class Beat:
-    """The rest of a heartbeat. Bytes, operations and bytes per second. failed_ms: when the disk failed last, in
-    milliseconds since 1970, 0: never, also in an earlier life of the process; failure: what it said. now_ms: its
-    machine's time of day, 0: not told; kept_ms: see `set_back`."""
+    """The part of a heartbeat that describes the chunkserver itself. Sizes are in bytes.
+
+    Attributes:
+        failed_ms: When the disk last failed, even before a restart, in milliseconds since 1970. 0 means never.
+        failure: The error message of that failure.
+        now_ms: The wall time of the chunkserver's machine, or 0 if it was not reported.
+        kept_ms: The age counter on the disk; see `topology.disk_rollback`.
+    """
 
     disk: Disk = Disk.NORMAL
     disk_message: str = ""
@@ -68,23 +77,33 @@ class Beat:
 
 @dataclass(slots=True)
 class ServerState:
-    last: float  # last heartbeat
+    # The time of the last heartbeat.
+    """What the MDS knows about one chunkserver from its heartbeats."""
+
+    last: float
     last_wall: float
-    since: float  # start of the present uninterrupted time online
+    # The start of the current uninterrupted period online.
+    since: float
     beat: Beat
     full: bool = False
     replicas: dict[CopysetKey, Replica] = field(default_factory=dict)
-    missing: dict[CopysetKey, float] = field(default_factory=dict)  # since when full reports lack this copyset
+    # Assigned copysets that are absent from the full reports, with the time since which they are absent.
+    missing: dict[CopysetKey, float] = field(default_factory=dict)
     leads: set[CopysetKey] = field(default_factory=set)
     corrupt: set[CopysetKey] = field(default_factory=set)
     halted: set[CopysetKey] = field(default_factory=set)
-    version: int = 0  # grows when a replica comes or goes
-    in_order: tuple[int, ...] = ()  # versions at which it had just the replicas it should have
-    addressed: tuple[object, ...] = ()  # versions of which it has been told the addresses
+    # Increases whenever a replica appears or disappears.
+    version: int = 0
+    # The versions at which the chunkserver last had exactly its assigned replicas.
+    in_order: tuple[int, ...] = ()
+    # The versions for which it has last received the addresses of its peers.
+    addressed: tuple[object, ...] = ()
 
 
 @dataclass(slots=True)
 class Limits:
+    """The timeouts for judging chunkservers, in seconds. See `HeartbeatConfig` and `SchedulersConfig`."""
+
     unhealthy_after: float = 5.0
     offline_after: float = 600.0
     grace: float = 10.0
@@ -92,7 +111,11 @@ class Limits:
 
 
 class Monitor:
-    """quiet: seconds for which a chunkserver without news may be silent."""
+    """Tracks the liveness of chunkservers and the leader and replicas of each copyset.
+
+    Attributes:
+        quiet: Seconds for which a chunkserver with nothing new to report may skip heartbeats.
+    """
 
     def __init__(self, limits: Limits, started: float) -> None:
         self._limits = limits
@@ -101,14 +124,19 @@ class Monitor:
         self.servers: dict[int, ServerState] = {}
         self.leaders: dict[CopysetKey, LeaderReport] = {}
         self.holders: dict[CopysetKey, tuple[int, ...]] = {}
-        self.unled: set[CopysetKey] = set()  # reported by somebody, led by nobody
-        self.lagging: set[CopysetKey] = set()  # with learners, or voters that are behind
-        self.leadership_version = 0  # grows when a copyset gets another leader or loses its own
-        self._leaderless: dict[CopysetKey, float] = {}  # since when the last leader is known to lead no more
+        # Copysets that have a reported replica but no known leader.
+        self.unled: set[CopysetKey] = set()
+        # Copysets that have learners or lagging voters.
+        self.lagging: set[CopysetKey] = set()
+        # Increases whenever a copyset changes or loses its leader.
+        self.leadership_version = 0
+        # When the last leader of each leaderless copyset reported that it had stepped down.
+        self._leaderless: dict[CopysetKey, float] = {}
 
-    # ---- chunkservers
+    # ---- Chunkservers
 
     def beat(self, chunkserver: int, beat: Beat, now: float, wall: float) -> ServerState:
+        """Record a heartbeat and return the chunkserver's updated state."""
         state = self.servers.get(chunkserver)
         if state is None:
             state = self.servers[chunkserver] = ServerState(now, wall, now, beat)
@@ -118,8 +146,11 @@ class Monitor:
         return state
 
     def online(self, chunkserver: int, now: float) -> Online:
-        """Before anything was heard of it, a chunkserver counts as online for the grace period, and its silence counts
-        from the start of this term."""
+        """Return whether a chunkserver is online, unstable or offline.
+
+        A chunkserver that has not reported in this term counts as online during the grace period, and its silence is
+        measured from the start of the term.
+        """
         state = self.servers.get(chunkserver)
         silence = now - (state.last if state is not None else self.started)
         patience = self._limits.unhealthy_after
@@ -130,7 +161,7 @@ class Monitor:
         return Online.UNSTABLE if silence < self._limits.offline_after else Online.OFFLINE
 
     def excuse(self, seconds: float, now: float) -> None:
-        """The last so many seconds are nobody's silence: this MDS did not listen."""
+        """Do not count the last `seconds` as missed heartbeats, because this MDS was not accepting any."""
         self.started = min(now, self.started + seconds)
         for state in self.servers.values():
             state.last = min(now, state.last + seconds)
@@ -139,19 +170,20 @@ class Monitor:
         return chunkserver in self.servers
 
     def settled(self, chunkserver: int, now: float) -> bool:
+        """Return whether the chunkserver has sent a full report and has been online long enough to be given leaders."""
         state = self.servers.get(chunkserver)
         return state is not None and state.full and now - state.since >= self._limits.cooling
 
     def in_grace(self, chunkservers: list[int], now: float) -> bool:
-        """True while reports may still be on their way after a change of leader."""
+        """Return whether the grace period after a leader change is still running and full reports are missing."""
         if now - self.started >= self._limits.grace:
             return False
         return any(c not in self.servers or not self.servers[c].full for c in chunkservers)
 
-    # ---- copysets
+    # ---- Copysets
 
     def report(self, chunkserver: int, key: CopysetKey, replica: Replica) -> None:
-        """Takes in one replica's report; keeps who leads. The higher term wins, whoever reports last."""
+        """Record one replica's report and update the copyset's leader. The higher Raft term wins."""
         state = self.servers[chunkserver]
         if key not in state.replicas:
             state.version += 1
@@ -198,7 +230,7 @@ class Monitor:
             self._no_leader(key, state)
 
     def full_report(self, chunkserver: int, named: set[CopysetKey], expected: set[CopysetKey], now: float) -> None:
-        """After a full report: what it did not name is not there. expected: the copysets it is a member of."""
+        """Process a full report: drop the replicas that it does not list, and note which `expected` ones are missing."""
         state = self.servers[chunkserver]
         state.full = True
         state.missing = {key: state.missing.get(key, now) for key in expected - named}
@@ -222,15 +254,18 @@ class Monitor:
         self._leaderless[key] = former.last
 
     def leader(self, key: CopysetKey, now: float) -> int:
-        """The copyset's leader if it is online, else 0."""
+        """Return the copyset's leader, or 0 if it has none that is online."""
         known = self.leaders.get(key)
         if known is None or self.online(known.leader, now) is not Online.ONLINE:
             return 0
         return known.leader
 
     def lost(self, record: CopysetRecord, now: float) -> frozenset[int]:
-        """Members whose replica is corrupt, or missing in full reports for a while although the copyset is established
-        (a chunkserver that is still loading may report before it has them all)."""
+        """Return the members whose replica is corrupt or missing.
+
+        A replica counts as missing only if the copyset is established and full reports have lacked it for the grace
+        period, because a starting chunkserver may report before it has loaded all replicas.
+        """
         found = set()
         key = (record.pool, record.id)
         for member in record.members:
@@ -246,18 +281,21 @@ class Monitor:
         return frozenset(found)
 
     def halted(self, record: CopysetRecord) -> frozenset[int]:
-        """Members whose replica waits for a newer version: they keep what they have and vote, and cannot lead."""
+        """Return the members whose replica waits for an upgrade. They keep their data and vote, but cannot lead."""
         key = (record.pool, record.id)
         return frozenset(m for m in record.members if (state := self.servers.get(m)) and key in state.halted)
 
     def behind(self, record: CopysetRecord) -> frozenset[int]:
-        """Members that store nothing, as the leader says, whatever they say themselves."""
+        """Return the members that are not storing new log entries, according to the copyset's leader."""
         report = self.leaders.get((record.pool, record.id))
         return frozenset(report.behind if report is not None else ())
 
     def available(self, record: CopysetRecord, now: float, *, patient: bool = False) -> bool:
-        """A leader that is online, and a quorum of members that are. patient: a copyset whose new leader has not been
-        heard of yet still counts for a while, since a handover is reported by the old leader first."""
+        """Return whether the copyset has an online leader and an online quorum.
+
+        With `allow_handover`, a copyset that has only just lost its leader still counts as available, because the old
+        leader reports a leader transfer before the new one does.
+        """
         key = (record.pool, record.id)
         leader = self.leader(key, now)
         if leader and key in self.servers[leader].halted:
@@ -270,6 +308,7 @@ class Monitor:
         return alive > len(record.members) // 2
 
     def healthy(self, record: CopysetRecord, now: float, replicas: int) -> bool:
+        """Return whether the copyset is available and all of its replicas are online, intact and up to date."""
         return (
             self.available(record, now, patient=True)
             and len(record.members) >= replicas

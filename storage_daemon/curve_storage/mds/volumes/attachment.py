@@ -1,13 +1,17 @@
-"""Attach, release, open, refresh, close: who may write a volume, and the fencing of who no longer may.
+"""Decide who may write to a volume, and fence previous writers.
 
-The order is what makes it safe. Attaching elsewhere: the new epoch is durable; every copyset that holds a segment of
-the volume has the epoch (FENCE, through raft); that this is so is durable (`fenced_epoch`); only then is anybody
-told. If the MDS dies in between, whoever attaches, opens or allocates next does the missing fencing first. All under
-the volume's lock.
+Attaching a volume to another node is safe because these steps happen in order, under the volume's lock:
 
-Two machines may have one node name: a node that was replaced while the old one still runs, a cloned VM. So a machine
-says who it is when it opens a volume for writing, and another one than before gets a new epoch, fenced in the same way.
-It may go on naming the epoch that it was attached with.
+1. The new epoch is committed to etcd.
+2. Every copyset that holds a segment of the volume commits the epoch through Raft (the FENCE request).
+3. `fenced_epoch` is committed to etcd.
+4. Only then does a client receive the new epoch.
+
+If the MDS crashes in between, the next attach, open or segment allocation completes the fencing first.
+
+Two machines can have the same node name, for example a cloned VM, or a replaced node that is still running. A machine
+therefore sends its own ID when it opens a volume for writing. If the ID differs from that of the previous writer, the
+volume gets a new epoch and is fenced in the same way. The new machine may keep presenting the epoch of its attachment.
 """
 
 from __future__ import annotations
@@ -23,12 +27,16 @@ from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 
 _KNOWN_HOSTS = 8
+"""The number of recent writer machines that are remembered for each attachment."""
 _BY = "attached-by"
 
 
 def attached_by(entry: Entry) -> str:
-    """Who has made its attachment, '' when that was not told. The label names the node, too: older versions leave it
-    as it is when they attach."""
+    """Return who created the volume's current attachment, or "" if that is unknown.
+
+    The label includes the node name, because an older MDS leaves the label unchanged when it attaches the volume
+    elsewhere.
+    """
     by, _, node = entry.labels.get(_BY, "").partition("@")
     return by if node == entry.attached_node else ""
 
@@ -40,6 +48,8 @@ def _labels(entry: Entry, by: str = "", node: str = "") -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Opened:
+    """The result of opening a volume or refreshing a session: the volume, the session and an access token."""
+
     entry: Entry
     session: Session
     token: bytes
@@ -47,13 +57,25 @@ class Opened:
 
 
 def check_node(entry: Entry, node: str, *, write: bool = False) -> None:
-    """node: whose certificate asks, empty for an administrator. Raises Fenced unless the volume is attached to it, as
-    to any node that has lost one; PermissionDenied. Before a change: under the volume's lock."""
+    """Check that the calling node may access the volume.
+
+    Before a change, call this under the volume's lock.
+
+    Args:
+        entry: The volume.
+        node: The node named in the caller's certificate, or "" for an administrator.
+        write: Whether the caller needs write access.
+
+    Raises:
+        Fenced: The volume is not attached to the node. A node that has lost its attachment gets the same error.
+        PermissionDenied: Write access is needed, but the attachment is read-only.
+    """
     if node and entry.attached_node != node:
         raise Fenced(
             f"the volume is not attached to node {node}",
             where=f"volume {entry.id}",
-            todo="A node's certificate reaches only what an administrator or the CSI controller has attached to it",
+            todo="A node certificate gives access only to volumes that an administrator or the CSI controller "
+            "has attached to that node",
         )
     if node and write and entry.read_only_attach:
         raise PermissionDenied(
@@ -62,6 +84,8 @@ def check_node(entry: Entry, node: str, *, write: bool = False) -> None:
 
 
 class Attachments:
+    """Attaches volumes to nodes, opens sessions on them and fences previous writers."""
+
     def __init__(self, core: Core, namespace: Namespace, sessions: Sessions) -> None:
         self._core = core
         self._namespace = namespace
@@ -70,8 +94,25 @@ class Attachments:
     async def attach(
         self, path: str, entry_id: int, *, node: str, read_only: bool, force: bool, timeout: float, by: str = ""
     ) -> Entry:
+        """Attach a volume to a node, and return the volume once previous writers are fenced.
+
+        Args:
+            path: The volume's path. It is ignored if `entry_id` is given.
+            entry_id: The volume's ID, or 0.
+            node: The node to attach the volume to.
+            read_only: Whether to attach it for reading only.
+            force: Take the volume over if it is attached to another node.
+            timeout: Seconds to wait for fencing.
+            by: Who requests the attachment; see `attached_by`.
+
+        Raises:
+            InUse: The volume is attached to another node and `force` is not set.
+            FailedPrecondition: The volume is attached to this node in the other access mode.
+        """
         if not node:
-            raise InvalidArgument("the node to attach to is not given", where=path, todo="Give its name")
+            raise InvalidArgument(
+                "cannot attach the volume: the request names no node", where=path, todo="Specify the node name"
+            )
         entry = self._namespace.find_volume(path, entry_id)
         async with self._core.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
@@ -85,21 +126,24 @@ class Attachments:
                         todo="Detach it first",
                     )
                 return await self.fence(entry, timeout)
-            # After a restore the node may be one that has released it since: it counts once it opens the volume.
+            # After a restore, the recorded node may have released the volume since the backup. Its attachment blocks
+            # other nodes only once it has opened the volume again.
             doubtful = entry.attach_epoch and not entry.generation and not self._sessions.of(entry.id)
             if entry.attached_node and not (force or (doubtful and self._older_than_restore(entry))):
                 raise InUse(
                     f"the volume is attached to node {entry.attached_node}",
                     where=where,
-                    todo="Detach it there first; if that node is lost, attach with force: it is fenced then",
+                    todo="Detach it from that node first. If the node has failed, attach with force, which "
+                    "fences the node",
                 )
             previous = entry.attached_node
             changes: dict[str, object] = {
                 "attached_node": node, "read_only_attach": read_only, "hosts": (), "attach_epoch": 0,
                 "labels": _labels(entry, by, node),
             }  # fmt: skip
-            # Whoever wrote in this epoch, here or elsewhere, must not write beside the new holder. An epoch in which
-            # nobody ever opened the volume for writing needs no end, unless a restore has forgotten that.
+            # A previous writer, on this or another node, must not write alongside the new one, so start a new epoch.
+            # That is unnecessary if nobody opened the volume for writing in this epoch, unless a restore may have lost
+            # the record of it.
             if previous or entry.generation or self._older_than_restore(entry):
                 changes |= {"epoch": self._core.later_than(entry.epoch), "generation": 0}
             entry = msgspec.structs.replace(entry, **changes)
@@ -110,13 +154,15 @@ class Attachments:
             return await self.fence(entry, timeout)
 
     async def release(self, path: str, entry_id: int, *, node: str) -> Entry:
+        """Detach a volume from `node`, or from any node if `node` is empty. Do nothing if it is not attached there."""
         entry = self._namespace.find_volume(path, entry_id)
         async with self._core.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
             if not entry.attached_node or (node and node != entry.attached_node):
                 return entry
             self._core.on_event("volume_released", {"volume": entry.id, "node": entry.attached_node})
-            # It was told the epoch and may yet open with it, so that counts as used: the next attachment ends it.
+            # The node knows the epoch and may still open the volume with it. Mark the epoch as used, so that the next
+            # attachment starts a new one.
             generation = entry.generation or int(not entry.read_only_attach)
             return await self._store(
                 entry, attached_node="", read_only_attach=False, labels=_labels(entry), generation=generation
@@ -128,22 +174,26 @@ class Attachments:
         return entry
 
     async def fence(self, entry: Entry, timeout: float) -> Entry:
-        """Under the volume's lock: every copyset with a segment of the volume has its epoch when this returns."""
+        """Send the volume's epoch to every copyset that holds one of its segments, and record that this is done.
+
+        The caller must hold the volume's lock.
+        """
         if entry.fenced_epoch >= entry.epoch:
             return entry
         copysets = sorted(self._core.tables.volume_copysets.get(entry.id, ()))
         if copysets:
             if self._core.fencer is None:
-                raise Unavailable("this MDS cannot reach chunkservers", todo="Repeat the request")
+                raise Unavailable("this MDS cannot reach chunkservers", todo="Retry the request")
             limit = min(timeout, self._core.config.fence_timeout)
             try:
                 await self._core.fencer.fence(entry.id, entry.epoch, copysets, limit)
             except Fenced as error:
                 raise FailedPrecondition(
-                    f"chunkservers know a newer writer of the volume than the metadata do (epoch {entry.epoch}): "
-                    f"{error.what}",
+                    f"cannot fence the volume at epoch {entry.epoch}: chunkservers know a newer writer than the "
+                    f"metadata does: {error.what}",
                     where=self._core.tables.path(entry),
-                    todo="The metadata in etcd are older than the data: see troubleshooting, `metadata_outdated`",
+                    todo="The metadata in etcd is older than the data. See `metadata_outdated` in the "
+                    "troubleshooting guide",
                 ) from error
         return await self._store(entry, fenced_epoch=entry.epoch)
 
@@ -162,7 +212,21 @@ class Attachments:
         level: int = 0,
         node: str = "",
     ) -> Opened:
-        """opener, attempt: see `Sessions.open`. host: identity of the machine, empty: not told. node: `check_node`."""
+        """Open a session on a volume, fencing previous writers first if necessary.
+
+        Args:
+            path: The volume's path. It is ignored if `entry_id` is given.
+            entry_id: The volume's ID, or 0.
+            epoch: The epoch that the client received with its attachment, or 0 for the current epoch.
+            write: Whether to open the volume for writing.
+            client: A description of the client, for messages.
+            timeout: Seconds to wait for fencing.
+            opener: See `Sessions.open`.
+            attempt: See `Sessions.open`.
+            host: The ID of the client's machine, or "" if the client did not send one.
+            level: The highest feature level that the client supports.
+            node: See `check_node`.
+        """
         entry = self._namespace.find_volume(path, entry_id)
         async with self._core.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
@@ -186,7 +250,10 @@ class Attachments:
             return self._grant(entry, session)
 
     def _unused_since_restore(self, entry: Entry) -> bool:
-        """An attachment after the backup has left no trace in copysets when the volume has no segment."""
+        """Return whether the volume predates the last restore and has neither segments nor sessions.
+
+        If such a volume was attached after the backup, no copyset has recorded the epoch of that attachment.
+        """
         tables = self._core.tables
         return self._older_than_restore(entry) and not tables.segments.get(entry.id) and not self._sessions.of(entry.id)
 
@@ -195,22 +262,30 @@ class Attachments:
         return cluster is not None and bool(cluster.restored_ms) and entry.created_ms < cluster.restored_ms
 
     def _meant_epoch(self, entry: Entry, epoch: int, host: str) -> int:
-        """The present one for who was attached with an epoch that has ended only because another machine took over,
-        or for a restore. Raises Fenced for the machine from which it was taken."""
+        """Translate the epoch that a client presents into the epoch to validate.
+
+        If the epoch of the client's attachment ended only because of a machine change or a restore, the client gets the
+        current epoch.
+
+        Raises:
+            Fenced: Another machine with the same node name has taken the volume over from this one.
+        """
         if host in entry.hosts[:-1] and epoch < entry.epoch:
             raise Fenced(
-                f"another machine that is also called {entry.attached_node or 'so'} has taken the volume over",
+                f"another machine with the same node name ({entry.attached_node or 'unknown'}) has taken the volume "
+                "over",
                 where=self._core.tables.path(entry),
-                todo="Give each node a name of its own; to use the volume here again, release and attach it",
+                todo="Give each node a unique name. To use the volume on this machine again, release it and attach it",
             )
         own = bool(host or not entry.hosts) and 0 < entry.attach_epoch <= epoch < entry.epoch
         return entry.epoch if own or not epoch else epoch
 
     async def _hand_to(self, entry: Entry, host: str) -> Entry:
-        """Another machine than before writes from now on."""
+        """Record `host` as the writing machine, and start a new epoch if another machine was writing before."""
         hosts = (*(each for each in entry.hosts if each != host), host)[-_KNOWN_HOSTS:]
         if not entry.hosts:
-            return msgspec.structs.replace(entry, hosts=hosts)  # stored with the session
+            # The caller commits this change together with the new session.
+            return msgspec.structs.replace(entry, hosts=hosts)
         entry = msgspec.structs.replace(
             entry,
             hosts=hosts,
@@ -225,10 +300,12 @@ class Attachments:
         return entry
 
     async def refresh(self, volume: int, session_id: str, node: str = "") -> Opened:
+        """Extend a session and issue a new access token for it."""
         entry = self._namespace.find_volume("", volume)
         async with self._core.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
-            check_node(entry, node, write=session_id.startswith("w."))  # anybody can make up the id of a session
+            # A session ID is not proof of access, because anyone can construct one.
+            check_node(entry, node, write=session_id.startswith("w."))
             return self._grant(entry, await self._sessions.renew(entry, session_id))
 
     async def close(self, volume: int, session_id: str) -> None:
@@ -236,13 +313,14 @@ class Attachments:
             await self._sessions.close(volume, session_id)
 
     def check_epoch(self, entry: Entry, epoch: int) -> None:
+        """Raise Fenced if `epoch` is older than the volume's epoch, or InvalidArgument if it is newer."""
         where = self._core.tables.path(entry)
         if epoch < entry.epoch:
             holder = f", now attached to node {entry.attached_node}" if entry.attached_node else ""
             raise Fenced(
-                f"epoch {epoch} is over, the volume is at epoch {entry.epoch}{holder}",
+                f"epoch {epoch} is stale: the volume is at epoch {entry.epoch}{holder}",
                 where=where,
-                todo="Attach the volume again to get the present epoch",
+                todo="Attach the volume again to get the current epoch",
             )
         if epoch > entry.epoch:
             raise InvalidArgument(f"the volume never had epoch {epoch}, it is at {entry.epoch}", where=where, todo="")

@@ -1,8 +1,7 @@
-"""Sends chunk allocations to the copysets, which refuse commands for chunks that are not allocated to their volume.
+"""Send chunk allocations to the copysets, which reject commands for chunks not allocated to their volume.
 
-From feature level 2 on, a segment is sent before it is recorded. Segments from before that level are sent in the
-background, and each copyset is then told that its table is complete.
-See docs/development/formats.md, "Chunk allocations".
+From feature level 2 on, a segment is sent to its copysets before it is recorded in etcd. Segments from before that
+level are sent in the background, and each copyset is then notified that its allocation table is complete.
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.wire.messages import MessageType, group_id
 
 INTERVAL = 2.0
+"""Seconds between attempts to complete the allocation tables."""
 _MAX_CHUNKS_PER_REQUEST = 2000
 _POOL_COMPLETE = "allocations_complete_{}"
 """Name of a counter that exists when all copysets of the pool have complete tables."""
@@ -31,6 +31,8 @@ _ByCopyset = defaultdict[CopysetKey, list[tuple[int, int]]]
 
 
 class ChunkAllocations:
+    """Keeps the allocation tables of the copysets consistent with the segment records."""
+
     def __init__(self, core: Core, caller: CopysetCaller) -> None:
         self._core = core
         self._caller = caller

@@ -1,9 +1,9 @@
-"""Chunk ids that tell their place in the volume, so that a segment can be found again without its record.
+"""Chunk IDs that encode their position in the volume, so that a restore can rebuild a lost segment record.
 
-    bit 61 set | serial number of the segment, 37 bits | its index in the volume, 18 bits | chunk in it, 6 bits
+    bit 61 set | segment serial number (37 bits) | segment index in the volume (18 bits) | chunk in segment (6 bits)
 
-The chunk's file says which volume it belongs to. Ids of release 0.1 are smaller, and tell nothing. All stay below
-2**62, where compiled code keeps integers in a register.
+The chunk file records which volume the chunk belongs to. IDs from release 0.1 are smaller and encode no position. All
+IDs stay below 2**62, so that code compiled with mypyc keeps them unboxed.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from curve_storage.mds.context import LATEST, Core
 from curve_storage.units import CHUNKS_PER_SEGMENT
 
 SERIAL = "segment"
-"""Name of the counter."""
+"""The name of the counter of segment serial numbers."""
 RESTORED_SERIAL = "segment_at_restore"
 """Name of the counter that separates the serial numbers before the last restore from those after it."""
 _PLACED = 1 << 61
@@ -21,21 +21,26 @@ _SERIAL_UNIT = _INDICES * CHUNKS_PER_SEGMENT
 
 
 def first_chunk(serial: int, index: int) -> int:
+    """Return the ID of the first chunk of the segment with this serial number and index."""
     return _PLACED + serial * _SERIAL_UNIT + index * CHUNKS_PER_SEGMENT
 
 
 def index_of(chunk: int) -> int | None:
-    """Of its segment in the volume; None: the id does not tell."""
+    """Return the index of the chunk's segment in its volume, or None if the ID does not encode it."""
     return chunk // CHUNKS_PER_SEGMENT % _INDICES if chunk >= _PLACED else None
 
 
 def serial_of(chunk: int) -> int:
-    """0: the id does not tell."""
+    """Return the serial number of the chunk's segment, or 0 if the ID does not encode it."""
     return max(0, chunk - _PLACED) // _SERIAL_UNIT
 
 
 async def reserve(core: Core, index: int) -> int:
-    """The first id of a new segment; above all that a lost last moment gave out, as they go by the time."""
+    """Reserve the chunk IDs of a new segment and return the first one.
+
+    The counters never fall behind the wall clock, so IDs that were issued just before a loss of metadata are not
+    reused.
+    """
     now = int(core.clock.wall())
     if index >= _INDICES:
         return await core.state.reserve("chunk", CHUNKS_PER_SEGMENT, batch=CHUNKS_PER_SEGMENT * 256, floor=now << 20)

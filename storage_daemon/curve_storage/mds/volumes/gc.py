@@ -1,10 +1,10 @@
-"""Removes for good what was deleted: chunks on the chunkservers first, then the metadata.
+"""Permanently remove deleted volumes: first their chunks on the chunkservers, then their metadata.
 
-The recycle bin empties itself after the retention time. A volume being removed keeps its segments until every copyset
-has confirmed that its chunks are gone, so that space is never counted free before it is. Everything may be repeated.
+Volumes are purged from the recycle bin after the retention time. A volume keeps its segment records until every copyset
+has confirmed that the chunks are gone, so space is never counted as free too early. Every step is idempotent.
 
-Segments that the volume itself gave back are emptied by its client before it does so; their chunk ids are kept until
-the volume goes, and are deleted with it in case anything is left.
+A client deletes the chunks of a segment before it deallocates that segment. The chunk IDs are nevertheless kept until
+the volume is removed, and are deleted again then in case anything was left behind.
 """
 
 from __future__ import annotations
@@ -20,19 +20,25 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.volumes.namespace import Namespace
 
 CALL_TIMEOUT = 5.0
+"""Seconds to wait for a copyset to delete one batch of chunks."""
 CHUNKS_PER_CALL = 50_000
 REMEMBERED = 1000
+"""The number of recently removed volume IDs that are included in heartbeat replies."""
 
 
 class Cleaner:
+    """Purges the recycle bin and removes the volumes that are marked for removal."""
+
     def __init__(self, core: Core, namespace: Namespace) -> None:
         self._core = core
         self._namespace = namespace
-        self.removed: list[int] = []  # volumes removed in this term, for the chunkservers' own tidying
-        self.waiting: dict[int, str] = {}  # volume → why its removal does not get on
+        # Volumes removed in this term. Heartbeat replies list them, so that chunkservers can drop their state.
+        self.removed: list[int] = []
+        # The error that blocks each pending removal, by volume ID.
+        self.waiting: dict[int, str] = {}
 
     async def round(self) -> int:
-        """One pass over everything that is due; returns the number of volumes removed."""
+        """Purge expired volumes, attempt all pending removals, and return the number of volumes removed."""
         if self._core.knows_time() and not self._core.time.disputed:
             await self._namespace.purge(int(self._core.config.recycle_retention * 1000))
         done = 0

@@ -1,7 +1,7 @@
-"""Volumes and directories: create, look up, list, delete, recover, rename, extend, update.
+"""The namespace of volumes and directories: create, look up, list, delete, recover, rename and extend.
 
-Every call may be repeated: what is done already is success. Changes take the lock of the volume and then those of the
-directories concerned, look again, and write one transaction.
+Every operation is idempotent. A change takes the volume's lock and then the locks of the affected directories, checks
+its preconditions again, and commits a single transaction.
 """
 
 from __future__ import annotations
@@ -20,13 +20,19 @@ RECYCLE_BIN = Entry(id=RECYCLE_ID, parent=ROOT_ID, name=paths.RECYCLE_NAME, dire
 
 
 class Namespace:
+    """The tree of volumes and directories, including the recycle bin.
+
+    Methods that take `path` and `entry_id` use the ID if it is not 0, and the path otherwise.
+    """
+
     def __init__(self, core: Core, sessions: Sessions) -> None:
         self._core = core
         self._sessions = sessions
 
-    # ---- looking up
+    # ---- Lookup
 
     def lookup(self, names: list[str]) -> Entry | None:
+        """Return the entry at the given path components, or None."""
         entry = ROOT
         for depth, name in enumerate(names):
             if depth == 0 and name == paths.RECYCLE_NAME:
@@ -39,18 +45,18 @@ class Namespace:
         return entry
 
     def find(self, path: str, entry_id: int) -> Entry:
-        """The volume or directory of a reference; NotFound when there is none, also in the recycle bin."""
+        """Return a volume or directory, which may be in the recycle bin, or raise NotFound."""
         entry = self._core.tables.entries.get(entry_id) if entry_id else self.lookup(paths.split(path))
         if entry is None:
             raise NotFound(
                 "no such volume or directory",
                 where=path or f"volume {entry_id}",
-                todo="List what exists: curve volume list",
+                todo="List the volumes: curve volume list",
             )
         return entry
 
     def find_volume(self, path: str, entry_id: int) -> Entry:
-        """A live volume: not a directory, not deleted."""
+        """Return a volume. Raise NotFound if it is missing or deleted, and InvalidArgument if it is a directory."""
         entry = self.find(path, entry_id)
         where = path or self._core.tables.path(entry)
         if entry.directory:
@@ -59,12 +65,12 @@ class Namespace:
             raise NotFound(
                 "the volume was deleted" + (" and is being removed" if entry.status == DELETING else ""),
                 where=entry.original_path,
-                todo="" if entry.status == DELETING else f"Get it back: curve volume recover {entry.original_path}",
+                todo="" if entry.status == DELETING else f"To recover it: curve volume recover {entry.original_path}",
             )
         return entry
 
     def list_directory(self, path: str, *, recursive: bool, limit: int, start_after: str) -> tuple[list[Entry], bool]:
-        """Entries in order of their paths (a directory before what is in it), and whether there are more."""
+        """Return up to `limit` entries in path order, each directory before its contents, and whether more follow."""
         directory = self.find(path, 0)
         if not directory.directory:
             return [directory], False
@@ -84,7 +90,7 @@ class Namespace:
                     stack.append(([*names, name], self._core.tables.entries[children[name]]))
         return found, False
 
-    # ---- making
+    # ---- Creation
 
     async def create_volume(
         self,
@@ -148,6 +154,7 @@ class Namespace:
             return entry
 
     async def parent(self, names: list[str], create: bool, owner: str) -> Entry:
+        """Return the parent directory of a path, creating missing directories if `create` is true."""
         parent = ROOT
         for depth, name in enumerate(names[:-1], start=1):
             path = "/" + "/".join(names[:depth])
@@ -169,9 +176,14 @@ class Namespace:
 
     def _still_there(self, directory: Entry, path: str) -> None:
         if directory is not ROOT and self._core.tables.entries.get(directory.id) != directory:
-            raise Aborted("the directory was removed or renamed meanwhile", where=path, todo="Repeat the request")
+            raise Aborted(
+                "the parent directory was removed or renamed by a concurrent request",
+                where=path,
+                todo="Retry the request",
+            )
 
     def _same(self, existing: Entry, path: str, *, size: int, owner: str, poolset: str) -> Entry:
+        """Return the existing volume if it matches the creation request, or raise AlreadyExists."""
         if existing.directory:
             raise AlreadyExists("a directory has this path", where=path, todo="Choose another path")
         differs = [
@@ -185,25 +197,27 @@ class Namespace:
         ]
         if differs:
             raise AlreadyExists(
-                f"a volume of this path exists with {' and '.join(differs)}",
+                f"a volume already exists at this path with {' and '.join(differs)}",
                 where=path,
                 todo="Choose another path, or delete that volume first",
             )
         return existing
 
-    # ---- deleting and getting back
+    # ---- Deletion and recovery
 
     async def delete(self, path: str, entry_id: int, *, force: bool) -> None:
-        """Into the recycle bin; force: removed for good, now."""
+        """Move a volume to the recycle bin, or remove it permanently with `force`, or delete an empty directory."""
         if not entry_id and self.lookup(paths.split(path)) is None and (deleted := self._deleted_from(path)):
             if force and deleted[-1].status != DELETING:
-                # Not removed by this path: the request may be a repetition that meant a later volume.
+                # Do not remove it by its former path: this may be a retry that referred to a later volume with the same
+                # path.
                 raise FailedPrecondition(
                     "the volume that had this path is in the recycle bin",
                     where=path,
-                    todo=f"Delete it for good by its number: curve volume delete {deleted[-1].id} --force",
+                    todo=f"To delete it permanently, use its ID: curve volume delete {deleted[-1].id} --force",
                 )
-            return  # repeated
+            # This is a retry of a deletion that has already succeeded.
+            return
         entry = self.find(path, entry_id)
         if entry.id in (ROOT_ID, RECYCLE_ID):
             raise InvalidArgument("this directory cannot be deleted", where=path, todo="")
@@ -215,7 +229,7 @@ class Namespace:
                     raise FailedPrecondition(
                         "the directory is not empty",
                         where=self._core.tables.path(entry),
-                        todo="Delete what is in it first",
+                        todo="Delete its contents first",
                     )
                 await self._core.state.commit(delete=[entry])
                 return
@@ -242,11 +256,12 @@ class Namespace:
             raise InUse(
                 f"the volume is open for writing by {writers[0].client or 'a client'}",
                 where=where,
-                todo="Close it there; a client that has died is forgotten after "
+                todo="Close it in that client. The session of a crashed client expires after "
                 f"{self._core.config.session_ttl:g} seconds",
             )
 
     def recycled(self, entry: Entry, where: str) -> Entry:
+        """Return the entry as it is stored in the recycle bin, with a unique name and its original path `where`."""
         if entry.parent == RECYCLE_ID:
             return entry
         now = self._core.now_ms()
@@ -260,6 +275,7 @@ class Namespace:
         return sorted(found, key=lambda e: e.deleted_ms)
 
     async def recover(self, path: str, entry_id: int, *, target_path: str) -> Entry:
+        """Move a volume from the recycle bin to `target_path`, or to its original path if that is empty."""
         if entry_id:
             entry = self.find("", entry_id)
         else:
@@ -270,7 +286,8 @@ class Namespace:
             if not candidates:
                 live = self.lookup(names)
                 if live is not None and not live.directory:
-                    return live  # repeated
+                    # This is a retry of a recovery that has already succeeded.
+                    return live
                 raise NotFound(
                     "no deleted volume had this path",
                     where=path,
@@ -280,8 +297,13 @@ class Namespace:
         target = target_path or entry.original_path
         if entry.parent != RECYCLE_ID:
             if not target_path or self._core.tables.path(entry) == target_path:
-                return entry  # repeated
-            raise FailedPrecondition("the volume is not deleted", where=self._core.tables.path(entry), todo="Rename it")
+                # This is a retry of a recovery that has already succeeded.
+                return entry
+            raise FailedPrecondition(
+                "the volume is not deleted",
+                where=self._core.tables.path(entry),
+                todo="To move it, use curve volume rename",
+            )
         names = paths.split_new(target)
         parent = await self.parent(names, False, entry.owner)
         async with self._core.locks.hold(entry.id), self._core.directories.hold(parent.id):
@@ -291,7 +313,9 @@ class Namespace:
                 return entry
             if entry.status == DELETING:
                 raise FailedPrecondition(
-                    "the volume is being removed for good and cannot be recovered", where=entry.original_path, todo=""
+                    "the volume is being permanently removed and cannot be recovered",
+                    where=entry.original_path,
+                    todo="",
                 )
             self._free_target(parent, names[-1], target)
             with self._core.promise(entry.poolset, entry.size - self._core.tables.allocated(entry.id)):
@@ -302,7 +326,7 @@ class Namespace:
             return changed
 
     async def purge(self, older_than_ms: int) -> int:
-        """Marks what has been in the recycle bin for longer for removal; returns how many volumes."""
+        """Mark volumes that have been in the recycle bin longer than this for removal, and return their number."""
         limit = self._core.now_ms() - older_than_ms
         purged = 0
         for entry in self._core.tables.recycled():
@@ -317,7 +341,7 @@ class Namespace:
                 purged += 1
         return purged
 
-    # ---- changing
+    # ---- Modification
 
     async def rename(self, path: str, entry_id: int, target_path: str) -> Entry:
         names = paths.split_new(target_path)
@@ -325,12 +349,17 @@ class Namespace:
         if not entry_id and self.lookup(paths.split(path)) is None:
             moved = self.lookup(names)
             if moved is not None and moved.previous_path == "/" + "/".join(paths.split(path)):
-                return moved  # repeated
+                # This is a retry of a rename that has already succeeded.
+                return moved
         entry = self.find(path, entry_id)
         if entry.parent == RECYCLE_ID or entry.id in (ROOT_ID, RECYCLE_ID):
-            raise FailedPrecondition("this cannot be renamed", where=path, todo="A deleted volume is recovered first")
+            raise FailedPrecondition(
+                "cannot rename the root directory, the recycle bin or a deleted volume",
+                where=path,
+                todo="Recover a deleted volume before renaming it",
+            )
         parent = await self.parent(names, False, entry.owner)
-        # Directories move one at a time, so that two moves cannot make a circle.
+        # Directory moves also lock the root, so that two concurrent moves cannot create a cycle.
         concerned = (entry.parent, parent.id, ROOT_ID) if entry.directory else (entry.parent, parent.id)
         async with self._core.locks.hold(entry.id), self._core.directories.hold(*concerned):
             self._still_there(parent, target)
@@ -349,6 +378,7 @@ class Namespace:
             return changed
 
     async def extend(self, path: str, entry_id: int, size: int) -> Entry:
+        """Grow a volume to `size` bytes. Do nothing if it is already that large."""
         entry = self.find_volume(path, entry_id)
         async with self._core.locks.hold(entry.id):
             entry = self.find_volume("", entry.id)
@@ -364,7 +394,10 @@ class Namespace:
     async def update(
         self, path: str, entry_id: int, *, throttle: tuple[int, int] | None, labels: dict[str, str]
     ) -> Entry:
-        """labels are merged into the present ones; an empty value removes one."""
+        """Set a volume's (IOPS, bytes per second) limits and merge `labels` into its labels.
+
+        A label with an empty value is removed.
+        """
         entry = self.find_volume(path, entry_id)
         async with self._core.locks.hold(entry.id):
             entry = self.find_volume("", entry.id)
@@ -376,18 +409,22 @@ class Namespace:
             return changed
 
     def _again(self, entry: Entry) -> Entry:
-        """The entry as it is now that its lock is held."""
+        """Reload the entry after acquiring its lock, and fail if it was removed or moved in the meantime."""
         now = self._core.tables.entries.get(entry.id)
         if now is None:
-            raise NotFound("it was removed meanwhile", where=f"volume {entry.id}", todo="")
+            raise NotFound(
+                "the volume or directory was removed by a concurrent request", where=f"volume {entry.id}", todo=""
+            )
         if now.parent != entry.parent:
             raise FailedPrecondition(
-                "it was moved meanwhile", where=self._core.tables.path(now), todo="Repeat the request"
+                "the volume or directory was moved by a concurrent request",
+                where=self._core.tables.path(now),
+                todo="Retry the request",
             )
         return now
 
     def _free_target(self, parent: Entry, name: str, path: str) -> None:
         if self._child(parent, name) is not None:
             raise AlreadyExists(
-                "something has the target path", where=path, todo="Choose another path or delete it first"
+                "the target path already exists", where=path, todo="Choose another path or delete it first"
             )

@@ -1,4 +1,4 @@
-"""Rules of names and paths in the namespace. Pure."""
+"""Validate volume paths and sizes."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ RECYCLE_NAME = "RecycleBin"
 
 
 def split(path: str) -> list[str]:
-    """The names of an absolute path, [] for "/". Raises InvalidArgument naming the rule that it breaks."""
+    """Split an absolute path into its components; "/" has none. Raise InvalidArgument if the path is not valid."""
 
     def bad(why: str) -> InvalidArgument:
-        return InvalidArgument(f"{path[:80]!r} is not a path of a volume: {why}", todo="Write it like /team/volume")
+        return InvalidArgument(
+            f"{path[:80]!r} is not a valid volume path: {why}", todo="Use a path such as /team/volume"
+        )
 
     if not path.startswith("/"):
         raise bad("it must start with /")
@@ -24,29 +26,30 @@ def split(path: str) -> list[str]:
     names = path.strip("/").split("/") if path.strip("/") else []
     for name in names:
         if not name:
-            raise bad("a name in it is empty")
+            raise bad("a path component is empty")
         if name in (".", ".."):
-            raise bad("'.' and '..' are not names")
+            raise bad("'.' and '..' are not allowed")
         if len(name.encode()) > MAX_NAME:
-            raise bad(f"a name in it is longer than {MAX_NAME} bytes")
+            raise bad(f"a path component is longer than {MAX_NAME} bytes")
         if any(ord(char) < 32 or ord(char) == 127 for char in name):
             raise bad("control characters are not allowed in names")
     return names
 
 
 def split_new(path: str) -> list[str]:
-    """Like split, for something to be made: the root and the recycle bin are taken."""
+    """Split the path of a new volume or directory, rejecting the root and the recycle bin."""
     names = split(path)
     if not names:
         raise InvalidArgument("the root directory always exists", where=path, todo="Give a name: /volume")
     if names[0] == RECYCLE_NAME:
         raise InvalidArgument(
-            f"/{RECYCLE_NAME} is kept for deleted volumes", where=path, todo="Choose a path outside of it"
+            f"/{RECYCLE_NAME} is reserved for deleted volumes", where=path, todo="Choose a path outside of it"
         )
     return names
 
 
 def check_size(size: int, config: MdsConfig, *, where: str) -> None:
+    """Raise InvalidArgument if a volume size violates the configured minimum, maximum or granularity."""
     unit = config.volume_granularity
     if size < config.min_volume_size:
         raise InvalidArgument(

@@ -1,4 +1,4 @@
-"""Segments: looked up, allocated at the first write, given back by discard."""
+"""Look up the segments of volumes, allocate them on first write, and deallocate them on discard."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, format_size
 
 CONSIDERED = 256
-"""Copysets of a pool out of which a segment's are chosen, at random in larger pools."""
+"""The maximum number of copysets considered for a new segment. Larger pools are sampled at random."""
 
 
 class Segments:
+    """Maps volume offsets to segments. For the `node` parameter of its methods, see `check_node`."""
+
     def __init__(
         self,
         core: Core,
@@ -38,7 +40,7 @@ class Segments:
         self._allocator = SegmentAllocator(core.rng)
 
     def get(self, volume: int, offset: int, node: str = "") -> Segment | None:
-        """The segment that holds `offset`; None when it is not allocated. node, here and below: see `check_node`."""
+        """Return the segment that contains `offset`, or None if it is not allocated."""
         entry = self._namespace.find_volume("", volume)
         check_node(entry, node)
         self._check_offset(entry, offset)
@@ -47,6 +49,7 @@ class Segments:
     async def allocate(
         self, volume: int, offset: int, *, session: str, epoch: int, timeout: float, node: str = ""
     ) -> Segment:
+        """Return the segment that contains `offset`, allocating it if necessary for the current writer."""
         entry = self._namespace.find_volume("", volume)
         async with self._core.locks.hold(volume):
             entry = self._namespace.find_volume("", volume)
@@ -72,6 +75,7 @@ class Segments:
             return segment
 
     async def deallocate(self, volume: int, offset: int, *, session: str, epoch: int, node: str = "") -> None:
+        """Deallocate the segment that contains `offset`, whose chunks the client has already deleted."""
         entry = self._namespace.find_volume("", volume)
         async with self._core.locks.hold(volume):
             entry = self._namespace.find_volume("", volume)
@@ -100,21 +104,33 @@ class Segments:
                 "this session may only read", where=self._core.tables.path(entry), todo="Open the volume for writing"
             )
         if known.epoch != epoch:
-            raise Fenced("the session is of another epoch", where=self._core.tables.path(entry), todo="Open it again")
+            raise Fenced(
+                "the session belongs to a different epoch than the request",
+                where=self._core.tables.path(entry),
+                todo="Reopen the volume",
+            )
 
     async def _fence_new(self, entry: Entry, copysets: list[CopysetKey], timeout: float) -> None:
-        """A copyset that never held data of this volume knows nothing of its epoch: an old writer that learns of the
-        new segment could write there. So it is told first."""
+        """Send the volume's epoch to copysets that hold none of its segments yet.
+
+        Otherwise a previous writer that learned of the new segment could write to them.
+        """
         if entry.epoch <= 1:
             return
         known = self._core.tables.volume_copysets.get(entry.id, Tally())
         new = [key for key in copysets if key not in known]
         if new:
             if self._core.fencer is None:
-                raise Unavailable("this MDS cannot reach chunkservers", todo="Repeat the request")
+                raise Unavailable("this MDS cannot reach chunkservers", todo="Retry the request")
             await self._core.fencer.fence(entry.id, entry.epoch, new, min(timeout, self._core.config.fence_timeout))
 
     def choose(self, entry: Entry) -> tuple[PoolRecord, list[CopysetKey]]:
+        """Choose the pool of a new segment and the copyset of each of its chunks.
+
+        Raises:
+            NoSpace: No copyset can take the segment, and some have a full disk.
+            Unavailable: No copyset is available.
+        """
         where = self._core.tables.path(entry)
         now = self._core.clock.monotonic()
         best: tuple[float, PoolRecord, dict[CopysetKey, float]] | None = None
@@ -140,20 +156,23 @@ class Segments:
                 raise NoSpace(
                     f"a segment of {format_size(SEGMENT_SIZE)} cannot be allocated: {'; '.join(waiting)}",
                     where=where,
-                    todo="Add chunkservers or delete volumes; the write goes on by itself then",
+                    todo="Add chunkservers or delete volumes; the write then resumes automatically",
                 )
             raise Unavailable(
                 f"a segment cannot be allocated: {'; '.join(waiting)}",
                 where=where,
-                todo="Start the chunkservers that are missing: curve status names them",
+                todo="Start the chunkservers that `curve status` reports as down",
             )
         width = self._core.config.copysets_per_segment
         chosen = self._allocator.choose(best[2], width)
         return best[1], [chosen[chunk % width] for chunk in range(CHUNKS_PER_SEGMENT)]
 
     def _weigh(self, keys: list[CopysetKey], now: float) -> tuple[dict[CopysetKey, float], int]:
-        """Weights of those that can take chunks, and how many cannot because of a full disk. Those that serve beside a
-        failed disk take chunks only while they are most: else the first that are rebuilt would get all, for good."""
+        """Return the weights of the copysets that can take chunks, and the number excluded because of a full disk.
+
+        Copysets with a failed member are used only while they are the majority. If they were always excluded, the first
+        copysets to be rebuilt would receive all new segments and keep them permanently.
+        """
         weights: dict[CopysetKey, float] = {}
         degraded: dict[CopysetKey, float] = {}
         free: dict[int, int] = {}
@@ -176,13 +195,13 @@ class Segments:
         return weights if len(weights) >= len(degraded) else weights | degraded, full
 
     def _disk(self, chunkserver: int, now: float) -> Disk:
-        """One that is lost is as good as failed, whatever it said last."""
+        """Return the state of a chunkserver's disk, treating that of an offline chunkserver as failed."""
         if self._core.monitor.online(chunkserver, now) is Online.OFFLINE:
             return Disk.ERROR
         state = self._core.monitor.servers.get(chunkserver)
         return state.beat.disk if state is not None else Disk.NORMAL
 
     def _free(self, chunkserver: int) -> int:
-        """Bytes left; space given to volumes counts as used before it is written."""
+        """Return a chunkserver's free bytes, counting allocated but unwritten chunks as used."""
         total, used = self._core.reported(chunkserver)
         return max(0, total - max(used, self._core.tables.allocated_on(chunkserver)))

@@ -1,8 +1,9 @@
-"""Sessions: who has a volume open. Stored, so that they outlive a change of leader; only their deadlines are in memory.
+"""Sessions, which record the clients that have a volume open.
 
-A session's id says what it was opened as (`w.<epoch>.<generation>.<random>`). A refresh of an id that is not known
-any more (the client was paused for longer than the TTL) is accepted again as long as nobody else has opened the
-volume since.
+Sessions are stored in etcd, so that they survive a leader change; only their deadlines are kept in memory. A session ID
+encodes the access mode, the epoch and the generation (`w.<epoch>.<generation>.<random>`). An expired session, for
+example of a client that was paused for longer than the TTL, can therefore be renewed as long as no newer writer has
+opened the volume.
 """
 
 from __future__ import annotations
@@ -15,28 +16,31 @@ from curve_storage.mds.state.records import Entry, Session
 from curve_storage.mds.state.store import MAX_CHANGES
 
 _BEYOND = 1 << 32
-"""Epochs and generations have 32 bits."""
+"""The exclusive upper bound of epochs and generations, which have 32 bits."""
 
 
 class Sessions:
+    """Opens, renews and expires the sessions of all volumes."""
+
     def __init__(self, core: Core) -> None:
         self._core = core
         self._deadlines: dict[str, float] = {}
 
     def start(self) -> None:
-        """At the beginning of a term every session gets its full time: its client could not refresh meanwhile."""
+        """Give every session a full TTL at the start of a term, because clients could not renew during the failover."""
         for sessions in self._core.tables.sessions.values():
             for session in sessions.values():
                 self._touch(session)
 
     def excuse(self, seconds: float) -> None:
-        """No session could be refreshed in the last so many seconds."""
+        """Extend all deadlines by `seconds`, during which this MDS was not accepting renewals."""
         self._deadlines = {one: deadline + seconds for one, deadline in self._deadlines.items()}
 
     def _touch(self, session: Session) -> None:
         self._deadlines[session.id] = self._core.clock.monotonic() + self._core.config.session_ttl
 
     def of(self, volume: int) -> list[Session]:
+        """Return the volume's sessions that have not expired."""
         now = self._core.clock.monotonic()
         known = self._core.tables.sessions.get(volume, {})
         return [s for s in known.values() if self._deadlines.get(s.id, 0.0) > now]
@@ -50,17 +54,24 @@ class Sessions:
     async def open(
         self, entry: Entry, *, write: bool, client: str, opener: int = 0, attempt: int = 0, level: int = 0
     ) -> tuple[Entry, Session]:
-        """Under the volume's lock. A writer raises the generation and ends the sessions of older writers, in the same
-        transaction as its own session: the generation is durable before anybody hears of it.
+        """Create a session, and return it with the updated volume. The caller must hold the volume's lock.
 
-        The same attempt again gets the same session. Raises Aborted for an attempt that its opener gave up: it has
-        the volume open by a later one, which a new generation would fence."""
+        A writer increases the generation and ends the sessions of older writers in the same transaction, so the
+        generation is durable before any client learns it.
+
+        `opener` identifies the client and `attempt` numbers its attempts. A retry of the same attempt returns the same
+        session.
+
+        Raises:
+            Aborted: This is a delayed attempt that the client has abandoned. A new generation would fence the session
+                of its later attempt.
+        """
         present = self._writer_of(entry, opener) if write and opener else None
         if present is not None and attempt < present.attempt:
             raise Aborted(
                 f"attempt {attempt} to open the volume came after attempt {present.attempt} of the same client",
                 where=self._core.tables.path(entry),
-                todo="Open the volume anew",
+                todo="Open the volume again",
             )
         if present is not None and attempt == present.attempt:
             self._touch(present)
@@ -81,7 +92,8 @@ class Sessions:
             level=level,
         )
         old = [s for s in self._core.tables.sessions.get(entry.id, {}).values() if self._outdated(s, entry)]
-        old = old[: MAX_CHANGES - 2]  # what is left over expires
+        # Any sessions that do not fit into this transaction expire later.
+        old = old[: MAX_CHANGES - 2]
         if write:
             await self._core.state.commit(entry, session, delete=old)
         else:
@@ -91,7 +103,7 @@ class Sessions:
         return entry, session
 
     def _writer_of(self, entry: Entry, opener: int) -> Session | None:
-        """The volume's present writer, if it is this opener."""
+        """Return the session of the volume's current writer if it belongs to `opener`."""
         for session in self._core.tables.sessions.get(entry.id, {}).values():
             if session.write and session.opener == opener and not self._outdated(session, entry):
                 return session
@@ -105,30 +117,34 @@ class Sessions:
             self._deadlines.pop(session.id, None)
 
     async def commit_epoch(self, entry: Entry) -> None:
-        """Stores a volume whose epoch has grown and ends the sessions of older epochs with it."""
+        """Commit a volume's new epoch, and end the sessions of older epochs in the same transaction."""
         old = [s for s in self._core.tables.sessions.get(entry.id, {}).values() if s.epoch < entry.epoch]
         old = old[: MAX_CHANGES - 1]
         await self._core.state.commit(entry, delete=old)
         self._forget(old)
 
     async def drop_all(self, volume: int, entry: Entry) -> None:
-        """Stores the (deleted) volume and ends all its sessions."""
+        """Commit a deleted volume's record, and end its sessions in the same transaction."""
         old = list(self._core.tables.sessions.get(volume, {}).values())[: MAX_CHANGES - 1]
         await self._core.state.commit(entry, delete=old)
         self._forget(old)
 
     async def renew(self, entry: Entry, session_id: str) -> Session:
-        """Under the volume's lock. Raises Fenced when a newer writer or epoch has taken over."""
+        """Extend a session, recreating it if it has expired. The caller must hold the volume's lock.
+
+        Raises:
+            Fenced: A newer writer or epoch has taken over.
+        """
         session = self._core.tables.sessions.get(entry.id, {}).get(session_id)
         if session is None:
             session = self.parse(entry, session_id)
             if (session.epoch, session.generation) > (entry.epoch, entry.generation):
-                # Of a cluster that was here before this one, or of a moment that etcd has lost.
+                # The session comes from an earlier cluster at this address, or from changes that etcd has lost.
                 raise Fenced(
                     f"the session has epoch {session.epoch} and generation {session.generation}, which this cluster "
-                    f"has not given out: the volume is at {entry.epoch} and {entry.generation}",
+                    f"has not issued: the volume is at epoch {entry.epoch} and generation {entry.generation}",
                     where=self._core.tables.path(entry),
-                    todo="Stop using this session; open the volume again where it is meant to be used",
+                    todo="Stop using this session, and reopen the volume on the node that should use it",
                 )
             if not self._outdated(session, entry):
                 await self._core.state.commit(session)
@@ -137,17 +153,19 @@ class Sessions:
                 f"a newer writer has the volume (epoch {entry.epoch}, generation {entry.generation}; "
                 f"this session has epoch {session.epoch}, generation {session.generation})",
                 where=self._core.tables.path(entry),
-                todo="Stop using this session; open the volume again where it is meant to be used",
+                todo="Stop using this session, and reopen the volume on the node that should use it",
             )
         self._touch(session)
         return session
 
     def parse(self, entry: Entry, session_id: str) -> Session:
+        """Reconstruct a session from its ID. Raise InvalidArgument if the ID is malformed."""
         try:
             kind, epoch, generation, token = session_id.split(".")
             if kind not in ("w", "r") or len(token) != 16:
                 raise ValueError
-            # Generation 0 means that nobody has had a writer's token in this epoch, which is then handed on unfenced.
+            # Reject a writer with generation 0. That value means that no write token was issued in this epoch, so the
+            # epoch passes to the next node without fencing.
             if not (0 <= int(epoch) < _BEYOND and (1 if kind == "w" else 0) <= int(generation) < _BEYOND):
                 raise ValueError
             return Session(
@@ -156,7 +174,7 @@ class Sessions:
             )  # fmt: skip
         except ValueError:
             raise InvalidArgument(
-                f"{session_id[:60]!r} is not a session",
+                f"{session_id[:60]!r} is not a valid session ID",
                 where=self._core.tables.path(entry),
                 todo="Open the volume first",
             ) from None
@@ -168,9 +186,10 @@ class Sessions:
             self._forget([session])
 
     async def expire(self) -> list[Session]:
-        """Deletes what was not refreshed in time; returns those sessions."""
+        """Delete and return the sessions that were not renewed in time."""
         now = self._core.clock.monotonic()
-        if len(self._deadlines) > self.count():  # some went with their volumes
+        # Drop the deadlines of sessions that were deleted together with their volumes.
+        if len(self._deadlines) > self.count():
             known = {one for sessions in self._core.tables.sessions.values() for one in sessions}
             self._deadlines = {one: deadline for one, deadline in self._deadlines.items() if one in known}
         late = [
