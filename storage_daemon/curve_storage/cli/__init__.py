@@ -1,1 +1,9 @@
-"""The `curve` command."""
+"""The `curve` command line tool, built with Typer.
+
+`main` assembles the command groups of `commands` and maps errors to exit statuses. `connect` provides the shared
+options and the connections to the MDS and the volume host. `output` prints results as tables, JSON or YAML.
+`backup_store` reads and writes metadata backups.
+
+Commands raise `CurveError` for expected failures and leave the reporting to `main`. They import large libraries only
+when they run, so that the tool starts quickly.
+"""

@@ -1,7 +1,7 @@
-"""Where backups are: a file, a standard stream, or a *folder* that keeps several, a directory or `s3://BUCKET/PATH`.
+"""Read and write metadata backups in a file, a standard stream, a directory or an S3 prefix.
 
-In a folder they are called `curve-<cluster>-<time in UTC>.db`; other names are never touched. No name ever stands for
-half a backup.
+In a directory or under an S3 prefix, backups are named `curve-<cluster ID>-<UTC time>.db`, and other files are never
+touched. A backup appears under its name only when it is complete.
 """
 
 from __future__ import annotations
@@ -27,36 +27,46 @@ _S3 = "s3://"
 _NAME = re.compile(r"curve-.+-\d{8}T\d{6}Z\.db")
 _PARTIAL = ".curve-partial-"
 _ABANDONED_AFTER = 86400.0
+"""Seconds after which the temporary file of an interrupted backup is deleted."""
 _PIECE = 8 * MiB
 
 
 def name_of(cluster: str, wall: float) -> str:
+    """Return the file name for a backup of `cluster` taken at `wall`, in seconds since 1970."""
     return f"curve-{cluster}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime(wall))}.db"
 
 
 def backups(names: Iterable[str]) -> list[str]:
-    """Those that are backups, the oldest first."""
+    """Return the names that are backups, oldest first."""
     return sorted(filter(_NAME.fullmatch, names), key=lambda name: name.rpartition("-")[2])
 
 
 def newest_of(names: Iterable[str], cluster: str, where: str) -> str:
-    """cluster: its id; "": the only one that has backups there. Raises NotFound, InvalidArgument."""
+    """Return the name of a cluster's newest backup. `cluster` may be "" if only one cluster has backups.
+
+    Raises:
+        NotFound: There is no matching backup.
+        InvalidArgument: `cluster` is empty, and several clusters have backups.
+    """
     found = {name.removeprefix("curve-").rpartition("-")[0]: name for name in backups(names)}
     if not cluster and len(found) > 1:
         raise InvalidArgument(
             f"there are backups of several clusters: {', '.join(sorted(found))}",
             where=where,
-            todo="Say which with --cluster; `curve status` names the one that the disks belong to",
+            todo="Select one with --cluster. `curve status` shows the cluster that the disks belong to",
         )
     name = found.get(cluster or min(found, default=""))
     if name is None:
         whose = f" of cluster {cluster}" if cluster else ""
-        raise NotFound(f"there is no backup{whose}", where=where, todo="Name the file, or another folder")
+        raise NotFound(f"there is no backup{whose}", where=where, todo="Specify a backup file or another directory")
     return name
 
 
 def surplus(names: Iterable[str], newest: str, keep: int) -> list[str]:
-    """Of the cluster of `newest`, which stays whatever the clocks have said. keep: 0 is all."""
+    """Return the backups to delete so that `keep` of the same cluster as `newest` remain. 0 keeps all.
+
+    `newest` is always kept, even if a wrong clock has given other backups a later time.
+    """
     mine = newest.rpartition("-")[0]
     others = [name for name in backups(names) if name.rpartition("-")[0] == mine and name != newest]
     return others[: max(0, len(others) - keep + 1)] if keep else []
@@ -64,16 +74,20 @@ def surplus(names: Iterable[str], newest: str, keep: int) -> list[str]:
 
 @contextmanager
 def _errors(where: str) -> Iterator[None]:
+    """Convert an OSError into a CurveError about `where`."""
     try:
         yield
     except FileNotFoundError as error:
         raise NotFound("there is no such file or directory", where=where, todo="Check the path") from error
     except OSError as error:
-        raise CurveError(str(error.strerror), where=where, todo="Check its rights and the free space") from error
+        raise CurveError(str(error.strerror), where=where, todo="Check the permissions and the free space") from error
 
 
 class Place:
-    """options: of S3. All methods raise CurveError."""
+    """A backup file, a standard stream, or a directory or S3 prefix that holds several backups.
+
+    `options` are the S3 client options. All methods raise CurveError on failure.
+    """
 
     def __init__(self, text: str, options: Mapping[str, str]) -> None:
         self.where = text
@@ -81,14 +95,14 @@ class Place:
         self._options = options
         self.folder = not text.endswith(".db") if self._s3 else text != STREAM and Path(text).is_dir()
         if text.endswith("/") and not self.folder:
-            raise NotFound("there is no such directory", where=text, todo="Make it first")
+            raise NotFound("there is no such directory", where=text, todo="Create the directory first")
 
     def file(self, name: str) -> Place:
         return Place(f"{self.where.rstrip('/')}/{name}", self._options)
 
     @contextmanager
     def scratch(self) -> Iterator[IO[bytes]]:
-        """A file without a name; in memory where no directory can be written to."""
+        """Open an anonymous temporary file, in memory if no temporary directory is writable."""
         with _errors(self.where):
             try:
                 file: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
@@ -98,7 +112,7 @@ class Place:
                 yield file
 
     async def listing(self) -> dict[str, int]:
-        """Of a folder: names and sizes in bytes."""
+        """Return the size in bytes of each file in the directory, by name."""
         if not self._s3:
             with _errors(self.where):
                 return {each.name: each.stat().st_size for each in os.scandir(self.where) if each.is_file()}
@@ -111,18 +125,21 @@ class Place:
 
     @asynccontextmanager
     async def pruned(self, newest: str, keep: int) -> AsyncIterator[None]:
-        """Around the writing of `newest`; then a folder's `surplus` goes. Only what was there before: backups that
-        end together must not remove each other."""
+        """Delete the directory's surplus backups after the enclosed block has written `newest`.
+
+        Only backups that existed beforehand are deleted, so that concurrent backups cannot delete each other.
+        """
         before: Iterable[str] = ()
         if keep:
-            with suppress(CurveError):  # no reason to go without a backup
+            # A failed listing must not prevent the backup.
+            with suppress(CurveError):
                 before = await self.listing()
         yield
         if self.folder:
             await self.delete([name for name in surplus(await self.listing(), newest, keep) if name in before])
 
     async def delete(self, names: list[str]) -> None:
-        """In a folder; with them what backups that were killed have left."""
+        """Delete these files from the directory, along with old temporary files of interrupted backups."""
         if not self._s3:
             with _errors(self.where):
                 _unlink(Path(self.where), names)
@@ -165,16 +182,23 @@ def _read(where: str, target: IO[bytes]) -> None:
 
 
 def _write(where: str, source: IO[bytes]) -> None:
-    """For its owner alone: it has the secrets of disks and stores."""
+    """Write a backup atomically, readable only by its owner because it contains disk secrets and S3 credentials."""
     if where == STREAM:
         if sys.stdout.isatty():
-            raise InvalidArgument("a backup is not for a terminal", todo="Redirect it; use `kubectl exec` without -t")
+            raise InvalidArgument(
+                "refusing to write a binary backup to a terminal",
+                todo="Redirect standard output, and run `kubectl exec` without -t",
+            )
         shutil.copyfileobj(source, sys.stdout.buffer)
         sys.stdout.buffer.flush()
         return
     path = Path(where)
     if path.exists() and not path.is_file():
-        raise InvalidArgument("this is no regular file", where=where, todo="Name one, or - for standard output")
+        raise InvalidArgument(
+            "cannot write the backup: the path is not a regular file",
+            where=where,
+            todo="Specify a regular file, or - for standard output",
+        )
     descriptor, partial = tempfile.mkstemp(dir=path.parent, prefix=_PARTIAL)
     try:
         with open(descriptor, "wb") as file:

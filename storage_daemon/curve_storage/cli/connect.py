@@ -1,4 +1,4 @@
-"""From a command line to a cluster: configuration, MDS, volume host, and one event loop per command."""
+"""Shared command line options, and the connections to the MDS and to this node's volume host."""
 
 from __future__ import annotations
 
@@ -27,33 +27,38 @@ ConfigOption = Annotated[
     typer.Option(
         "--config",
         envvar="CURVE_CLIENT_CONFIG",
-        help="Client file {mds: [host:port]}; default: /etc/curve/client.yaml, then the playground's.",
+        help="Client configuration file with the MDS addresses. Default: /etc/curve/client.yaml, then the "
+        "playground's.",
         show_default=False,
     ),
 ]
-OutputOption = Annotated[Format, typer.Option("--output", "-o", help="Form of the output.", case_sensitive=False)]
+OutputOption = Annotated[Format, typer.Option("--output", "-o", help="Output format.", case_sensitive=False)]
 HostOption = Annotated[
     Path | None,
     typer.Option(
         "--host-socket",
         envvar="CURVE_VOLUMEHOST",
-        help="Socket of this node's volume host; default: the playground's, then /var/lib/curve/volumehost/host.sock.",
+        help="Socket of the volume host. Default: the playground's, then /var/lib/curve/volumehost/host.sock.",
         show_default=False,
     ),
 ]
-TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait for an answer.")]
+TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait for a response.")]
 
 SYSTEM_HOST_SOCKET = Path("/var/lib/curve/volumehost/host.sock")
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """Runs one command's work to its end."""
+    """Run a command's coroutine in a new event loop and return its result."""
     return asyncio.run(work)
 
 
 @asynccontextmanager
 async def mds(config: Path | None, timeout: float = 10.0) -> AsyncIterator[MdsClient]:
-    """Raises ConfigError when no cluster is configured; calls raise Unavailable when no MDS answers in time."""
+    """Yield an MDS client whose calls raise Unavailable after `timeout` seconds.
+
+    Raises:
+        ConfigError: No client configuration was found.
+    """
     known = load_client_config(config)
     client = MdsClient(list(known.mds), tls=known.tls, deadline=timeout)
     try:
@@ -63,7 +68,7 @@ async def mds(config: Path | None, timeout: float = 10.0) -> AsyncIterator[MdsCl
 
 
 def find_host_socket(explicit: Path | None) -> Path:
-    """Of the running volume host that a command means."""
+    """Return `explicit`, or else the first default volume host socket that exists. Raise Unavailable if none does."""
     if explicit is not None:
         return explicit
     candidates = [playground_directory() / "volumehost" / "host.sock", SYSTEM_HOST_SOCKET]
@@ -71,14 +76,14 @@ def find_host_socket(explicit: Path | None) -> Path:
         if candidate.exists():
             return candidate
     raise Unavailable(
-        "no volume host runs on this node",
+        "no volume host is running on this node",
         where=", ".join(str(c) for c in candidates),
-        todo="Start it (`curve playground up` has one), or name its socket with --host-socket",
+        todo="Start one (`curve playground up` includes one), or specify its socket with --host-socket",
     )
 
 
 class Host:
-    """The volume host's calls by name, with CurveErrors instead of gRPC's: `await host.call("Attach", request)`."""
+    """A volume host client that converts gRPC errors into CurveError: `await host.call("Attach", request)`."""
 
     def __init__(self, stub: volumehost_pb2_grpc.VolumeHostStub, socket: Path) -> None:
         self._stub = stub
@@ -93,9 +98,14 @@ class Host:
 
 @asynccontextmanager
 async def volume_host(explicit: Path | None) -> AsyncIterator[Host]:
+    """Yield a client for this node's volume host, after checking that its socket is accessible."""
     socket = find_host_socket(explicit)
     if not socket.exists():
-        raise Unavailable("no volume host runs here", where=str(socket), todo="Start it, or name another --host-socket")
+        raise Unavailable(
+            "no volume host is running at this socket",
+            where=str(socket),
+            todo="Start the volume host, or specify another socket with --host-socket",
+        )
     if not os.access(socket, os.W_OK):
         raise CurveError("no permission to use the volume host", where=str(socket), todo="Run as root")
     async with unix_channel(socket) as channel:
@@ -103,12 +113,12 @@ async def volume_host(explicit: Path | None) -> AsyncIterator[Host]:
 
 
 def volume_ref(text: str) -> mds_pb2.VolumeRef:
-    """A volume on the command line: /path, or its number."""
+    """Parse a volume argument, which is an absolute path or a numeric ID."""
     if text.isdecimal():
         return mds_pb2.VolumeRef(id=int(text))
     if not text.startswith("/"):
         raise InvalidArgument(
-            f"{text!r} is neither a path nor a number",
-            todo=f"Paths begin with a slash: /{text}; numbers are volume ids",
+            f"{text!r} is neither a volume path nor a volume ID",
+            todo=f"Paths begin with a slash: /{text}",
         )
     return mds_pb2.VolumeRef(path=text)

@@ -1,8 +1,16 @@
-"""The `curve` command: one program for volumes, file systems, cluster and playground.
+"""The entry point of the `curve` command, which manages volumes, file systems, the cluster and the playground.
 
-Exit status: 0 done; 1 failed; 2 wrong usage or argument; 3 not found; 4 the cluster or volume host cannot be reached
-or is not ready in time; 5 refused in the present state (in use, fenced, exists already); 6 no permission; 7 no space;
-8 damage was found.
+Exit statuses:
+
+- 0: success.
+- 1: any other failure.
+- 2: wrong usage or an invalid argument.
+- 3: not found.
+- 4: the cluster or the volume host is unreachable, or did not become ready in time.
+- 5: not possible in the current state (in use, fenced, already exists).
+- 6: permission denied.
+- 7: out of space.
+- 8: a check found damage.
 """
 
 from __future__ import annotations
@@ -30,7 +38,7 @@ from curve_storage.errors import CurveError
 
 app = typer.Typer(
     name="curve",
-    help="Replicated block volumes and shared file systems. `curve playground up` starts a cluster on this machine.",
+    help="Manage Curve block volumes and shared file systems. `curve playground up` starts a local cluster.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
@@ -67,7 +75,7 @@ def exit_status(error: CurveError) -> int:
 
 
 def report(error: CurveError) -> None:
-    """What happened, to what, and what to do: on standard error, without a traceback."""
+    """Print an error and its remedy to standard error, without a traceback."""
     out = Console(stderr=True, highlight=False, soft_wrap=True)
     text = Text("error: ", style="bold red")
     text.append(f"{error.where}: {error.what}" if error.where else error.what, style="")
@@ -79,7 +87,7 @@ def report(error: CurveError) -> None:
 
 
 def main() -> None:
-    """Entry point of the program. Wrong usage is reported by typer itself, with status 2."""
+    """Run the command and exit with its status. Typer itself reports wrong usage, with status 2."""
     try:
         app()
     except CurveError as error:

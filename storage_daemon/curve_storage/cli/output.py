@@ -1,4 +1,4 @@
-"""Tables for people; JSON and YAML for programs, both from the same plain data."""
+"""Print command results as tables, JSON or YAML, all from the same plain data."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ from curve_storage.units import format_size
 
 
 class Format(StrEnum):
+    """The values of the `--output` option."""
+
     TABLE = "table"
     JSON = "json"
     YAML = "yaml"
@@ -28,7 +30,7 @@ class Format(StrEnum):
 
 @dataclass(frozen=True)
 class Column:
-    """cell: the text for one row, which is a plain dict."""
+    """A table column. `cell` returns its text for a row, and `right` aligns it to the right."""
 
     title: str
     cell: Callable[[dict[str, Any]], str | Text]
@@ -36,7 +38,7 @@ class Column:
 
 
 def plain(message: Message) -> dict[str, Any]:
-    """A message as plain data: all fields present, numbers as numbers, enums as lower-case words, times in ISO form."""
+    """Convert a protobuf message to a dict with all fields, enums as lower-case words and timestamps in ISO 8601."""
     result: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
@@ -64,7 +66,7 @@ def _single(field: Any, value: Any) -> Any:
 
 
 def enum_word(enum: EnumDescriptor, number: int) -> str:
-    """DISK_STATE_NORMAL of DiskState → "normal"."""
+    """Return the short lower-case name of an enum value, such as "normal" for DISK_STATE_NORMAL."""
     known = enum.values_by_number.get(number)
     if known is None:
         return str(number)
@@ -73,19 +75,19 @@ def enum_word(enum: EnumDescriptor, number: int) -> str:
 
 
 def iso(milliseconds: int) -> str | None:
-    """Times of the MDS: milliseconds since 1970; 0 is "never"."""
+    """Format milliseconds since 1970 as an ISO 8601 time in UTC. Return None for 0, which means "never"."""
     if not milliseconds:
         return None
     return datetime.fromtimestamp(milliseconds / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def console() -> Console:
-    """For standard output: not cut at 80 columns when it goes into a pipe."""
+    """Return a console for standard output that does not wrap lines at 80 columns when it is piped."""
     return Console(width=None if sys.stdout.isatty() else 200, highlight=False, soft_wrap=not sys.stdout.isatty())
 
 
 def show(data: Any, format: Format, render: Callable[[Console], None]) -> None:
-    """`data` as JSON or YAML, or whatever `render` prints."""
+    """Print `data` as JSON or YAML, or call `render` for the table format."""
     match format:
         case Format.JSON:
             print(json.dumps(data, indent=2))
@@ -96,6 +98,8 @@ def show(data: Any, format: Format, render: Callable[[Console], None]) -> None:
 
 
 def show_rows(rows: Sequence[dict[str, Any]], columns: Sequence[Column], format: Format, *, empty: str) -> None:
+    """Print a list of rows. In the table format, print the message `empty` if there are none."""
+
     def render(out: Console) -> None:
         if rows:
             out.print(table(rows, columns))
@@ -115,7 +119,7 @@ def table(rows: Sequence[dict[str, Any]], columns: Sequence[Column]) -> Table:
 
 
 def show_fields(data: dict[str, Any], fields: Sequence[tuple[str, str]], format: Format) -> None:
-    """One object: a label and a text per line."""
+    """Print one object. The table format has one line for each (label, text) in `fields` whose text is not empty."""
 
     def render(out: Console) -> None:
         width = max(len(label) for label, _ in fields)
@@ -153,5 +157,5 @@ HEALTH_STYLE = {
 
 
 def word(text: str) -> Text:
-    """A state, in its colour."""
+    """Return a state such as "healthy" in the color that belongs to it."""
     return Text(text, style=HEALTH_STYLE.get(text, ""))

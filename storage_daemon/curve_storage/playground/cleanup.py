@@ -1,6 +1,6 @@
-"""What volumes leave on the machine: file systems on loop devices, loop devices on FUSE files, FUSE mounts.
+"""Remove the file system mounts, loop devices and FUSE mounts that a playground has left on the machine.
 
-Only what lies over the playground's own directory is touched.
+Only devices and mounts that are backed by the playground's own directory are touched.
 """
 
 from __future__ import annotations
@@ -17,18 +17,22 @@ from curve_storage.system.mountinfo import Mount, mounts
 
 
 def loops_under(root: Path) -> list[loop.LoopDevice]:
-    """Loop devices whose backing file lies in `root`."""
+    """Return the loop devices whose backing file is under `root`."""
     return [device for device in loop.bound_devices() if _inside(device.backing, root)]
 
 
 def mounts_of_devices(root: Path) -> list[Mount]:
-    """File systems mounted from those loop devices, the innermost first."""
+    """Return the file systems that are mounted from the loop devices under `root`, innermost first."""
     devices = {(7, device.number) for device in loops_under(root)}
     return [m for m in reversed(mounts()) if m.device in devices]
 
 
 def fuse_mounts(root: Path) -> list[Mount]:
-    """Those of volumes, and those of file systems wherever they are: their source ends with their folder's name."""
+    """Return the FUSE mounts of the playground's volumes and shared file systems.
+
+    A shared file system can be mounted anywhere. It is recognized by its mount source, which ends with the name of its
+    state directory under `root`.
+    """
     ours = {folder.name for folder in (root / "mounts").glob("*")}
     return [
         m
@@ -39,13 +43,13 @@ def fuse_mounts(root: Path) -> list[Mount]:
 
 
 def unmount_filesystems(root: Path, *, timeout: float = 30.0) -> list[str]:
-    """Unmounts what users have mounted from volumes, writing everything back. Returns a sentence for each refusal."""
+    """Flush and unmount the file systems that users have mounted from volumes. Return a message for each failure."""
     problems = []
     for mounted in mounts_of_devices(root):
         try:
             done = subprocess.run(["umount", str(mounted.target)], capture_output=True, text=True, timeout=timeout)
         except subprocess.TimeoutExpired:
-            problems.append(f"{mounted.target}: not written back within {timeout:g} s")
+            problems.append(f"{mounted.target}: not flushed and unmounted within {timeout:g} s")
             continue
         if done.returncode:
             problems.append(done.stderr.strip() or f"{mounted.target}: umount failed")
@@ -53,8 +57,10 @@ def unmount_filesystems(root: Path, *, timeout: float = 30.0) -> list[str]:
 
 
 def clean(root: Path, *, patience: float = 5.0) -> list[str]:
-    """Takes away mounts and loop devices over `root`. To be called when nothing serves them any more: reads and writes
-    still waiting fail then, and nothing here can hang. Returns a sentence for everything that stays."""
+    """Remove the mounts and loop devices under `root`, and return a message for each one that remains.
+
+    Call this only after the processes that serve them have exited. Pending I/O then fails, so nothing here can hang.
+    """
     for mounted in mounts_of_devices(root):
         with contextlib.suppress(CurveError):
             mount.unmount(mounted.target, lazy=True)

@@ -1,7 +1,7 @@
-"""Up, down and status of a playground.
+"""Start, stop and inspect a playground.
 
-Everything is level-triggered: `up` starts what does not run, in whatever state the last `up`, `down` or kill -9 left
-the directory, and waits until the cluster is healthy; `down` ends whatever of it still runs.
+Both operations are level-triggered. `up` starts whatever is not running, regardless of how an earlier command or a
+crash left the directory, and waits until the cluster is healthy. `down` stops whatever is still running.
 """
 
 from __future__ import annotations
@@ -51,9 +51,15 @@ Progress = Callable[[str], None]
 
 @dataclass(frozen=True)
 class PlaygroundOptions:
-    """None: as the playground was made, else the default. volumehost None: where root runs it. places: by name of
-    process, where it lives; whoever starts the playground must reach those addresses. files: with metaservers, from
-    now on. file_cache: of the volume host's configuration, from its next start on."""
+    """Options for `Playground.up`. None keeps the playground's current setting, or uses the default for a new one.
+
+    Attributes:
+        volumehost: Whether to run a volume host. By default it runs if the user is root.
+        files: Add metaservers for shared file systems. They remain part of the playground.
+        places: The address, network namespace and data directory of processes, by name. The caller must be able to
+            reach these addresses.
+        file_cache: The `file_cache` settings of the volume host. They apply from its next start.
+    """
 
     chunkservers: int | None = None
     pool_size: int | None = None
@@ -66,6 +72,8 @@ class PlaygroundOptions:
 
 @dataclass(frozen=True)
 class ProcessStatus:
+    """The state, resource usage, ports and log file of one playground process."""
+
     name: str
     pid: int
     running: bool
@@ -75,19 +83,22 @@ class ProcessStatus:
 
 
 class Playground:
+    """A local cluster in `directory`. `progress` is called with a message for each step."""
+
     def __init__(self, directory: Path, progress: Progress = lambda _text: None) -> None:
         self.directory = directory.absolute()
         self._progress = progress
-        self._started: set[str] = set()  # by the present `up`
+        # The processes that the current `up` has started.
+        self._started: set[str] = set()
 
-    # ---- what is there
+    # ---- Inspection
 
     @property
     def exists(self) -> bool:
         return (self.directory / "state.json").exists()
 
     def layout(self) -> Layout:
-        """Raises NotFound when there is no playground."""
+        """Load the playground's layout, or raise NotFound if the directory has no playground."""
         known = state.load(self.directory)
         if known is None:
             raise NotFound(
@@ -115,27 +126,35 @@ class Playground:
         return found
 
     def identity(self, name: str) -> Identity | None:
-        """Of a running process, else None."""
+        """Return the identity of the named process if it is running, or None."""
         known = self.layout().state.identity(name)
         return known if alive(known) else None
 
     def processes(self) -> list[Identity]:
-        """Everything that runs for this playground, data processes of volumes included."""
+        """Return all running processes of this playground, including the data processes of volumes and mounts."""
         layout = self.layout()
         found = {known for name in layout.state.processes if (known := layout.state.identity(name)) and alive(known)}
         return sorted(found | set(marked(layout.state.mark)), key=lambda known: known.pid)
 
-    # ---- up
+    # ---- Startup
 
     async def up(self, options: PlaygroundOptions, *, timeout: float = 60.0) -> Layout:
-        """Healthy when it returns. Raises NoSpace, NotFound (no etcd), FailedPrecondition (another shape than before),
-        Unavailable when it does not become healthy in `timeout` seconds."""
+        """Start all processes that are not running, and wait until the cluster is healthy.
+
+        Raises:
+            NoSpace: The directory's file system is too small.
+            NotFound: etcd is not installed.
+            FailedPrecondition: The options conflict with the existing playground.
+            Unavailable: A process exited, or the cluster was not healthy within `timeout` seconds.
+        """
         find_etcd()
         try:
             self.directory.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise FailedPrecondition(
-                f"cannot be created: {error.strerror}", where=str(self.directory), todo="Choose another --dir"
+                f"cannot create the playground directory: {error.strerror}",
+                where=str(self.directory),
+                todo="Choose another --dir",
             ) from error
         with state.exclusive(self.directory):
             layout = self._prepare(options)
@@ -157,8 +176,10 @@ class Playground:
             return layout
 
     def start_missing(self, layout: Layout, leave: Collection[str] = ()) -> list[str]:
-        """Starts every process that does not run, but those in `leave`; returns their names. Each is noted before the
-        next is started."""
+        """Start every process that is not running and not in `leave`, and return their names.
+
+        Each process is recorded in the state file before the next one is started.
+        """
         started = []
         environment = {k: v for k, v in os.environ.items() if not k.startswith("CURVE_")}
         environment[MARK] = layout.state.mark
@@ -167,7 +188,8 @@ class Playground:
             if program.name in leave or alive(layout.state.identity(program.name)):
                 continue
             twin = next((known for known in unnoted if command_line(known.pid) == program.argv), None)
-            if twin is not None:  # an `up` that was interrupted between its start and its note
+            # An earlier `up` was interrupted after starting this process but before recording it.
+            if twin is not None:
                 layout.state.processes[program.name] = (twin.pid, twin.started)
                 continue
             if program.name == "keeper":
@@ -223,7 +245,8 @@ class Playground:
         choose_ports(known, anew=not running)
         state.save(self.directory, known)
         layout.write()
-        if adds_files:  # they have to read `file_store`
+        # Stop the MDSs, so that they are restarted with the new `file_store` setting.
+        if adds_files:
             end([found for name in running if kind_of(name) == "mds" and (found := known.identity(name))])
         return layout
 
@@ -232,43 +255,47 @@ class Playground:
             raise FailedPrecondition(
                 f"this playground has {known.chunkservers} chunkservers, not {options.chunkservers}",
                 where=str(self.directory),
-                todo="`curve playground down --delete` first, or choose another --dir",
+                todo="Run `curve playground down --delete` first, or choose another --dir",
             )
         if options.pool_size is not None and options.pool_size != known.pool_size:
             raise FailedPrecondition(
-                f"its chunkservers have {format_size(known.pool_size)}, not {format_size(options.pool_size)}",
+                f"this playground's chunkservers have {format_size(known.pool_size)}, not "
+                f"{format_size(options.pool_size)}",
                 where=str(self.directory),
-                todo="`curve playground down --delete` first, or choose another --dir",
+                todo="Run `curve playground down --delete` first, or choose another --dir",
             )
 
     def _check_space(self, wanted: state.State) -> None:
-        """Of the playground's own file system: what is placed elsewhere has a disk of its own."""
+        """Raise NoSpace if the chunkservers stored in the playground's directory could outgrow its file system."""
         here = sum(1 for n in range(1, wanted.chunkservers + 1) if not wanted.place(f"chunkserver{n}").data)
         most = here * (wanted.pool_size + wanted.log_size) + GiB // 2
         free = shutil.disk_usage(self.directory).free
         if free < most:
             raise NoSpace(
-                f"{here} chunkservers of {format_size(wanted.pool_size)} may grow to "
-                f"{format_size(most)} with their logs, {format_size(free)} are free",
+                f"not enough disk space: {here} chunkservers of {format_size(wanted.pool_size)} may grow to "
+                f"{format_size(most)} with their logs, but only {format_size(free)} is free",
                 where=str(self.directory),
-                todo="Free space, choose a smaller --pool-size, or another --dir",
+                todo="Free up space, or choose a smaller --pool-size or another --dir",
             )
 
     def _end_strays(self, known: state.State) -> None:
-        """Data processes that outlived everything else: nothing would look after them."""
+        """Terminate data processes that have outlived all daemons, because nothing would supervise them."""
         strays = marked(known.mark)
         if strays:
-            self._progress(f"ending {len(strays)} processes that a crash has left")
+            self._progress(f"stopping {len(strays)} processes left over from a crash")
             end(strays, patience=1.0)
 
     def _clean_dead_mounts(self, layout: Layout) -> None:
-        """With neither a keeper nor a data process nothing can serve the old mounts again: they only fail, and are in
-        the way. Data processes that live go on serving, and give a new keeper their descriptors."""
+        """Remove FUSE mounts and loop devices that no process can serve any more.
+
+        If any process still has /dev/fuse open, they are kept: live data processes continue to serve, and pass their
+        file descriptors to the new keeper.
+        """
         root = layout.host_root
         if any(holds_open(known.pid, "/dev/fuse") for known in marked(layout.state.mark)):
             return
         if cleanup.loops_under(root) or cleanup.fuse_mounts(root):
-            self._progress("removing mounts that a crash has left")
+            self._progress("removing mounts left over from a crash")
             host = layout.state.identity("volumehost")
             others = [known for known in marked(layout.state.mark) if known not in self._noted(layout)]
             end([*others, *([host] if host is not None else [])], patience=1.0)
@@ -277,7 +304,7 @@ class Playground:
     def _noted(self, layout: Layout) -> set[Identity]:
         return {known for name in layout.state.processes if (known := layout.state.identity(name)) is not None}
 
-    # ---- waiting
+    # ---- Waiting for readiness
 
     async def _until_mds(self, layout: Layout, client: MdsClient, deadline: float) -> None:
         async def ready() -> str | None:
@@ -310,7 +337,8 @@ class Playground:
 
     async def _until_meta_pool(self, layout: Layout, client: MdsClient, deadline: float) -> None:
         async def created() -> str | None:
-            await client.admin.RaiseFeatureLevel(mds_pb2.Empty(), timeout=5.0)  # no older release comes back here
+            # A playground is never rolled back to an older release, so there is no reason to wait.
+            await client.admin.RaiseFeatureLevel(mds_pb2.Empty(), timeout=5.0)
             reply = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
             if (online := _online(reply, mds_pb2.POOL_KIND_META)) < layout.state.metaservers:
                 return f"{online} of {layout.state.metaservers} are online"
@@ -321,7 +349,10 @@ class Playground:
         await self._until("the metaservers", layout, deadline, created)
 
     async def _until_healthy(self, layout: Layout, client: MdsClient, deadline: float, began: float) -> None:
-        """began: the time of day before anything was started. What the MDS knows may be from before a kill."""
+        """Wait until the cluster is healthy and every newly started daemon has reported since the wall time `began`.
+
+        Without the second condition, the MDS could report the health from before a crash.
+        """
 
         async def healthy() -> str | None:
             known = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
@@ -351,7 +382,7 @@ class Playground:
     async def _until(
         self, what: str, layout: Layout, deadline: float, check: Callable[[], Awaitable[str | None]]
     ) -> None:
-        """Repeats `check` until it returns None; a CurveError, or the sentence it returns, is the reason shown."""
+        """Poll `check` until it returns None. Its result or its CurveError is shown as the reason for waiting."""
         self._progress(f"waiting for {what}")
         shown = ""
         while True:
@@ -362,16 +393,17 @@ class Playground:
             if reason is None:
                 return
             dead = [p for p in layout.programs().values() if not alive(layout.state.identity(p.name))]
-            if dead and dead[0].name not in self._started:  # it was dying of an earlier kill when `up` found it alive
+            # This process was still exiting from an earlier kill when `up` found it alive.
+            if dead and dead[0].name not in self._started:
                 self._started |= set(self.start_missing(layout))
                 continue
             if dead:
                 raise self._ended(dead[0])
             if time.monotonic() >= deadline:
                 raise Unavailable(
-                    f"waited in vain for {what}: {reason}",
+                    f"timed out waiting for {what}: {reason}",
                     where=str(self.directory),
-                    todo="See `curve playground logs`; `curve playground up` goes on waiting",
+                    todo="See `curve playground logs`, or run `curve playground up` again to keep waiting",
                 )
             if reason[:40] != shown:
                 shown = reason[:40]
@@ -380,17 +412,19 @@ class Playground:
 
     def _ended(self, program: Program) -> Unavailable:
         return Unavailable(
-            f"{program.name} has ended; the last it logged:\n{last_lines(program.log)}\n",
+            f"{program.name} has exited; its last log lines are:\n{last_lines(program.log)}\n",
             where=str(self.directory),
-            todo=f"Correct what it says and run `curve playground up` again; all of it: {program.log}",
+            todo=f"Fix the error and run `curve playground up` again. The full log is {program.log}",
         )
 
-    # ---- down
+    # ---- Shutdown
 
     async def down(self, *, delete: bool = False) -> list[str]:
-        """Detaches volumes and ends everything; with `delete` removes the data too. Returns what could not be cleaned.
+        """Detach all volumes and stop all processes, and return a message for anything that could not be cleaned up.
 
-        Never hangs on a broken cluster: what cannot be written back in time is given up, as by a power cut."""
+        With `delete`, the data is removed too. This never hangs on a broken cluster: data that cannot be flushed in
+        time is discarded, as in a power failure.
+        """
         if not self.exists:
             if delete and self.directory.is_dir():
                 self._delete()
@@ -405,7 +439,7 @@ class Playground:
                 problems += await asyncio.to_thread(cleanup.unmount_filesystems, layout.host_root, timeout=timeout)
             if alive(layout.state.identity("volumehost")):
                 problems += await let_go(layout, self._progress)
-            self._progress("ending processes")
+            self._progress("stopping processes")
             problems += self._end_all(layout)
             problems += cleanup.clean(layout.host_root)
             layout.state.processes.clear()
@@ -417,13 +451,14 @@ class Playground:
             return problems
 
     def _end_all(self, layout: Layout) -> list[str]:
-        """In the reverse order of starting: nothing loses what it depends on before it has ended itself."""
+        """Stop all processes in reverse order of startup, so that none loses a dependency while it is running."""
         noted = self._noted(layout)
         data = [known for known in marked(layout.state.mark) if known not in noted]
         left: list[Identity] = []
         host = layout.state.identity("volumehost")
         if host is not None:
-            left += end([host])  # first: it would replace the data processes
+            # Stop the volume host first, because it would restart the data processes.
+            left += end([host])
         left += end(data)
         kinds: dict[str, list[Identity]] = {}
         for name in layout.state.processes:
@@ -433,10 +468,10 @@ class Playground:
         for kind in ("keeper", "metaserver", "chunkserver", "mds", "etcd"):
             left += end(kinds.get(kind, []))
         left += end(marked(layout.state.mark))
-        return [f"process {known.pid} does not end" for known in left if alive(known)]
+        return [f"process {known.pid} did not exit after SIGKILL" for known in left if alive(known)]
 
     def kill_all(self) -> int:
-        """kill -9 of everything at once, for tests of crashes; returns how many there were, when they have ended."""
+        """Send SIGKILL to all processes to simulate a crash, wait for them to exit, and return their number."""
         processes = self.processes()
         kill(processes)
         return len(processes)
@@ -457,7 +492,9 @@ def _online(reply: mds_pb2.ListChunkServersReply, kind: int) -> int:
 
 def _check_shape(chunkservers: int, pool_size: int) -> None:
     if not 1 <= chunkservers <= 32:
-        raise InvalidArgument(f"{chunkservers} chunkservers", todo="Choose 1 to 32; 3 replicas need at least 3")
+        raise InvalidArgument(
+            f"a playground cannot have {chunkservers} chunkservers", todo="Choose 1 to 32; 3 replicas need at least 3"
+        )
     if pool_size < MIN_POOL_SIZE:
         raise InvalidArgument(
             f"a pool of {format_size(pool_size)} is too small", todo=f"Use at least {format_size(MIN_POOL_SIZE)}"

@@ -1,4 +1,4 @@
-"""Before a playground goes down: its volume host lets go of all volumes and file systems."""
+"""Detach all volumes and unmount all file systems before a playground is stopped."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _UNMOUNT_TIMEOUT = 45.0
 
 
 async def let_go(layout: Layout, progress: Callable[[str], None]) -> list[str]:
-    """By force where need be. Returns a sentence for everything that has failed."""
+    """Forcibly unmount and detach everything that the volume host serves, and return a message for each failure."""
     problems = []
     client = MdsClient(layout.mds_addresses, deadline=3.0)
     try:

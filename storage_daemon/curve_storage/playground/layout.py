@@ -1,4 +1,4 @@
-"""Which processes a playground has, their ports, directories, configuration files and command lines."""
+"""The processes of a playground, with their ports, directories, configuration files and command lines."""
 
 from __future__ import annotations
 
@@ -25,14 +25,15 @@ NODE = "playground"
 PORTS = range(21000, 32000)
 LOG_SEGMENT = 16 * MiB
 READY_CHUNKS = 4
-LONGEST_SOCKET = 107  # bytes in sun_path
+# The maximum length of a Unix socket path in bytes (`sun_path` without its terminator).
+LONGEST_SOCKET = 107
 _NEEDED_SOCKET = "volumehost/volumes/1000000/control.sock.new"
 _MOUNT_SOCKET = "volumehost/mounts/0123456789abcdef/control.10000"
 
 
 @dataclass(frozen=True)
 class Program:
-    """namespace: file of the network namespace to start it in; empty for the present one."""
+    """A process to start. `namespace` is the path of its network namespace, or "" for the current one."""
 
     name: str
     argv: list[str]
@@ -41,12 +42,12 @@ class Program:
 
 
 def kind_of(name: str) -> str:
-    """mds2 → mds"""
+    """Return a process name without its number, such as "mds" for "mds2"."""
     return name.rstrip("0123456789")
 
 
 def find_etcd() -> str:
-    """$CURVE_ETCD, then PATH, then the cache of built programs. Raises NotFound that tells how to get it."""
+    """Return the path of etcd from $CURVE_ETCD, PATH or the build cache, in that order, or raise NotFound."""
     explicit = os.environ.get("CURVE_ETCD")
     cache = Path(
         os.environ.get("CURVE_CACHE") or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "curve"
@@ -62,7 +63,7 @@ def find_etcd() -> str:
 
 
 def names(state: State) -> list[str]:
-    """In the order of starting."""
+    """Return the names of the playground's processes in startup order."""
     found = ["etcd", *(f"mds{n}" for n in range(1, MDS_COUNT + 1))]
     found += [f"chunkserver{n}" for n in range(1, state.chunkservers + 1)]
     found += [f"metaserver{n}" for n in range(1, state.metaservers + 1)]
@@ -85,10 +86,14 @@ def needed_ports(state: State) -> list[str]:
 
 
 def choose_ports(state: State, *, anew: bool, rng: random.Random | None = None) -> None:
-    """Fills in ports that are missing; with `anew` replaces those that another program has taken meanwhile.
+    """Assign a free port to each listener that has none. With `replace_taken`, also replace ports that are in use.
 
-    Below the range the system takes ports of outgoing connections from: such a connection could have taken the port of
-    a process that is just being restarted. Raises ResourceExhausted when none is free."""
+    The ports are below the kernel's ephemeral range, because an outgoing connection could otherwise take the port of a
+    process that is being restarted.
+
+    Raises:
+        ResourceExhausted: No port is free.
+    """
     rng = rng or random.Random()
     held: list[socket.socket] = []
     try:
@@ -100,9 +105,9 @@ def choose_ports(state: State, *, anew: bool, rng: random.Random | None = None) 
             found = next((n for n in candidates if _free(n, held)), None)
             if found is None:
                 raise ResourceExhausted(
-                    "no free port",
+                    "no free port is available for the playground",
                     where=f"{HOST}:{PORTS.start}-{PORTS.stop - 1}",
-                    todo="End programs that listen there",
+                    todo="Stop other programs that listen in this range",
                 )
             state.ports[name] = found
     finally:
@@ -140,7 +145,7 @@ DAEMON_MODULES = {
 
 
 class Layout:
-    """Paths and files of the playground in `directory`."""
+    """The paths, addresses and configuration files of the playground in `directory`."""
 
     def __init__(self, directory: Path, state: State) -> None:
         self.directory = directory
@@ -153,7 +158,7 @@ class Layout:
         self.keyring = directory / "keyring.json"
 
     def address(self, port: str) -> str:
-        """host:port of a port's name, e.g. "mds1.grpc"."""
+        """Return the host:port of a named port, such as "mds1.grpc"."""
         return f"{self.state.place(port.partition('.')[0]).address}:{self.state.ports[port]}"
 
     def chunkserver_data(self, n: int) -> Path:
@@ -170,7 +175,7 @@ class Layout:
         return len(os.fsencode(self.directory / needed)) > LONGEST_SOCKET
 
     def write(self) -> None:
-        """All configuration files and directories, from the present ports. Data is left alone."""
+        """Create all directories and write all configuration files, leaving existing data untouched."""
         for part in ("logs", "config", "etcd"):
             (self.directory / part).mkdir(parents=True, exist_ok=True)
         (self.directory / "etcd").chmod(0o700)
@@ -191,7 +196,7 @@ class Layout:
             self._yaml("config/volumehost.yaml", self._volumehost())
 
     def programs(self) -> dict[str, Program]:
-        """By name, in the order of starting."""
+        """Return the processes to start, by name and in startup order."""
         found: dict[str, Program] = {}
         for name in names(self.state):
             found[name] = Program(

@@ -1,8 +1,8 @@
-"""Processes that outlive the command that started them, and how they are known again.
+"""Start daemons that outlive the `curve` command, and identify them again later.
 
-A process is ours when its pid has the start time that was noted (a pid alone may have been given to another program),
-or when its environment carries this playground's mark: that also finds what was started a moment before a crash, and
-the data processes that the volume host starts.
+A process belongs to the playground if both its PID and its start time match the recorded ones, since PIDs are reused.
+It also belongs to it if its environment contains the playground's mark. The mark finds processes that were started just
+before a crash, and the data processes that the volume host starts.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 @dataclass(frozen=True)
 class Identity:
-    """pid and start time (clock ticks after boot, field 22 of /proc/PID/stat): together unique until a reboot."""
+    """A PID and its start time (clock ticks since boot, field 22 of /proc/PID/stat), unique until the next reboot."""
 
     pid: int
     started: int
@@ -31,9 +31,13 @@ class Identity:
 
 @dataclass(frozen=True)
 class Usage:
-    state: str  # R, S, D, T, Z … as in /proc/PID/stat
+    # The state letter in /proc/PID/stat, such as R, S, D, T or Z.
+    """The state and resource usage of a process."""
+
+    state: str
     cpu_seconds: float
-    memory: int  # resident bytes
+    # The resident set size in bytes.
+    memory: int
 
 
 def _stat(pid: int) -> list[str] | None:
@@ -41,13 +45,15 @@ def _stat(pid: int) -> list[str] | None:
         text = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return None
-    # The name in parentheses may contain anything.
+    # The command name in parentheses may contain any character, so split after its closing parenthesis.
     return text[text.rindex(")") + 2 :].split()
 
 
 def identity(pid: int) -> Identity | None:
-    """None when there is no such process, or only what is left of it (a zombie). Its first thread is one before the
-    others have ended, and until then the process holds its ports and locks."""
+    """Return the identity of a process, or None if it has exited.
+
+    A zombie counts as exited only once its other threads are gone, because until then it holds its ports and locks.
+    """
     fields = _stat(pid)
     if fields is None or (fields[0] in ("Z", "X") and int(fields[17]) <= 1):
         return None
@@ -67,7 +73,7 @@ def usage(pid: int) -> Usage | None:
 
 
 def command_line(pid: int) -> list[str]:
-    """Empty when it cannot be read."""
+    """Return the arguments of a process, or an empty list if they cannot be read."""
     try:
         data = Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
@@ -76,7 +82,7 @@ def command_line(pid: int) -> list[str]:
 
 
 def holds_open(pid: int, path: str) -> bool:
-    """Whether a descriptor of the process is of the file `path`, e.g. /dev/fuse. False when it cannot be looked at."""
+    """Return whether the process has `path` open. Return False if its descriptors cannot be inspected."""
     try:
         descriptors = os.listdir(f"/proc/{pid}/fd")
     except OSError:
@@ -85,15 +91,18 @@ def holds_open(pid: int, path: str) -> bool:
         try:
             if os.readlink(f"/proc/{pid}/fd/{descriptor}") == path:
                 return True
-        except OSError:  # closed meanwhile
+        # The descriptor was closed in the meantime.
+        except OSError:
             continue
     return False
 
 
 def spawn(argv: list[str], log: Path, environment: dict[str, str], namespace: str = "") -> Identity:
-    """Starts a process in a session of its own, output appended to `log`; `namespace`: the file of a network namespace
-    to start it in. Raises Unavailable when it cannot be."""
-    # nsenter becomes the program: pid, start time and command line are the program's own.
+    """Start a process in a new session, appending its output to `log`, or raise Unavailable.
+
+    `namespace` is the path of a network namespace in which to start it.
+    """
+    # nsenter calls exec, so the PID, the start time and the command line are those of the program itself.
     enter = ["nsenter", f"--net={namespace}", "--"] if namespace else []
     with log.open("ab") as output:
         try:
@@ -108,18 +117,18 @@ def spawn(argv: list[str], log: Path, environment: dict[str, str], namespace: st
             )
         except OSError as error:
             raise Unavailable(
-                f"cannot be started: {error.strerror}",
+                f"cannot start the program: {error.strerror}",
                 where=(enter or argv)[0],
                 todo="Check that the program is installed",
             ) from error
     started = identity(child.pid)
-    # It outlives this program on purpose, and is watched through /proc: nothing here waits for it.
+    # The process is meant to outlive this one and is monitored through /proc. This stops Popen from tracking it.
     child.returncode = 0
     return started or Identity(child.pid, -1)
 
 
 def marked(mark: str, *, variable: str = MARK) -> list[Identity]:
-    """All living processes whose environment carries the mark, this one excepted."""
+    """Return all other running processes whose environment contains the mark."""
     wanted = f"{variable}={mark}".encode()
     found: list[Identity] = []
     for entry in os.listdir("/proc"):
@@ -137,24 +146,28 @@ def marked(mark: str, *, variable: str = MARK) -> list[Identity]:
 
 
 def end(processes: Iterable[Identity], *, patience: float = 5.0) -> list[Identity]:
-    """SIGTERM, after `patience` seconds SIGKILL. Returns those that even then do not end (in uninterruptible sleep)."""
+    """Send SIGTERM, and SIGKILL after `timeout` seconds. Return the processes that have still not exited."""
     remaining = [known for known in processes if alive(known)]
     for known in remaining:
         send(known, signal.SIGTERM)
-        send(known, signal.SIGCONT)  # a stopped process would never see it
+        # A stopped process would not handle SIGTERM.
+        send(known, signal.SIGCONT)
     deadline = time.monotonic() + patience
     return kill(_wait(remaining, deadline))
 
 
 def kill(processes: list[Identity]) -> list[Identity]:
-    """SIGKILL to all at once. Returns those that do not end (in uninterruptible sleep)."""
+    """Send SIGKILL to all processes, and return those that do not exit because of uninterruptible sleep."""
     for known in processes:
         send(known, signal.SIGKILL)
     return _wait(processes, time.monotonic() + 5.0)
 
 
 def send(known: Identity, number: int) -> bool:
-    """False when the process is gone. The check and the signal are not one step; a pid is not reused that fast."""
+    """Send a signal, or return False if the process has exited.
+
+    The check and the signal are not atomic, but a PID is not reused that quickly.
+    """
     if not alive(known):
         return False
     try:

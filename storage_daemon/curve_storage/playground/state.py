@@ -1,4 +1,4 @@
-"""What a playground remembers in its directory: its mark, its shape, its ports, its processes."""
+"""The state file of a playground: its mark, its size, its ports and its processes."""
 
 from __future__ import annotations
 
@@ -17,12 +17,17 @@ from curve_storage.playground.processes import Identity
 from curve_storage.units import MiB
 
 LOG_SIZE = 256 * MiB
-"""Most bytes of a chunkserver's log, unless the playground is made with another size."""
+"""The default maximum size of a chunkserver's write-ahead log, in bytes."""
 
 
 class Place(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """Where one process lives. address: IP it listens at and is reached under; namespace: file of the network namespace
-    it is started in, empty for the starter's; data: a chunkserver's directory, empty for one in the playground's."""
+    """Where one playground process runs.
+
+    Attributes:
+        address: The IP address on which it listens and at which it is reached.
+        namespace: The path of its network namespace, or "" for that of the caller.
+        data: A chunkserver's data directory, or "" for one inside the playground's directory.
+    """
 
     address: str = "127.0.0.1"
     namespace: str = ""
@@ -30,8 +35,15 @@ class Place(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class State(msgspec.Struct, forbid_unknown_fields=True):
-    """`state.json`. ports: by process and purpose, e.g. "mds1.grpc"; processes: name → (pid, start time); places: by
-    process, for those that are not at home; file_cache: of the volume host's configuration."""
+    """The contents of `state.json`. Fields are stored by name.
+
+    Attributes:
+        mark: A random ID that is put into the environment of every process of the playground.
+        ports: The port numbers, by process and purpose, such as "mds1.grpc".
+        processes: The (PID, start time) of each started process, by name.
+        places: The processes that do not use the default address, namespace or data directory.
+        file_cache: The `file_cache` settings of the volume host.
+    """
 
     version: int = 1
     mark: str = ""
@@ -57,7 +69,7 @@ _AT_HOME = Place()
 
 
 def load(directory: Path) -> State | None:
-    """None when there is no playground there."""
+    """Read the state file, or return None if the directory has no playground."""
     path = directory / "state.json"
     try:
         return msgspec.json.decode(path.read_bytes(), type=State)
@@ -65,19 +77,20 @@ def load(directory: Path) -> State | None:
         return None
     except (OSError, msgspec.MsgspecError) as error:
         raise FailedPrecondition(
-            f"not the state of a playground: {error}",
+            f"cannot read the state of the playground: {error}",
             where=str(path),
-            todo="Choose another --dir, or remove this file once no process of the playground runs",
+            todo="Choose another --dir, or remove this file after stopping all processes of the playground",
         ) from error
 
 
 def save(directory: Path, state: State) -> None:
-    """Replaces the file atomically."""
+    """Write the state file atomically."""
     path = directory / "state.json"
     temporary = directory / ".state.json.new"
     fields = msgspec.to_builtins(state)
     if not state.metaservers:
-        del fields["metaservers"]  # release 0.1.0 refuses a state with a field that it does not know
+        # Release 0.1.0 rejects a state file with unknown fields.
+        del fields["metaservers"]
     data = json.dumps(fields, indent=2) + "\n"
     with temporary.open("w") as file:
         file.write(data)
@@ -92,14 +105,14 @@ def new_mark() -> str:
 
 @contextmanager
 def exclusive(directory: Path) -> Iterator[None]:
-    """One `up` or `down` at a time. Raises InUse when another runs."""
+    """Hold the playground's lock for one `up` or `down`, or raise InUse if another command holds it."""
     with (directory / "lock").open("a") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             raise InUse(
-                "another `curve playground` command is at work on this playground",
+                "another `curve playground` command is running on this playground",
                 where=str(directory),
-                todo="Wait until it has ended",
+                todo="Wait until it has finished",
             ) from error
         yield

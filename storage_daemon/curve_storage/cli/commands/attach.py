@@ -1,4 +1,4 @@
-"""`curve volume attach|detach|attachments|extend|upgrade`: volumes as block devices of this node."""
+"""The `curve volume` commands that use this node's volume host: attach, detach, attachments, extend, upgrade."""
 
 from __future__ import annotations
 
@@ -34,6 +34,7 @@ COLUMNS = (
 
 
 def register(app: typer.Typer) -> None:
+    """Add this module's commands to the `curve volume` group."""
     for command in (attach, detach, attachments, extend, upgrade):
         app.command()(command)
 
@@ -44,16 +45,16 @@ async def _node(host: Host) -> str:
 
 def attach(
     volume: VolumeArgument,
-    read_only: Annotated[bool, typer.Option("--read-only", help="Refuse writes.")] = False,
+    read_only: Annotated[bool, typer.Option("--read-only", help="Attach the volume read-only.")] = False,
     nbd: Annotated[bool, typer.Option("--nbd", help="Serve NBD on a Unix socket instead of a loop device.")] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Take it from the node that has it; that one is fenced.")
+        bool, typer.Option("--force", help="Take the volume over from the node it is attached to, and fence that node.")
     ] = False,
     config: ConfigOption = None,
     host_socket: HostOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Make a volume a block device of this node; prints the device. Attaching twice is harmless."""
+    """Attach a volume to this node as a block device, and print the device path. Safe to repeat."""
 
     async def work() -> dict[str, Any]:
         async with volume_host(host_socket) as host, mds(config) as client:
@@ -83,7 +84,7 @@ async def _attach(
         return plain((await host.call("Attach", request, timeout=ATTACH_TIMEOUT)).attachment)
     except CurveError:
         if before.attached_node != node:
-            # Nobody here uses it: another node may have it at once.
+            # The device was not created, so release the volume to let another node attach it immediately.
             await _release(client, granted.volume.id, node)
         raise
 
@@ -94,18 +95,18 @@ async def _release(client: MdsClient, volume_id: int, node: str) -> None:
             mds_pb2.ReleaseVolumeRequest(volume=mds_pb2.VolumeRef(id=volume_id), node=node)
         )
     except CurveError as error:
-        print(f"warning: the volume stays reserved for node {node}: {error}", file=sys.stderr)
+        print(f"warning: failed to release the volume; it remains attached to node {node}: {error}", file=sys.stderr)
 
 
 def detach(
     volume: VolumeArgument,
     force: Annotated[
-        bool, typer.Option("--force", help="Even while it is mounted or open: its I/O fails then.")
+        bool, typer.Option("--force", help="Detach even if the device is mounted or open. Its I/O then fails.")
     ] = False,
     config: ConfigOption = None,
     host_socket: HostOption = None,
 ) -> None:
-    """Take the block device away and give the volume free for other nodes."""
+    """Remove a volume's block device from this node, and release the volume so that other nodes can attach it."""
 
     async def work() -> None:
         async with volume_host(host_socket) as host, mds(config) as client:
@@ -119,7 +120,8 @@ async def _detach(client: MdsClient, host: Host, volume: str, *, force: bool) ->
     node = await _node(host)
     question = mds_pb2.GetVolumeRequest(volume=volume_ref(volume))
     if question.volume.path:
-        # The host knows the path of the time of attaching: by now another volume may have it.
+        # Resolve the path to an ID. The volume host knows only the path at the time of attaching, which may now belong
+        # to another volume.
         with contextlib.suppress(CurveError):
             volume = str((await client.namespace.GetVolume(question, timeout=LOOKUP_TIMEOUT)).volume.id)
     volume_id = await _attached(host, volume)
@@ -139,7 +141,10 @@ async def _detach(client: MdsClient, host: Host, volume: str, *, force: bool) ->
 
 
 async def _attached(host: Host, volume: str) -> int | None:
-    """The number of an attached volume. Asks the host only: detaching must work for one that the MDS has forgotten."""
+    """Return the ID of a volume if it is attached to this node, or None.
+
+    This queries only the volume host, so that a volume which the MDS no longer knows can still be detached.
+    """
     ref = volume_ref(volume)
     for one in (await host.call("List", volumehost_pb2.ListRequest())).attachments:
         if one.volume_id == ref.id or (ref.path and one.path == ref.path):
@@ -148,7 +153,7 @@ async def _attached(host: Host, volume: str) -> int | None:
 
 
 def attachments(host_socket: HostOption = None, output: OutputOption = Format.TABLE) -> None:
-    """List the volumes attached to this node, their devices and health."""
+    """List the volumes attached to this node, with their devices and health."""
 
     async def work() -> list[dict[str, Any]]:
         async with volume_host(host_socket) as host:
@@ -159,12 +164,12 @@ def attachments(host_socket: HostOption = None, output: OutputOption = Format.TA
 
 def extend(
     volume: VolumeArgument,
-    new_size: Annotated[str, typer.Option("--size", "-s", help="The new size, like 20Gi. Volumes never shrink.")],
+    new_size: Annotated[str, typer.Option("--size", "-s", help="The new size, such as 20Gi. Volumes cannot shrink.")],
     config: ConfigOption = None,
     host_socket: HostOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Make a volume larger. Where it is attached to this node its device grows too, while in use."""
+    """Increase the size of a volume. If it is attached to this node, its device grows online."""
     wanted = parse_size(new_size)
 
     async def work() -> dict[str, Any]:
@@ -182,19 +187,22 @@ def extend(
                     request = volumehost_pb2.ResizeRequest(volume_id=data["id"], size=data["size"])
                     await host.call("Resize", request, timeout=DETACH_TIMEOUT)
         except (Unavailable, NotFound) as error:
-            print(f"note: the device on {data['attached_node']} was not resized from here: {error}", file=sys.stderr)
+            print(
+                f"note: could not resize the device on node {data['attached_node']} from this machine: {error}",
+                file=sys.stderr,
+            )
 
     show_volume(run(work()), output)
 
 
 def upgrade(
     volume: Annotated[
-        str | None, typer.Argument(metavar="[VOLUME]", help="Path or number; all when not given.")
+        str | None, typer.Argument(metavar="[VOLUME]", help="Path or ID of the volume. Default: all attached volumes.")
     ] = None,
     host_socket: HostOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Replace the data processes of attached volumes by ones of the installed version, without an interruption."""
+    """Restart the data processes of attached volumes with the installed version, without failing I/O."""
 
     async def work() -> list[dict[str, Any]]:
         async with volume_host(host_socket) as host:
@@ -202,7 +210,9 @@ def upgrade(
             if volume is not None:
                 found = await _attached(host, volume)
                 if found is None:
-                    raise NotFound("not attached to this node", where=volume, todo="See `curve volume attachments`")
+                    raise NotFound(
+                        "the volume is not attached to this node", where=volume, todo="See `curve volume attachments`"
+                    )
                 volume_id = found
             request = volumehost_pb2.UpgradeRequest(volume_id=volume_id)
             reply = await host.call("Upgrade", request, timeout=UPGRADE_TIMEOUT)
@@ -213,7 +223,7 @@ def upgrade(
 
 
 def show_upgraded(rows: list[dict[str, Any]], first: Column, output: Format, *, empty: str) -> None:
-    """Ends the command with status 1 when one has failed."""
+    """Print the results of an upgrade, and exit with status 1 if any of them is an error."""
     columns = (
         first,
         Column("OLD PID", lambda r: str(r["old_pid"]), right=True),

@@ -1,4 +1,4 @@
-"""`curve feature-level …`: what the daemons of the cluster may make use of, see docs/versions.md."""
+"""The `curve feature-level` commands, which show and raise the cluster's feature level."""
 
 from __future__ import annotations
 
@@ -10,17 +10,20 @@ from curve_storage.cli.connect import ConfigOption, OutputOption, mds, run
 from curve_storage.cli.output import Format, plain, show
 from curve_storage.proto import mds_pb2
 
-app = typer.Typer(help="What all daemons understand, and may make use of.", no_args_is_help=True)
+app = typer.Typer(
+    help="Show or raise the feature level, which enables new features after an upgrade.", no_args_is_help=True
+)
 
 
 def sentence(level: dict[str, Any]) -> str:
+    """Describe the current feature level, and what the next one is waiting for."""
     text = f"the cluster is at feature level {level['level']}"
     return f"{text}. {level['next']}: {level['note']}" if level["next"] else text
 
 
 @app.command("show")
 def show_level(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """Show the level, and what a higher one waits for."""
+    """Show the cluster's feature level, and what the next level is waiting for."""
 
     async def work() -> dict[str, Any]:
         async with mds(config) as client:
@@ -32,7 +35,7 @@ def show_level(config: ConfigOption = None, output: OutputOption = Format.TABLE)
 
 @app.command("raise")
 def raise_level(config: ConfigOption = None) -> None:
-    """Raise it now, when all daemons know a higher one. The release before cannot come back after that."""
+    """Raise the feature level now, if all daemons support it. This rules out a rollback to the previous release."""
 
     async def work() -> dict[str, Any]:
         async with mds(config) as client:

@@ -1,4 +1,4 @@
-"""`curve fs …`: shared file systems, and their mounts on this node."""
+"""The `curve fs` commands, which manage shared file systems and their mounts on this node."""
 
 from __future__ import annotations
 
@@ -39,22 +39,24 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import volumehost_pb2
 from curve_storage.units import format_size, parse_size
 
-app = typer.Typer(help="Shared file systems: create, mount on any number of nodes, delete.", no_args_is_help=True)
+app = typer.Typer(help="Create, mount, inspect and delete shared file systems.", no_args_is_help=True)
 
 T = TypeVar("T")
 HOST_TIMEOUT = 90.0
 _MOST_LINKS = 40
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Of the file system.")]
+"""The maximum number of symbolic links followed when resolving a mount point, as in Linux."""
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the file system.")]
 DirectoryArgument = Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The mount point.")]
 StoreOption = Annotated[
     str,
     typer.Option(
-        help="For its data: s3://BUCKET/PATH, curve://HOST:PORT or a directory; empty: `file_store` of the MDS."
+        help="Object store for the data: s3://BUCKET/PATH, curve://HOST:PORT or a directory. Default: the MDS "
+        "setting `file_store`."
     ),
 ]
-EndpointOption = Annotated[str, typer.Option(help="URL of the S3 server; empty: Amazon's.")]
-RegionOption = Annotated[str, typer.Option(help="Of the bucket.")]
-PoolsetOption = Annotated[str, typer.Option(help="Of the metaservers; empty: the default one.")]
+EndpointOption = Annotated[str, typer.Option(help="URL of the S3 server. Default: Amazon S3.")]
+RegionOption = Annotated[str, typer.Option(help="Region of the S3 bucket.")]
+PoolsetOption = Annotated[str, typer.Option(help="Poolset of the metaservers. Default: the default poolset.")]
 
 COLUMNS = (
     Column("NAME", lambda r: r["name"]),
@@ -80,6 +82,8 @@ LOCAL_COLUMNS = (
 
 
 def on_cluster(config: Path | None, work: Callable[[Cluster], Awaitable[T]]) -> T:
+    """Connect to the cluster, run `work` with the connection, and return its result."""
+
     async def connected() -> T:
         cluster = Cluster(load_client_config(config))
         try:
@@ -133,15 +137,18 @@ def create(
     s3_option: S3Option = None,
     poolset: PoolsetOption = "",
     keep: Annotated[
-        int, typer.Option(min=LEAST_KEEP, max=1 << 30, help="Seconds that deleted data stay for who still reads them.")
+        int,
+        typer.Option(
+            min=LEAST_KEEP, max=1 << 30, help="Seconds for which deleted data is kept for clients still reading it."
+        ),
     ] = KEEP,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Create a file system. Repeating it is harmless.
+    """Create a file system. Safe to repeat.
 
-    Credentials for S3 are taken from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, and kept for its
-    mounts.
+    S3 credentials are read from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, and are stored in the
+    cluster for use by its mounts.
     """
     given = store_options(store, endpoint, region, ca_file, s3_option)
 
@@ -200,30 +207,35 @@ def set_store(
 def _refuse_unless_empty(held: Usage, where: str) -> None:
     if held.files > 1:
         raise FailedPrecondition(
-            f"it holds {held.files - 1} files and directories, {size(held.bytes)}",
+            f"not deleted, because it holds {held.files - 1} files and directories, {size(held.bytes)}",
             where=where,
-            todo="To delete them for good, add --yes",
+            todo="To delete them permanently, add --yes",
         )
 
 
 @app.command()
 def delete(
     name: NameArgument,
-    yes: Annotated[bool, typer.Option("--yes", help="Also when it holds files. There is no way back.")] = False,
-    leave_objects: Annotated[bool, typer.Option("--leave-objects", help="Do not touch its store.")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Delete even if it contains files. This cannot be undone.")
+    ] = False,
+    leave_objects: Annotated[
+        bool, typer.Option("--leave-objects", help="Do not delete its objects from the object store.")
+    ] = False,
     leave_metadata: Annotated[
-        bool, typer.Option("--leave-metadata", help="Do not ask its metaservers: for when they are lost for good.")
+        bool,
+        typer.Option("--leave-metadata", help="Do not contact its metaservers. Use this if they are permanently lost."),
     ] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Delete a file system that is mounted nowhere, with its objects."""
+    """Delete a file system and its objects. It must not be mounted on any node."""
 
     async def work(cluster: Cluster) -> None:
         known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
         if not yes and known.status == pb.FILESYSTEM_STATUS_READY:
             if leave_metadata:
                 raise FailedPrecondition(
-                    "only its metaservers know whether it holds files",
+                    "cannot check whether the file system holds files without contacting its metaservers",
                     where=name,
                     todo="To delete it anyway, add --yes",
                 )
@@ -239,12 +251,12 @@ def list_(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> N
     """List the file systems."""
     reply = on_cluster(config, lambda cluster: cluster.mds.filesystems.List(pb.ListRequest()))
     rows = [_plain(each) for each in reply.filesystems]
-    show_rows(rows, COLUMNS, output, empty="There is no file system. Make one: curve fs create NAME")
+    show_rows(rows, COLUMNS, output, empty="There is no file system. To create one: curve fs create NAME")
 
 
 @app.command()
 def show(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """Where a file system's objects and metadata are, and who has mounted it."""
+    """Show a file system's status, object store, metadata location and mounts."""
     _show(_get(config, name), output)
 
 
@@ -252,18 +264,18 @@ def show(name: NameArgument, config: ConfigOption = None, output: OutputOption =
 def mount(
     name: NameArgument,
     directory: DirectoryArgument,
-    read_only: Annotated[bool, typer.Option("--read-only", help="Refuse changes.")] = False,
+    read_only: Annotated[bool, typer.Option("--read-only", help="Mount read-only.")] = False,
     host_socket: HostOption = None,
 ) -> None:
-    """Mount a file system on this node; the directory is made if it is missing. Mounting twice is harmless."""
+    """Mount a file system on this node, creating the directory if necessary. Safe to repeat."""
     missing = [each for each in (directory, *directory.parents) if not os.path.lexists(each)]
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise InvalidArgument(
-            f"not a directory to mount on: {error.strerror}",
+            f"cannot use this path as a mount point: {error.strerror}",
             where=str(directory),
-            todo="Choose another one; after a crash, `curve fs umount` it first",
+            todo="Choose another directory. If a crash left a mount there, run `curve fs umount` first",
         ) from error
     request = volumehost_pb2.MountRequest(filesystem=name, path=str(directory.resolve()), read_only=read_only)
     try:
@@ -277,9 +289,10 @@ def mount(
 
 
 def _mount_point(directory: str) -> Path:
-    """Without symbolic links. Only the way to it is resolved: a look at the mount point itself may hang."""
+    """Resolve symbolic links in the path of a mount point without calling stat on it, which could hang."""
     path = Path(os.path.abspath(directory))
-    with suppress(OSError):  # it is no link
+    # `readlink` fails once the path is not a symbolic link.
+    with suppress(OSError):
         for _ in range(_MOST_LINKS):
             path = Path(os.path.abspath(path.parent.resolve() / path.readlink()))
     return path.parent.resolve() / path.name
@@ -287,14 +300,14 @@ def _mount_point(directory: str) -> Path:
 
 @app.command()
 def umount(
-    # No Path: the parser would look at it.
+    # This is not a Path, because the argument parser would call stat on it, which hangs on a broken mount.
     directory: Annotated[str, typer.Argument(metavar="DIRECTORY", help="The mount point.")],
     force: Annotated[
-        bool, typer.Option("--force", help="Even while it is in use: what was not closed or synced is lost.")
+        bool, typer.Option("--force", help="Unmount even if it is in use. Data that was not closed or synced is lost.")
     ] = False,
     host_socket: HostOption = None,
 ) -> None:
-    """Unmount a file system, and wait until all that was written is stored."""
+    """Unmount a file system, and wait until all written data is stored."""
     request = volumehost_pb2.UnmountRequest(path=str(_mount_point(directory)), force=force)
     _on_host(host_socket, "UnmountFilesystem", request)
     print(f"{request.path} unmounted")
@@ -307,13 +320,14 @@ def kept(
     discard: Annotated[bool, typer.Option("--discard", help="Delete the mount's data, after any export.")] = False,
     host_socket: HostOption = None,
 ) -> None:
-    """List, export or discard the unsynced writes that were refused and kept aside on this node."""
+    """List, export or discard unsynced writes that the cluster rejected and that were saved on this cleanup."""
     from curve_storage.volumehost.fs import kept_writes
 
     root = find_host_socket(host_socket).parent
     folder = root / kept_writes.FOLDER
     try:
-        os.listdir(root)  # a directory that cannot be read must not look empty
+        # Fail if the directory is unreadable, because it would otherwise appear to be empty.
+        os.listdir(root)
         found = [each for each in kept_writes.find(folder) if mount in (None, each.mount)]
         if export is None and not discard:
             for each in found:
@@ -335,14 +349,18 @@ def kept(
 
 @app.command()
 def mounts(
-    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="A file system.")] = None,
+    name: Annotated[
+        str | None, typer.Argument(metavar="[NAME]", help="A file system whose mounts on all nodes to list.")
+    ] = None,
     config: ConfigOption = None,
     host_socket: HostOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """List the mounts of this node with their health, or those of one file system on all nodes."""
+    """List the mounts on this node with their health, or the mounts of one file system on all nodes."""
     if name is not None:
-        show_rows(_plain(_get(config, name))["mounts"], MOUNT_COLUMNS, output, empty=f"{name} is mounted nowhere.")
+        show_rows(
+            _plain(_get(config, name))["mounts"], MOUNT_COLUMNS, output, empty=f"{name} is not mounted on any node."
+        )
         return
     rows = [_plain_mount(each) for each in _on_host(host_socket, "ListMounts", volumehost_pb2.ListRequest()).mounts]
     show_rows(rows, LOCAL_COLUMNS, output, empty="No file system is mounted on this node.")
@@ -351,7 +369,7 @@ def mounts(
 @app.command()
 def locks(
     name: NameArgument,
-    path: Annotated[str, typer.Argument(metavar="PATH", help="The file, from the root of the file system.")],
+    path: Annotated[str, typer.Argument(metavar="PATH", help="Path of the file, relative to the file system root.")],
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -378,16 +396,16 @@ def locks(
 @app.command()
 def release(
     name: NameArgument,
-    mount_id: Annotated[str, typer.Argument(metavar="ID", help="Of the mount, as `curve fs mounts NAME` shows it.")],
+    mount_id: Annotated[str, typer.Argument(metavar="ID", help="ID of the mount, from `curve fs mounts NAME`.")],
     config: ConfigOption = None,
 ) -> None:
-    """End the mount of a node that is gone or compromised. Metaservers and object servers refuse it from now on."""
+    """Revoke the mount of a node that is lost or compromised. Metaservers and object servers then reject it."""
 
     async def work(cluster: Cluster) -> None:
         known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
         found = next((each for each in known.mounts if f"{each.id:016x}" == mount_id), None)
         if found is None:
-            raise NotFound(f"it has no mount {mount_id}", where=name, todo=f"See `curve fs mounts {name}`")
+            raise NotFound(f"the file system has no mount {mount_id}", where=name, todo=f"See `curve fs mounts {name}`")
         await eviction.release(cluster, name, found.id)
 
     on_cluster(config, work)
@@ -397,11 +415,19 @@ def release(
 @app.command()
 def publish(
     name: NameArgument,
-    nodes: Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="None: only show them.")] = None,
-    remove: Annotated[bool, typer.Option("--remove", help="Take it back; mounts that exist go on.")] = False,
+    nodes: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[NODE]...", help="Node names. If omitted, only list the allowed nodes."),
+    ] = None,
+    remove: Annotated[
+        bool, typer.Option("--remove", help="Revoke the permission. Existing mounts keep working.")
+    ] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Let nodes mount it with their own certificates. On Kubernetes the driver does this, and takes the rest back."""
+    """Allow nodes to mount a file system with their node certificates.
+
+    On Kubernetes the CSI driver manages this list, and removes nodes that were added by hand.
+    """
     request = pb.PublishRequest(name=name, remove=nodes) if remove else pb.PublishRequest(name=name, add=nodes)
     known = on_cluster(config, lambda cluster: cluster.mds.filesystems.Publish(request))
     print(f"{name} is published to {', '.join(known.nodes) or 'no node'}")
@@ -409,7 +435,7 @@ def publish(
 
 @app.command()
 def upgrade(host_socket: HostOption = None, output: OutputOption = Format.TABLE) -> None:
-    """Replace the data processes of this node's mounts by ones of the installed version, without an interruption."""
+    """Restart the data processes of this node's mounts with the installed version, without failing I/O."""
     rows = [plain(each) for each in _on_host(host_socket, "UpgradeMounts", volumehost_pb2.Empty()).upgraded]
     show_upgraded(rows, Column("PATH", lambda r: r["path"]), output, empty="No file system is mounted on this node.")
 
@@ -429,7 +455,7 @@ def _show_usage(held: Usage, output: Format, **more: Any) -> None:
 
 @app.command()
 def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """How much a file system holds, and may hold, and each of its trees. Directories count as files."""
+    """Show the usage and quota of a file system and of each quota directory. Directories count as files."""
 
     async def work(cluster: Cluster) -> tuple[Usage, dict[str, Usage], Backlog]:
         held = await lifecycle.usage(cluster, name)
@@ -448,15 +474,20 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
 @app.command()
 def quota(
     name: NameArgument,
-    most: Annotated[str | None, typer.Option("--size", "-s", help="Like 10Gi; 0: no limit.")] = None,
-    files: Annotated[int | None, typer.Option(min=0, max=LARGEST, help="Files and directories; 0: no limit.")] = None,
+    most: Annotated[
+        str | None, typer.Option("--size", "-s", help="Size limit, such as 10Gi. 0 removes the limit.")
+    ] = None,
+    files: Annotated[
+        int | None, typer.Option(min=0, max=LARGEST, help="Limit on files and directories. 0: none.")
+    ] = None,
     tree: Annotated[
-        str | None, typer.Option(metavar="DIR", help="Of this directory directly below the root; a limit makes it.")
+        str | None,
+        typer.Option(metavar="DIR", help="Use this top-level directory. Setting a limit creates it if necessary."),
     ] = None,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Limit what a file system or one of its trees may hold; what is not named stays as it is."""
+    """Set or show the quota of a file system or of a top-level directory. Limits that are not given stay unchanged."""
     wanted = SetQuota(None if most is None else 0 if most == "0" else min(parse_size(most), LARGEST), files)
 
     async def work(cluster: Cluster) -> Usage:
@@ -473,11 +504,13 @@ def quota(
 @app.command("delete-tree")
 def delete_tree(
     name: NameArgument,
-    tree: Annotated[str, typer.Argument(metavar="DIR", help="As `curve fs usage` lists it.")],
-    yes: Annotated[bool, typer.Option("--yes", help="Also when it holds files. There is no way back.")] = False,
+    tree: Annotated[str, typer.Argument(metavar="DIR", help="A quota directory, as listed by `curve fs usage`.")],
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Delete even if it contains files. This cannot be undone.")
+    ] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Delete a directory that has a quota of its own, with all that it holds, even while it is in use."""
+    """Delete a quota directory and all of its contents, even if it is in use."""
 
     async def work(cluster: Cluster) -> None:
         held = await quotas.usage(cluster, name, tree.strip("/"))
@@ -491,11 +524,14 @@ def delete_tree(
 
 @app.command()
 def collect(name: NameArgument, config: ConfigOption = None) -> None:
-    """Delete the objects of deleted trees, and of removed files that are due. Mounts do that by themselves."""
+    """Run garbage collection now: delete the objects of deleted files and quota directories that have expired.
+
+    Mounts do this automatically, so this is needed only for a file system that is not mounted.
+    """
 
     async def work(cluster: Cluster) -> None:
         while not await lifecycle.collect(cluster, name):
             pass
 
     on_cluster(config, work)
-    print("nothing more is due")
+    print("garbage collection is complete")

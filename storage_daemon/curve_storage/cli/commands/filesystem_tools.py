@@ -1,4 +1,7 @@
-"""`curve fs dump|import|waldump|fsck`. What does the work is imported when it is needed: it brings RocksDB."""
+"""The `curve fs` commands for maintenance: dump, import, waldump, fsck and repair-marker.
+
+Each command imports its implementation when it runs, because loading RocksDB would slow down every other command.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +38,12 @@ from curve_storage.objectstore.location import open_store
 from curve_storage.wire.messages import group_id
 
 DAMAGED = 8
-"""Exit status."""
-DumpArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The dump.", dir_okay=False)]
+"""The exit status when damage is found."""
+DumpArgument = Annotated[Path, typer.Argument(metavar="FILE", help="Path of the dump file.", dir_okay=False)]
 
 
 def register(app: typer.Typer) -> None:
+    """Add the maintenance commands to the `curve fs` group."""
     for name, command in (("dump", dump), ("import", import_), ("waldump", waldump), ("fsck", fsck)):
         app.command(name)(command)
     app.command("check-store")(object_store.check_store)
@@ -49,6 +53,7 @@ def register(app: typer.Typer) -> None:
 
 @contextmanager
 def _local_files(path: Path) -> Iterator[None]:
+    """Convert an OSError about a local file into a CurveError."""
     try:
         yield
     except BrokenPipeError:
@@ -57,17 +62,17 @@ def _local_files(path: Path) -> Iterator[None]:
         raise CurveError(
             error.strerror or str(error),
             where=str(error.filename or path),
-            todo="Check the path, and that there is space there and in TMPDIR",
+            todo="Check the path, and the free space there and in TMPDIR",
         ) from error
 
 
 def _printable(text: str) -> str:
-    """Names are any bytes, and those of strangers."""
+    """Escape a file name for the terminal. File names are untrusted and may contain any bytes."""
     return text if text.isprintable() else ascii(text)
 
 
 def dump(name: NameArgument, file: DumpArgument, config: ConfigOption = None) -> None:
-    """Write a file system's metadata of one moment to a file, in the format CURVEFS. Its objects are not in it."""
+    """Write a consistent snapshot of a file system's metadata to a dump file. File data is not included."""
     from curve_storage.fs.admin import dump as dumps
 
     with _local_files(file):
@@ -78,8 +83,10 @@ def dump(name: NameArgument, file: DumpArgument, config: ConfigOption = None) ->
 def import_(
     name: NameArgument,
     file: DumpArgument,
-    objects_of: Annotated[str, typer.Option(metavar="NAME", help="The file system that was dumped.")] = "",
-    objects: Annotated[str, typer.Option(help="Or where its objects are: s3://BUCKET/PATH or a directory.")] = "",
+    objects_of: Annotated[
+        str, typer.Option(metavar="NAME", help="Copy the objects from this file system, which was dumped.")
+    ] = "",
+    objects: Annotated[str, typer.Option(help="Copy the objects from s3://BUCKET/PATH or a directory.")] = "",
     store: StoreOption = "",
     endpoint: EndpointOption = "",
     region: RegionOption = "",
@@ -88,14 +95,14 @@ def import_(
     poolset: PoolsetOption = "",
     config: ConfigOption = None,
 ) -> None:
-    """Make a new file system from a dump, with copies of the objects that it names.
+    """Create a new file system from a dump file, and copy the objects that the dump refers to.
 
-    Files whose objects were deleted since are listed, and the exit status is 8.
+    Files whose objects no longer exist are listed, and the exit status is then 8.
     """
     from curve_storage.fs.admin import dump as dumps
 
     if objects and objects_of:
-        raise InvalidArgument("two places for the objects", todo="Say either --objects-of or --objects")
+        raise InvalidArgument("--objects-of and --objects cannot be used together", todo="Specify only one of them")
 
     async def work(cluster: Cluster) -> list[str]:
         async with AsyncExitStack() as closing:
@@ -118,7 +125,7 @@ def import_(
     with _local_files(file):
         lacking = on_cluster(config, work)
     for path in lacking:
-        print(f"{_printable(path)}: some of its objects are gone")
+        print(f"{_printable(path)}: some of its objects are missing")
     print(f"{name} imported")
     if lacking:
         raise typer.Exit(DAMAGED)
@@ -126,14 +133,16 @@ def import_(
 
 def waldump(
     path: Annotated[
-        Path, typer.Argument(metavar="PATH", help="A metaserver's directory, or a file made with --to.", exists=True)
+        Path,
+        typer.Argument(metavar="PATH", help="A metaserver's data directory, or a file written with --to.", exists=True),
     ],
-    copyset: Annotated[str, typer.Option(metavar="POOL/ID", help="As `curve fs show` names it.")] = "",
-    to: Annotated[Path | None, typer.Option(help="Write the records to this new file instead, as bytes.")] = None,
+    copyset: Annotated[str, typer.Option(metavar="POOL/ID", help="The copyset, as shown by `curve fs show`.")] = "",
+    to: Annotated[Path | None, typer.Option(help="Write the records to this new binary file instead.")] = None,
 ) -> None:
-    """Print every SET and DEL of keys that the commands in a metaserver's log stand for, in hexadecimal.
+    """Decode a metaserver's write-ahead log into SET and DEL operations on keys, and print them in hexadecimal.
 
-    It begins with the first command if the log still has that, else at the last checkpoint. The directory is only read.
+    The output starts at the first command if the log still contains it, and otherwise at the last checkpoint. The data
+    directory is not modified.
     """
     from curve_storage.fs.metaserver import wal_decoder
 
@@ -142,7 +151,9 @@ def waldump(
             sys.stdout.writelines(map(_line, wal_format.read(closing.enter_context(open(path, "rb")), str(path))))
             return
         if (named := re.fullmatch(r"([0-9]{1,9})/([0-9]{1,9})", copyset)) is None:
-            raise InvalidArgument("which copyset?", todo="Add --copyset POOL/ID, see `curve fs show NAME`")
+            raise InvalidArgument(
+                "no valid copyset is specified", todo="Add --copyset POOL/ID; `curve fs show NAME` shows it"
+            )
         scratch = Path(closing.enter_context(tempfile.TemporaryDirectory(prefix="curvefs-")))
         out = None if to is None else closing.enter_context(open(to, "xb"))
         for index, changes in wal_decoder.changes(path, group_id(int(named[1]), int(named[2])), scratch):
@@ -158,7 +169,7 @@ def _line(change: wal_format.Change) -> str:
 
 
 def repair_marker(name: NameArgument, config: ConfigOption = None) -> None:
-    """Restore a file system's missing marker object, after checking the store's data against their checksums."""
+    """Recreate the marker object that identifies a file system in its object store, after verifying the data."""
     from curve_storage.fs.admin import fsck as checking
 
     repaired = on_cluster(config, lambda cluster: checking.repair_marker(cluster, name))
@@ -167,13 +178,13 @@ def repair_marker(name: NameArgument, config: ConfigOption = None) -> None:
 
 def fsck(
     name: NameArgument,
-    data: Annotated[bool, typer.Option("--data", help="Also read all objects against their checksums.")] = False,
+    data: Annotated[bool, typer.Option("--data", help="Also read all objects and verify their checksums.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Check entries, link counts, parents, usage and objects of a file system, also in use. Nothing is changed.
+    """Check a file system's directory entries, link counts, usage and objects. It may be in use, and is not modified.
 
-    Exit status 0: sound; 8: damage was found; any other: it could not be checked.
+    The exit status is 0 if it is consistent, 8 if damage was found, and anything else if the check failed.
     """
     from curve_storage.fs.admin import fsck as checking
 
@@ -181,9 +192,12 @@ def fsck(
 
     def render(out: Console) -> None:
         for each in report.findings:
-            out.print(Text(f"{_printable(each.path) or '(no path)'}, node {each.node}: {each.what}"))
+            out.print(Text(f"{_printable(each.path) or '(no path)'}, inode {each.node}: {each.what}"))
         if report.unnamed:
-            out.print(f"{report.unnamed} objects ({size(report.unnamed_bytes)}) belong to no file, or to none yet")
+            out.print(
+                f"{report.unnamed} objects ({size(report.unnamed_bytes)}) belong to no file; they may be garbage "
+                "or still being written"
+            )
         out.print(f"{report.files} files, {report.objects} objects, {report.problems} problems")
 
     show(dataclasses.asdict(report), output, render)

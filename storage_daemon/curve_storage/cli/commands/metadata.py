@@ -1,4 +1,4 @@
-"""`curve metadata …`: backup and restore of what the MDS keeps in etcd, see docs/backup.md."""
+"""The `curve metadata` commands, which back up and restore the metadata that the MDS stores in etcd."""
 
 from __future__ import annotations
 
@@ -27,10 +27,11 @@ from curve_storage.proto import mds_pb2
 from curve_storage.proto import metadata_pb2 as pb
 from curve_storage.units import parse_size
 
-app = typer.Typer(help="Backup and restore of the cluster's metadata.", no_args_is_help=True)
+app = typer.Typer(help="Back up and restore the cluster's metadata.", no_args_is_help=True)
 
 _PATIENCE = 60.0
-_PLACES = "A file, - for the standard stream, or a folder of backups: a directory or s3://BUCKET/PATH."
+"""Seconds to wait for each MDS call during a backup or restore."""
+_PLACES = "A file, - for standard input or output, or a directory or s3://BUCKET/PATH that holds backups."
 
 
 def _place(text: str, endpoint: str, region: str, ca_file: Path | None, s3_option: list[str] | None) -> Place:
@@ -42,13 +43,18 @@ def _say(text: str) -> None:
 
 
 def _records(file: IO[bytes], prefix: str, where: str, *, checksum: bool = True) -> tuple[dict[str, bytes], str]:
-    """The cluster's keys without its prefix, all checked, and its id. Raises as `loading.check`."""
-    from curve_storage.coordination import snapshot  # large, and no other command needs them
+    """Read and verify the MDS records in an etcd snapshot, and return them (without `prefix`) and the cluster ID."""
+    # These modules are large, and no other command needs them.
+    from curve_storage.coordination import snapshot
     from curve_storage.mds.restore import load_backup
     from curve_storage.mds.state.records import PREFIX
 
     if not os.fstat(file.fileno()).st_size:
-        raise Corruption("it is empty", where=where, todo="Take another backup; give `kubectl exec` the option -i")
+        raise Corruption(
+            "the backup is empty",
+            where=where,
+            todo="Use another backup. If it is piped through `kubectl exec`, add the option -i",
+        )
     with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         found = snapshot.read(data, (prefix + PREFIX).encode(), where=where, checksum=checksum)
     pairs = {key.decode(errors="replace").removeprefix(prefix): value for key, value in found.items()}
@@ -58,24 +64,26 @@ def _records(file: IO[bytes], prefix: str, where: str, *, checksum: bool = True)
 @app.command("backup")
 def backup(
     file: Annotated[str, typer.Argument(metavar="FILE", help=_PLACES)],
-    keep: Annotated[int, typer.Option(min=0, help="In a folder: so many of this cluster stay; 0: all.")] = 0,
+    keep: Annotated[int, typer.Option(min=0, help="Backups to retain in a directory. 0 retains all.")] = 0,
     endpoint: EndpointOption = "",
     region: RegionOption = "",
     ca_file: CaFileOption = None,
     s3_option: S3Option = None,
     config: ConfigOption = None,
 ) -> None:
-    """Write a snapshot of etcd, and check it. It holds secrets of disks and stores."""
+    """Save and verify a snapshot of etcd. It contains disk secrets and object store credentials."""
     place = _place(file, endpoint, region, ca_file, s3_option)
     if keep and not place.folder:
-        raise InvalidArgument("--keep is for a folder of backups", where=file, todo="Name a directory that exists")
+        raise InvalidArgument(
+            "--keep requires a directory of backups", where=file, todo="Specify an existing directory"
+        )
 
     async def work() -> None:
         with place.scratch() as scratch:
             async with mds(config, _PATIENCE) as client:
                 prefix = (await client.metadata.GetState(pb.Empty())).prefix
                 await metadata_backup.fetch(client, scratch)
-            pairs, cluster = _records(scratch, prefix, "the snapshot that etcd has sent")
+            pairs, cluster = _records(scratch, prefix, "the snapshot received from etcd")
             name = backup_store.name_of(cluster, time.time())
             target = place.file(name) if place.folder else place
             async with place.pruned(name, keep):
@@ -94,7 +102,7 @@ def list_backups(
     s3_option: S3Option = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """List the backups in a folder, the newest last."""
+    """List the backups in a directory or under an S3 prefix, oldest first."""
     found = run(_place(folder, endpoint, region, ca_file, s3_option).listing())
     rows = [{"name": name, "size": found[name]} for name in backup_store.backups(found)]
     columns = (Column("NAME", lambda r: r["name"]), Column("SIZE", lambda r: size(r["size"]), right=True))
@@ -103,17 +111,24 @@ def list_backups(
 
 @app.command("restore")
 def restore(
-    file: Annotated[str, typer.Argument(metavar="FILE", help=f"{_PLACES} Of a folder the newest is taken.")] = "",
-    in_place: Annotated[bool, typer.Option("--in-place", help="No FILE: etcd holds the older metadata.")] = False,
-    force: Annotated[bool, typer.Option("--force", help="Also in place of metadata that are in service.")] = False,
+    file: Annotated[
+        str, typer.Argument(metavar="FILE", help=f"{_PLACES} From a directory, the newest backup is used.")
+    ] = "",
+    in_place: Annotated[
+        bool, typer.Option("--in-place", help="Use the outdated metadata in etcd, not a FILE.")
+    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Restore even if etcd appears to be up to date.")] = False,
     skip_unreachable: Annotated[
-        bool, typer.Option("--skip-unreachable", help="Do not wait for copysets that are lost for good.")
+        bool, typer.Option("--skip-unreachable", help="Do not wait for copysets that are permanently lost.")
     ] = False,
     no_checksum: Annotated[
-        bool, typer.Option("--no-checksum", help="FILE is `member/snap/db` of a member of etcd, which has none.")
+        bool, typer.Option("--no-checksum", help="FILE is an etcd member's `member/snap/db`, which has no checksum.")
     ] = False,
     whose: Annotated[
-        str, typer.Option("--cluster", metavar="ID", help="Of a folder that several clusters share: whose backup.")
+        str,
+        typer.Option(
+            "--cluster", metavar="ID", help="The cluster to restore, if the directory has backups of several."
+        ),
     ] = "",
     endpoint: EndpointOption = "",
     region: RegionOption = "",
@@ -122,9 +137,9 @@ def restore(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Load a backup, and bring it up to what the chunkservers hold. Volumes that are in use go on."""
+    """Restore a metadata backup and reconcile it with the data on the chunkservers. Attached volumes stay usable."""
     if in_place == bool(file):
-        raise InvalidArgument("name either a FILE or --in-place", todo="See `curve metadata restore --help`")
+        raise InvalidArgument("specify either a FILE or --in-place", todo="See `curve metadata restore --help`")
 
     async def read(prefix: str) -> dict[str, bytes]:
         place = _place(file, endpoint, region, ca_file, s3_option)
@@ -140,7 +155,7 @@ def restore(
         async with mds(config, _PATIENCE) as client:
             pairs = await read((await client.metadata.GetState(pb.Empty())).prefix) if file else {}
             await metadata_backup.load(client, pairs, force=force, skip_unreachable=skip_unreachable)
-            _say("etcd has the backup. The MDS goes on, also when this command is ended")
+            _say("The backup is loaded into etcd. The MDS continues the restore even if this command is interrupted")
             return await metadata_backup.restored(client, _say)
 
     _show(run(work()), output)
@@ -160,28 +175,30 @@ def _show(state: pb.State, output: Format) -> None:
 
 @app.command("status")
 def status(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """Show how far a restore is, and what it has found."""
+    """Show the progress of a restore, and the findings that need review."""
     _show(on_cluster(config, lambda cluster: cluster.mds.metadata.GetState(pb.Empty())), output)
 
 
 @app.command("accept")
 def accept(
-    ids: Annotated[list[int] | None, typer.Argument(metavar="[ID]...", help="None: all but file systems.")] = None,
+    ids: Annotated[
+        list[int] | None, typer.Argument(metavar="[ID]...", help="Default: all except file systems.")
+    ] = None,
     config: ConfigOption = None,
 ) -> None:
-    """Take note of what a restore has found: it is shown no more, and the recycle bin empties itself again."""
+    """Accept the findings of a restore. They are no longer reported, and held volumes can leave the recycle bin."""
     on_cluster(config, lambda cluster: cluster.mds.metadata.Accept(pb.AcceptRequest(ids=ids or ())))
 
 
 @app.command("adopt")
 def adopt(
-    number: Annotated[int, typer.Argument(metavar="ID", min=1, help="Of a volume that was found.")],
-    path: Annotated[str, typer.Argument(metavar="PATH", help="That it is to have.")],
-    volume_size: Annotated[str, typer.Option("--size", help="That it had; empty: up to its last data.")] = "",
-    label: Annotated[list[str] | None, typer.Option("--label", help="That it had: KEY=VALUE, repeatable.")] = None,
+    number: Annotated[int, typer.Argument(metavar="ID", min=1, help="ID of a volume that the restore found.")],
+    path: Annotated[str, typer.Argument(metavar="PATH", help="The path to give the volume.")],
+    volume_size: Annotated[str, typer.Option("--size", help="Its original size. Default: up to its last data.")] = "",
+    label: Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")] = None,
     config: ConfigOption = None,
 ) -> None:
-    """Give a volume that a restore has found its path, size and labels."""
+    """Set the path, size and labels of a volume that a restore has found."""
     volume, wanted = mds_pb2.VolumeRef(id=number), parse_size(volume_size) if volume_size else 0
     labels = parse_labels(label or [])
 
@@ -189,7 +206,9 @@ def adopt(
         namespace = cluster.mds.namespace
         found = (await cluster.mds.metadata.GetState(pb.Empty())).findings
         if not any(each.kind == "volume_found" and each.id == number for each in found):
-            raise NotFound("no such volume was found", where=str(number), todo="See `curve metadata status`")
+            raise NotFound(
+                "the restore found no volume with this ID", where=str(number), todo="See `curve metadata status`"
+            )
         if folder := path.rpartition("/")[0]:
             await namespace.CreateDirectory(mds_pb2.CreateDirectoryRequest(path=folder, create_parents=True))
         await namespace.RenameVolume(mds_pb2.RenameVolumeRequest(volume=volume, target_path=path))
@@ -202,17 +221,17 @@ def adopt(
 
 @app.command("adopt-fs")
 def adopt_filesystem(
-    number: Annotated[int, typer.Argument(metavar="ID", min=1, help="Of a file system that was found.")],
+    number: Annotated[int, typer.Argument(metavar="ID", min=1, help="ID of a file system that the restore found.")],
     name: NameArgument,
     store: StoreOption = "",
-    prefix: Annotated[str, typer.Option(help="Its folder in the store, NAME-<16 digits>; not for curve://.")] = "",
+    prefix: Annotated[str, typer.Option(help="Its object prefix, NAME-<16 digits>. Not needed for curve://.")] = "",
     endpoint: EndpointOption = "",
     region: RegionOption = "",
     ca_file: CaFileOption = None,
     s3_option: S3Option = None,
     config: ConfigOption = None,
 ) -> None:
-    """Tell name and store of a file system that a restore has found. They are checked against the store."""
+    """Set the name and object store of a file system that a restore has found. Both are verified against the store."""
     request = pb.AdoptRequest(
         id=number,
         name=name,

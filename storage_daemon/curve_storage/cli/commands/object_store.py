@@ -1,4 +1,4 @@
-"""`curve fs check-store` and `curve fs rebuild-store`: the index of a store that object servers keep on a volume."""
+"""The `curve fs check-store` and `rebuild-store` commands, for object servers that store objects on a volume."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from curve_storage.fs.objectserver.volume_backend.repair import Report
 
 _DAMAGED = 8
-"""Exit status, as of `curve fs fsck`."""
+"""The exit status when damage is found, as for `curve fs fsck`."""
 VolumeArgument = Annotated[str, typer.Argument(metavar="VOLUME", help="The path of the object servers' volume.")]
 
 
@@ -40,8 +40,12 @@ def check_store(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Check the index of the object servers' volume. File I/O waits meanwhile. Exit status 8: damage."""
-    from curve_storage.fs.objectserver import maintenance  # other commands should not have to load SQLite
+    """Check the object index on the object servers' volume. File I/O is paused meanwhile.
+
+    The exit status is 8 if damage was found.
+    """
+    # Import on use, so that other commands do not have to load SQLite.
+    from curve_storage.fs.objectserver import maintenance
     from curve_storage.fs.objectserver.volume_backend import repair
 
     async def work(cluster: Cluster) -> Report:
@@ -64,9 +68,9 @@ def rebuild_store(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Rebuild the index of the object servers' volume by reading the whole volume. File I/O waits meanwhile.
+    """Rebuild the object index on the object servers' volume by scanning it. File I/O is paused meanwhile.
 
-    Damaged objects are left out. Afterwards, `curve fs fsck` names the files that have lost data.
+    Damaged objects are omitted. Afterwards, `curve fs fsck` lists the files that have lost data.
     """
     from curve_storage.fs.objectserver import maintenance
     from curve_storage.fs.objectserver.volume_backend import repair

@@ -1,4 +1,4 @@
-"""`curve playground …`: a whole cluster as processes of this machine."""
+"""The `curve playground` commands, which run a complete cluster as processes on this machine."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from curve_storage.errors import NotFound
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.units import parse_size
 
-app = typer.Typer(help="A whole cluster on this machine, for trying things out and for tests.", no_args_is_help=True)
+app = typer.Typer(help="Run a complete cluster on this machine, for experiments and tests.", no_args_is_help=True)
 
 DirectoryOption = Annotated[
     Path | None,
-    typer.Option("--dir", help="Where it lives; default: ~/.local/share/curve/playground.", show_default=False),
+    typer.Option("--dir", help="Playground directory. Default: ~/.local/share/curve/playground.", show_default=False),
 ]
 
 PROCESS_COLUMNS = (
@@ -38,7 +38,7 @@ PROCESS_COLUMNS = (
 
 
 class Steps:
-    """Progress on standard error: one line that changes on a terminal, else a line per step."""
+    """Prints progress to standard error: one updating line on a terminal, and otherwise one line per step."""
 
     def __init__(self) -> None:
         self._console = Console(stderr=True, highlight=False)
@@ -60,6 +60,7 @@ class Steps:
             self._console.print(line, soft_wrap=True)
 
     def stop(self) -> float:
+        """Stop the progress display and return the elapsed seconds."""
         if self._status is not None:
             self._status.stop()
         return time.monotonic() - self._started
@@ -74,16 +75,19 @@ def _playground(directory: Path | None) -> tuple[Playground, Steps]:
 def up(
     directory: DirectoryOption = None,
     chunkservers: Annotated[
-        int | None, typer.Option(help="How many; each is its own zone. Default 3.", show_default=False)
+        int | None, typer.Option(help="Number of chunkservers, each in its own zone. Default: 3.", show_default=False)
     ] = None,
     pool_size: Annotated[
-        str | None, typer.Option("--pool-size", help="Most each may use, like 4Gi (the default).", show_default=False)
+        str | None, typer.Option("--pool-size", help="Capacity of each chunkserver. Default: 4Gi.", show_default=False)
     ] = None,
     volumehost: Annotated[
         bool | None,
-        typer.Option("--volumehost/--no-volumehost", help="To attach volumes; default: where root runs it."),
+        typer.Option(
+            "--volumehost/--no-volumehost",
+            help="Run a volume host, which is needed to attach volumes. Default: on for root.",
+        ),
     ] = None,
-    files: Annotated[bool, typer.Option("--files", help="With three metaservers, for shared file systems.")] = False,
+    files: Annotated[bool, typer.Option("--files", help="Add three metaservers, for shared file systems.")] = False,
     cache_timeout: Annotated[
         float | None,
         typer.Option(
@@ -92,11 +96,12 @@ def up(
             help="Seconds for which mounts cache names and attributes. Applies when the volume host next starts.",
         ),
     ] = None,
-    timeout: Annotated[float, typer.Option(help="Seconds to wait until it is healthy.")] = 90.0,
+    timeout: Annotated[float, typer.Option(help="Seconds to wait for the cluster to become healthy.")] = 90.0,
 ) -> None:
-    """Start etcd, three MDS, chunkservers, keeper and volume host, and wait until the cluster is healthy.
+    """Start a local cluster (etcd, three MDSs, chunkservers, a volume host) and wait until it is healthy.
 
-    Starts only what does not run: harmless when everything does, and the way back after a crash or a reboot.
+    Only processes that are not running are started, so this is safe to repeat and also recovers the cluster after a
+    crash or a reboot.
     """
     options = PlaygroundOptions(
         chunkservers=chunkservers,
@@ -135,9 +140,9 @@ def up(
 @app.command()
 def down(
     directory: DirectoryOption = None,
-    delete: Annotated[bool, typer.Option("--delete", help="Delete all its data too.")] = False,
+    delete: Annotated[bool, typer.Option("--delete", help="Also delete all data of the playground.")] = False,
 ) -> None:
-    """Detach volumes and end all processes. The data stay for the next `up` unless --delete is given."""
+    """Detach all volumes and stop all processes. The data is kept for the next `up` unless --delete is given."""
     playground, steps = _playground(directory)
     existed = playground.exists
     try:
@@ -149,9 +154,9 @@ def down(
     if not existed:
         print(f"There is no playground in {playground.directory}.")
     elif delete:
-        print("The playground is down, its data are deleted.")
+        print("The playground is down, and its data is deleted.")
     else:
-        print(f"The playground is down. Its data stay in {playground.directory}; `up` goes on with them.")
+        print(f"The playground is down. Its data is kept in {playground.directory} for the next `up`.")
     if problems:
         raise typer.Exit(1)
 
@@ -173,7 +178,7 @@ def _rows(playground: Playground) -> list[dict[str, Any]]:
 
 @app.command()
 def status(directory: DirectoryOption = None, output: OutputOption = Format.TABLE) -> None:
-    """List its processes. Exit status 4 when one does not run."""
+    """List the playground's processes. The exit status is 4 if any of them is not running."""
     rows = _rows(Playground(directory or playground_directory()))
     show_rows(rows, PROCESS_COLUMNS, output, empty="")
     if not all(row["running"] for row in rows):
@@ -182,15 +187,17 @@ def status(directory: DirectoryOption = None, output: OutputOption = Format.TABL
 
 @app.command()
 def logs(
-    process: Annotated[str | None, typer.Argument(metavar="[PROCESS]", help="Like mds1; all when not given.")] = None,
+    process: Annotated[
+        str | None, typer.Argument(metavar="[PROCESS]", help="A process, such as mds1. Default: all.")
+    ] = None,
     directory: DirectoryOption = None,
-    lines: Annotated[int, typer.Option("--lines", "-n", help="How many from the end.")] = 20,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on printing until interrupted.")] = False,
+    lines: Annotated[int, typer.Option("--lines", "-n", help="Number of lines to print from each log.")] = 20,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until interrupted.")] = False,
 ) -> None:
-    """Print the end of the logs."""
+    """Print the last lines of the logs of the playground's processes."""
     known = {one.name: one.log for one in Playground(directory or playground_directory()).status()}
     if process is not None and process not in known:
-        raise NotFound(f"no process {process}", todo=f"Choose one of {', '.join(known)}")
+        raise NotFound(f"the playground has no process {process}", todo=f"Choose one of {', '.join(known)}")
     chosen = {process: known[process]} if process is not None else known
     offsets: dict[str, int] = {}
     for name, path in chosen.items():

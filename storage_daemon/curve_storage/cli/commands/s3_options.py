@@ -1,4 +1,4 @@
-"""The S3 options of a command: from its flags and from the standard AWS environment variables."""
+"""Build the S3 options of a command from its flags and the standard AWS environment variables."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ S3Option = Annotated[
     typer.Option(metavar="KEY=VALUE", help=f"An S3 setting; may be repeated. Keys: {', '.join(SETTINGS)}."),
 ]
 MAX_PRIVATE_BUNDLE_BYTES = 65536
+"""A CA file larger than this is assumed to be the system's bundle of public CAs, and is not stored."""
 _WORKLOAD_IDENTITY = ("AWS_ROLE_", "AWS_WEB_IDENTITY_", "AWS_CONTAINER_", "AWS_ENDPOINT_URL_STS", "AWS_METADATA_")
 _TRANSPORT = ("SSL_CERT_FILE", "SSL_CERT_DIR", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY")
 

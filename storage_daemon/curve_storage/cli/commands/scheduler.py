@@ -1,4 +1,4 @@
-"""`curve scheduler …`: what moves data and leaders around."""
+"""The `curve scheduler` commands, which control the schedulers that move replicas and leaders."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from curve_storage.cli.connect import ConfigOption, OutputOption, mds, run
 from curve_storage.cli.output import Column, Format, plain, show, table
 from curve_storage.proto import mds_pb2
 
-app = typer.Typer(help="Schedulers: what they do now, switching them on and off.", no_args_is_help=True)
+app = typer.Typer(help="Show, enable and disable the schedulers that move replicas and leaders.", no_args_is_help=True)
 
 SCHEDULER_COLUMNS = (
     Column("SCHEDULER", lambda r: r["name"]),
@@ -28,7 +28,7 @@ OPERATOR_COLUMNS = (
 
 @app.command("status")
 def scheduler_status(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """Show the schedulers and the changes of copysets under way."""
+    """Show which schedulers are enabled, and the replica moves and leader transfers in progress."""
 
     async def work() -> dict[str, Any]:
         async with mds(config) as client:
@@ -56,30 +56,30 @@ def _switch(config: ConfigOption, name: str, enabled: bool) -> None:
     print(f"scheduler {name} is {'on' if enabled else 'off'}")
 
 
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="As `status` names it.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A scheduler listed by `curve scheduler status`.")]
 
 
 @app.command()
 def enable(name: NameArgument, config: ConfigOption = None) -> None:
-    """Switch a scheduler on."""
+    """Enable a scheduler. The setting is persistent and overrides the MDS configuration."""
     _switch(config, name, True)
 
 
 @app.command()
 def disable(name: NameArgument, config: ConfigOption = None) -> None:
-    """Switch a scheduler off."""
+    """Disable a scheduler. The setting is persistent and overrides the MDS configuration."""
     _switch(config, name, False)
 
 
 @app.command("rapid-leader")
 def rapid_leader(
-    pool: Annotated[int, typer.Option(help="Number of the pool; 0: all.")] = 0, config: ConfigOption = None
+    pool: Annotated[int, typer.Option(help="Pool ID. 0 means all pools.")] = 0, config: ConfigOption = None
 ) -> None:
-    """Spread the leaders evenly over the chunkservers at once."""
+    """Rebalance the Raft leaders over the chunkservers now, without the usual rate limit."""
 
     async def work() -> None:
         async with mds(config) as client:
             await client.schedule.RapidLeader(mds_pb2.RapidLeaderRequest(pool_id=pool))
 
     run(work())
-    print("leaders are being spread")
+    print("leaders are being rebalanced")

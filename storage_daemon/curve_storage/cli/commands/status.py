@@ -1,4 +1,4 @@
-"""`curve status`: one screen, one word of health, reasons."""
+"""The `curve status` command, which summarizes the health and capacity of the cluster."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def status(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
     wait: Annotated[
-        float, typer.Option("--wait", help="Seconds to wait for the cluster to be healthy; status 4 if it is not.")
+        float, typer.Option("--wait", help="Seconds to wait for the cluster to become healthy; exit with 4 otherwise.")
     ] = 0.0,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Repeat every two seconds until interrupted.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every two seconds until interrupted.")] = False,
     timeout: TimeoutOption = 5.0,
 ) -> None:
-    """Health of the cluster in one word, with the reasons, its parts and its space."""
+    """Show the cluster's health, the reasons for any problems, and its daemons, pools and capacity."""
     if watch:
         run(_watch(config, timeout))
         return
@@ -61,7 +61,7 @@ async def _fetch(config: ConfigOption, timeout: float, wait: float = 0.0) -> dic
 
 
 async def _watch(config: ConfigOption, timeout: float) -> None:
-    with Live(Text("asking the MDS …"), console=Console(highlight=False), auto_refresh=False) as live:
+    with Live(Text("connecting to the MDS …"), console=Console(highlight=False), auto_refresh=False) as live:
         async with mds(config, timeout) as client:
             while True:
                 try:
@@ -73,7 +73,7 @@ async def _watch(config: ConfigOption, timeout: float) -> None:
 
 
 def screen(data: dict[str, Any]) -> Group:
-    """What the command prints for a status in plain form."""
+    """Render the status reply for the terminal."""
     head = Text.assemble(word(data["health"]), "  cluster ", data["cluster_id"] or "without an id")
     parts: list[Any] = [head]
     for reason in data["reasons"]:
@@ -106,7 +106,7 @@ def screen(data: dict[str, Any]) -> Group:
     elif feature and feature["level"]:
         facts.add_row("feature level", str(feature["level"]))
     if feature and feature["sessions_behind"]:
-        behind = f"{feature['sessions_behind']} volumes in use by clients of an older version: curve volume upgrade"
+        behind = f"{feature['sessions_behind']} volumes are in use by clients of an older version: curve volume upgrade"
         facts.add_row("", Text(behind, style="yellow"))
     parts += [Text(), facts]
     if data["pools"]:

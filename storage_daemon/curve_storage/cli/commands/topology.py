@@ -1,4 +1,4 @@
-"""`curve server|chunkserver|pool|copyset …`: where data lies."""
+"""The `curve server`, `chunkserver`, `pool` and `copyset` commands, which manage the cluster's topology."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from curve_storage.cli.output import Column, Format, percent, plain, show_rows, 
 from curve_storage.errors import InvalidArgument
 from curve_storage.proto import mds_pb2
 
-servers = typer.Typer(help="Servers: the machines chunkservers run on.", no_args_is_help=True)
-chunkservers = typer.Typer(help="Chunkservers: one per disk.", no_args_is_help=True)
-pools = typer.Typer(help="Pools: space with a number of replicas.", no_args_is_help=True)
-copysets = typer.Typer(help="Copysets: the replicated groups chunks are placed in.", no_args_is_help=True)
+servers = typer.Typer(help="List the machines on which chunkservers run.", no_args_is_help=True)
+chunkservers = typer.Typer(help="List, drain and retire chunkservers (one per disk).", no_args_is_help=True)
+pools = typer.Typer(help="Create, list and delete pools of replicated storage.", no_args_is_help=True)
+copysets = typer.Typer(help="List copysets, the Raft groups that store chunks.", no_args_is_help=True)
 
 POOL_CREATE_TIMEOUT = 60.0
 
@@ -60,6 +60,8 @@ def _ago(text: str | None) -> str:
 
 
 class Kind(StrEnum):
+    """The kinds of pool: chunkservers for volumes, or metaservers for file systems."""
+
     BLOCK = "block"
     META = "meta"
 
@@ -77,7 +79,7 @@ def list_servers(config: ConfigOption = None, output: OutputOption = Format.TABL
 
 @chunkservers.command("list")
 def list_chunkservers(
-    physical_pool: Annotated[str, typer.Option("--physical-pool", help="Only this one.")] = "",
+    physical_pool: Annotated[str, typer.Option("--physical-pool", help="List only this physical pool.")] = "",
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -100,59 +102,65 @@ def _set_state(config: ConfigOption, chunkserver: int, admin: mds_pb2.AdminState
     run(work())
 
 
-IdArgument = Annotated[int, typer.Argument(metavar="ID", help="Number of the chunkserver, as `list` shows it.")]
+IdArgument = Annotated[int, typer.Argument(metavar="ID", help="ID of the chunkserver, from `curve chunkserver list`.")]
 
 
 @chunkservers.command()
 def drain(chunkserver: IdArgument, config: ConfigOption = None) -> None:
-    """Move everything off a chunkserver. `list` shows its copysets go to 0; then `retire` it."""
+    """Move all replicas off a chunkserver. It is retired automatically once it is empty."""
     _set_state(config, chunkserver, mds_pb2.ADMIN_STATE_PENDING)
     print(f"chunkserver {chunkserver} is being drained; watch it with `curve chunkserver list`")
 
 
 @chunkservers.command()
 def activate(chunkserver: IdArgument, config: ConfigOption = None) -> None:
-    """Use a chunkserver again that was being drained, and forget the failures of its disk."""
+    """Cancel the drain of a chunkserver, and clear the failure history of its disk."""
     _set_state(config, chunkserver, mds_pb2.ADMIN_STATE_READWRITE)
-    print(f"chunkserver {chunkserver} takes data again")
+    print(f"chunkserver {chunkserver} accepts new data again")
 
 
 @chunkservers.command()
 def retire(chunkserver: IdArgument, config: ConfigOption = None) -> None:
-    """Forget a chunkserver for good. It must have been drained."""
+    """Permanently remove a chunkserver from the cluster. It must have been drained."""
     _set_state(config, chunkserver, mds_pb2.ADMIN_STATE_RETIRED)
     print(f"chunkserver {chunkserver} is retired")
 
 
 @pools.command("list")
 def list_pools(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """List pools with their space."""
+    """List pools with their capacity and usage."""
 
     async def work() -> list[dict[str, Any]]:
         async with mds(config) as client:
             return [plain(one) for one in (await client.topology.ListPools(mds_pb2.Empty())).pools]
 
-    show_rows(run(work()), POOL_COLUMNS, output, empty="There is no pool. Make one: curve pool create NAME")
+    show_rows(run(work()), POOL_COLUMNS, output, empty="There is no pool. To create one: curve pool create NAME")
 
 
 @pools.command("create")
 def create_pool(
     name: Annotated[str, typer.Argument(help="Name of the pool.")],
-    physical_pool: Annotated[str, typer.Option("--physical-pool", help="Whose chunkservers it uses.")] = "default",
-    poolset: Annotated[str, typer.Option(help="Set of pools it belongs to.")] = "default",
-    replicas: Annotated[int, typer.Option(help="Copies of everything.")] = 3,
-    copysets: Annotated[int, typer.Option(help="Number of copysets; 0: by the number of chunkservers.")] = 0,
-    scatter_width: Annotated[
-        int, typer.Option("--scatter-width", help="On how many others the data of one disk lie; 0: the fewest.")
+    physical_pool: Annotated[str, typer.Option("--physical-pool", help="Group of chunkservers to use.")] = "default",
+    poolset: Annotated[str, typer.Option(help="Poolset to which the pool belongs.")] = "default",
+    replicas: Annotated[int, typer.Option(help="Number of replicas of each chunk.")] = 3,
+    copysets: Annotated[
+        int, typer.Option(help="Number of copysets. 0 derives it from the number of chunkservers.")
     ] = 0,
-    zones: Annotated[int, typer.Option(help="Distinct zones needed; 0: one per replica.")] = 0,
-    kind: Annotated[Kind, typer.Option(help="block: chunkservers, for volumes; meta: metaservers.")] = Kind.BLOCK,
+    scatter_width: Annotated[
+        int, typer.Option("--scatter-width", help="Minimum number of other disks with which each disk shares copysets.")
+    ] = 0,
+    zones: Annotated[int, typer.Option(help="Zones that each copyset must span. 0 means one per replica.")] = 0,
+    kind: Annotated[Kind, typer.Option(help="block for volumes, or meta for file system metadata.")] = Kind.BLOCK,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Create a pool. Repeating the same command is harmless."""
+    """Create a pool from the chunkservers that are online. Safe to repeat."""
     if min(replicas, copysets, scatter_width, zones) < 0:
-        raise InvalidArgument("a negative number", where=name, todo="Use positive numbers, 0 where a default exists")
+        raise InvalidArgument(
+            "cannot create the pool: a numeric option is negative",
+            where=name,
+            todo="Use positive numbers, or 0 for a default",
+        )
     request = mds_pb2.CreatePoolRequest(
         name=name,
         physical_pool=physical_pool,
@@ -173,7 +181,7 @@ def create_pool(
 
 @pools.command("delete")
 def delete_pool(name: Annotated[str, typer.Argument(help="Name of the pool.")], config: ConfigOption = None) -> None:
-    """Delete a pool that holds no data and whose space no volume needs. Repeating the command is harmless."""
+    """Delete a pool that holds no data and whose capacity no volume needs. Safe to repeat."""
 
     async def work() -> None:
         async with mds(config) as client:
@@ -185,17 +193,22 @@ def delete_pool(name: Annotated[str, typer.Argument(help="Name of the pool.")], 
 
 @copysets.command("list")
 def list_copysets(
-    pool: Annotated[int, typer.Option(help="Only of this pool (its number); 0: all.")] = 0,
-    chunkserver: Annotated[int, typer.Option(help="Only with a member on this chunkserver; 0: all.")] = 0,
-    unhealthy: Annotated[bool, typer.Option("--unhealthy", help="Only those that are not healthy.")] = False,
+    pool: Annotated[int, typer.Option(help="List only the pool with this ID. 0 means all.")] = 0,
+    chunkserver: Annotated[int, typer.Option(help="List only copysets on this chunkserver. 0 means all.")] = 0,
+    unhealthy: Annotated[bool, typer.Option("--unhealthy", help="List only unhealthy copysets.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """List copysets with leader and members."""
+    """List copysets with their health, leader and members."""
 
     async def work() -> list[dict[str, Any]]:
         async with mds(config) as client:
             request = mds_pb2.ListCopysetsRequest(pool_id=pool, chunkserver_id=chunkserver, only_unhealthy=unhealthy)
             return [plain(one) for one in (await client.topology.ListCopysets(request)).copysets]
 
-    show_rows(run(work()), COPYSET_COLUMNS, output, empty="All copysets are healthy." if unhealthy else "No copyset.")
+    show_rows(
+        run(work()),
+        COPYSET_COLUMNS,
+        output,
+        empty="All copysets are healthy." if unhealthy else "There are no copysets.",
+    )

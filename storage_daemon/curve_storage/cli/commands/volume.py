@@ -1,4 +1,4 @@
-"""`curve volume …`: the namespace of volumes and directories."""
+"""The `curve volume` commands that manage volumes and directories through the MDS."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from curve_storage.errors import InvalidArgument
 from curve_storage.proto import mds_pb2
 from curve_storage.units import format_size, parse_size
 
-app = typer.Typer(help="Volumes: create, list, attach, extend, delete and recover.", no_args_is_help=True)
+app = typer.Typer(help="Create, list, attach, extend, delete and recover block volumes.", no_args_is_help=True)
 
-VolumeArgument = Annotated[str, typer.Argument(metavar="VOLUME", help="Path (/dir/name) or number.")]
-PathArgument = Annotated[str, typer.Argument(metavar="PATH", help="Path, beginning with a slash.")]
+VolumeArgument = Annotated[str, typer.Argument(metavar="VOLUME", help="Path (/dir/name) or ID of the volume.")]
+PathArgument = Annotated[str, typer.Argument(metavar="PATH", help="Absolute path, such as /team/volume.")]
 
 COLUMNS = (
     Column("PATH", lambda r: r["path"] + ("/" if r["directory"] and r["path"] != "/" else "")),
@@ -35,6 +35,7 @@ BIN_COLUMNS = (
 
 
 def short_time(text: str | None) -> str:
+    """Shorten an ISO 8601 timestamp to the date, hours and minutes."""
     return text[:16].replace("T", " ") if text else ""
 
 
@@ -68,6 +69,7 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
 
 
 def parse_labels(labels: list[str]) -> dict[str, str]:
+    """Parse KEY=VALUE arguments into a dict, or raise InvalidArgument."""
     found = {}
     for label in labels:
         key, equals, value = label.partition("=")
@@ -79,24 +81,26 @@ def parse_labels(labels: list[str]) -> dict[str, str]:
 
 def _throttle(iops: int, rate: str) -> mds_pb2.Throttle:
     if iops < 0:
-        raise InvalidArgument(f"{iops} operations per second", todo="Use a positive number, or 0 for no limit")
+        raise InvalidArgument(
+            f"{iops} is not a valid limit on operations per second", todo="Use a positive number, or 0 for no limit"
+        )
     return mds_pb2.Throttle(iops=iops, bytes_per_second=parse_size(rate) if rate else 0)
 
 
 @app.command()
 def create(
     path: PathArgument,
-    size: Annotated[str, typer.Option("--size", "-s", help="Like 10Gi; whole GiB, at least 1Gi.")],
-    owner: Annotated[str, typer.Option(help="Free text: whose it is.")] = "",
-    poolset: Annotated[str, typer.Option(help="Set of pools to take space from; empty: the default one.")] = "",
-    label: Annotated[list[str] | None, typer.Option("--label", help="KEY=VALUE, repeatable.")] = None,
-    iops: Annotated[int, typer.Option(help="Limit on requests per second; 0: none.")] = 0,
-    bandwidth: Annotated[str, typer.Option(help="Limit on bytes per second, like 100Mi.")] = "",
-    parents: Annotated[bool, typer.Option("--parents", "-p", help="Make missing directories.")] = False,
+    size: Annotated[str, typer.Option("--size", "-s", help="Size in whole GiB, such as 10Gi.")],
+    owner: Annotated[str, typer.Option(help="Owner of the volume, as free text.")] = "",
+    poolset: Annotated[str, typer.Option(help="Poolset that provides the space. Default: the default poolset.")] = "",
+    label: Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")] = None,
+    iops: Annotated[int, typer.Option(help="Limit on I/O operations per second. 0 means no limit.")] = 0,
+    bandwidth: Annotated[str, typer.Option(help="Limit on bytes per second, such as 100Mi.")] = "",
+    parents: Annotated[bool, typer.Option("--parents", "-p", help="Create missing parent directories.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Create a volume. Space is taken when it is written."""
+    """Create a thin-provisioned volume. Disk space is allocated when it is first written."""
     request = mds_pb2.CreateVolumeRequest(
         path=path,
         size=parse_size(size),
@@ -117,12 +121,12 @@ def create(
 @app.command()
 def mkdir(
     path: PathArgument,
-    owner: Annotated[str, typer.Option(help="Free text: whose it is.")] = "",
-    parents: Annotated[bool, typer.Option("--parents", "-p", help="Make missing directories.")] = False,
+    owner: Annotated[str, typer.Option(help="Owner of the directory, as free text.")] = "",
+    parents: Annotated[bool, typer.Option("--parents", "-p", help="Create missing parent directories.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Create a directory."""
+    """Create a directory in the volume namespace."""
 
     async def work() -> dict[str, Any]:
         async with mds(config) as client:
@@ -134,9 +138,9 @@ def mkdir(
 
 @app.command("list")
 def list_(
-    path: Annotated[str, typer.Argument(metavar="[DIRECTORY]", help="Where to look.")] = "/",
-    recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Directories below it too.")] = False,
-    deleted: Annotated[bool, typer.Option("--deleted", help="What is in the recycle bin instead.")] = False,
+    path: Annotated[str, typer.Argument(metavar="[DIRECTORY]", help="The directory to list.")] = "/",
+    recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Also list subdirectories.")] = False,
+    deleted: Annotated[bool, typer.Option("--deleted", help="List the recycle bin instead.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -162,13 +166,13 @@ def list_(
         show_rows(rows, BIN_COLUMNS, output, empty="The recycle bin is empty.")
     else:
         show_rows(
-            rows, COLUMNS, output, empty=f"Nothing in {path}. Make a volume: curve volume create /NAME --size 1Gi"
+            rows, COLUMNS, output, empty=f"Nothing in {path}. To create a volume: curve volume create /NAME --size 1Gi"
         )
 
 
 @app.command("show")
 def show_(volume: VolumeArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """Show one volume or directory."""
+    """Show the details of a volume or directory."""
 
     async def work() -> dict[str, Any]:
         async with mds(config) as client:
@@ -181,10 +185,10 @@ def show_(volume: VolumeArgument, config: ConfigOption = None, output: OutputOpt
 @app.command()
 def delete(
     volume: VolumeArgument,
-    force: Annotated[bool, typer.Option("--force", help="For good, without the recycle bin.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Delete permanently, bypassing the recycle bin.")] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Delete a volume or an empty directory. A volume can be recovered until its retention ends."""
+    """Move a volume to the recycle bin, where it can be recovered for a limited time, or delete an empty directory."""
 
     async def work() -> None:
         async with mds(config) as client:
@@ -197,12 +201,12 @@ def delete(
 
 @app.command()
 def recover(
-    volume: Annotated[str, typer.Argument(metavar="VOLUME", help="Its number, or the path it had.")],
-    to: Annotated[str, typer.Option("--to", help="Another path than it had.")] = "",
+    volume: Annotated[str, typer.Argument(metavar="VOLUME", help="ID or original path of the deleted volume.")],
+    to: Annotated[str, typer.Option("--to", help="Recover to this path instead of the original one.")] = "",
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Bring a deleted volume back from the recycle bin."""
+    """Recover a deleted volume from the recycle bin."""
 
     async def work() -> dict[str, Any]:
         async with mds(config) as client:
@@ -219,7 +223,7 @@ def rename(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Give a volume or directory another path."""
+    """Rename or move a volume or directory."""
 
     async def work() -> dict[str, Any]:
         async with mds(config) as client:
@@ -232,12 +236,12 @@ def rename(
 @app.command()
 def throttle(
     volume: VolumeArgument,
-    iops: Annotated[int, typer.Option(help="Requests per second; 0: no limit.")] = 0,
-    bandwidth: Annotated[str, typer.Option(help="Bytes per second, like 100Mi; 0: no limit.")] = "",
+    iops: Annotated[int, typer.Option(help="I/O operations per second. 0 means no limit.")] = 0,
+    bandwidth: Annotated[str, typer.Option(help="Bytes per second, such as 100Mi. 0 means no limit.")] = "",
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Limit a volume. Clients that have it open follow within seconds."""
+    """Set the IOPS and bandwidth limits of a volume. Clients that have it open apply them within seconds."""
     limits = _throttle(iops, bandwidth)
 
     async def work() -> dict[str, Any]:
@@ -251,12 +255,15 @@ def throttle(
 @app.command()
 def release(
     volume: VolumeArgument,
-    node: Annotated[str, typer.Option("--node", help="Only if this node holds it; default: whichever does.")] = "",
+    node: Annotated[str, typer.Option("--node", help="Release only if it is attached to this node.")] = "",
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Give a volume free whose node is lost for good. On a node that lives, use detach: it would go on writing until
-    another one attaches the volume."""
+    """Release a volume from a node that is permanently lost, so that another node can attach it.
+
+    If the node is still running, use `curve volume detach` there instead. Otherwise it can keep writing until another
+    node attaches the volume.
+    """
 
     async def work() -> dict[str, Any]:
         async with mds(config) as client:
@@ -268,13 +275,15 @@ def release(
 
 @app.command()
 def purge(
-    older_than: Annotated[float, typer.Option("--older-than", min=0, help="Hours in the bin; 0: all.")] = 0.0,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    older_than: Annotated[
+        float, typer.Option("--older-than", min=0, help="Minimum hours in the bin. 0 purges all.")
+    ] = 0.0,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Delete what is in the recycle bin for good."""
+    """Permanently delete the volumes in the recycle bin."""
     if not yes:
-        typer.confirm("Delete the volumes in the recycle bin for good?", abort=True)
+        typer.confirm("Permanently delete the volumes in the recycle bin?", abort=True)
 
     async def work() -> int:
         async with mds(config) as client:
