@@ -88,8 +88,8 @@ class MdsConfig(ConfigModel):
     tls: TlsFiles | None = None
     require_role: bool = Field(
         default=False,
-        description="Requires `tls`. Do not treat a certificate without a role as an administrator's. If it is a server "
-        "certificate, it may register, send heartbeats and use the volumes of object servers; any other is "
+        description="Requires `tls`. Do not treat a certificate without a role as an administrator's. If it is a "
+        "server certificate, it may register, send heartbeats and use the volumes of object servers; any other is "
         "denied",
     )
     keyring: Path = Field(description="JSON file with the keys that sign access tokens, shared with the chunkservers")
@@ -114,8 +114,8 @@ class MdsConfig(ConfigModel):
         default=1,
         ge=1,
         le=CHUNKS_PER_SEGMENT,
-        description="Number of copysets over which each 1 GiB of a volume is spread. More copysets spread a small, busy "
-        "volume over more disks, but each write costs more, because only writes to the same copyset share "
+        description="Number of copysets over which each 1 GiB of a volume is spread. More copysets spread a small, "
+        "busy volume over more disks, but each write costs more, because only writes to the same copyset share "
         "log records",
     )
     level_after: float = Field(

@@ -159,17 +159,15 @@ def _chunkservers(core: Core, in_use: list[ChunkServerRecord], now: float) -> It
         elif failing_disks.spared(record, core.now_ms()):
             yield Reason(
                 "disk_error",
-                f"the disk of {name(record)} failed {failing_disks.FAILURES} times within {failing_disks.WITHIN_DAYS} days, most "
-                f"recently with: {record.disk_failure}. Other disks failed at the same time, so it stays in use; "
-                f"look for a common cause. Then run `curve chunkserver activate {record.id}`, or `curve chunkserver "
-                f"drain {record.id}` if the disk is faulty",
+                f"{_describe_failures(record)}. Other disks failed at the same time, so it stays in use; look for a common "
+                f"cause. Then run `curve chunkserver activate {record.id}`, or if the disk is faulty, "
+                f"`curve chunkserver drain {record.id}`",
             )
         elif failing_disks.failing(record) and record.admin != READWRITE:
             yield Reason(
                 "disk_error",
-                f"the disk of {name(record)} failed {failing_disks.FAILURES} times within {failing_disks.WITHIN_DAYS} days, most "
-                f"recently with: {record.disk_failure}. Replace it; {what}. If the disk is healthy, run: curve "
-                f"chunkserver activate {record.id}",
+                f"{_describe_failures(record)}. Replace it; {what}. If the disk is healthy, run: "
+                f"curve chunkserver activate {record.id}",
             )
         elif online is not Online.ONLINE and record.admin == PENDING and holds:
             yield Reason(
@@ -201,6 +199,13 @@ def _chunkservers(core: Core, in_use: list[ChunkServerRecord], now: float) -> It
             yield Reason("disk_full", f"the disk of {name(record)} is full and rejects writes. {todo}")
         if state is not None and state.halted:
             yield _halted(record, [one.halted for key in state.halted if (one := state.replicas[key]).halted])
+
+
+def _describe_failures(record: ChunkServerRecord) -> str:
+    return (
+        f"the disk of {name(record)} failed {failing_disks.FAILURES} times within "
+        f"{failing_disks.WITHIN_DAYS} days, most recently with: {record.disk_failure}"
+    )
 
 
 def _halted(record: ChunkServerRecord, found: list[tuple[str, int]]) -> Reason:

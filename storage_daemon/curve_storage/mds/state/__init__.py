@@ -1,1 +1,10 @@
-"""The state package."""
+"""The persistent state of the MDS: records in etcd, and their in-memory copy on the leader.
+
+`records` defines the record types and their checksummed encoding. `store` is the storage interface, which `etcd_store`
+implements. `tables` loads and indexes all records and provides `ClusterState.commit`, the only way to change them.
+`record_repair` repairs a record that is corrupt on one etcd member, `restore_findings` builds the records that report
+on a restore, and `locks` provides the per-volume locks.
+
+A change is visible in memory only after etcd has committed it. Keys and field names are a persistent format that older
+releases must be able to read.
+"""

@@ -38,7 +38,8 @@ class EtcdStore:
         counts = await self._client.count_on_each(prefix.encode(), revision, len(pairs))
         if any(count != len(pairs) for count in counts.values()):
             log.error(
-                "etcd members disagree on the number of metadata records; one of them may be corrupt", read=len(pairs), counts=counts,
+                "etcd members disagree on the number of metadata records; one of them may be corrupt",
+                read=len(pairs), counts=counts,
                 todo="Remove the etcd member that differs from the others and add it again with an empty data "
 "directory",
             )  # fmt: skip

@@ -1,1 +1,13 @@
-"""The topology package."""
+"""Chunkservers, pools and copysets: registration, heartbeats and the initial placement of replicas.
+
+The hierarchy is poolset → physical pool → zone → server → chunkserver (one per disk). A logical pool is a set of
+copysets, which are Raft groups of chunkservers in one physical pool. Metaservers are managed in the same way, in pools
+of their own kind.
+
+`registry` registers chunkservers and creates pools, using `placement`; `pool_deletion` removes pools. `heartbeat`
+records reports and replies with orders. The membership of a copyset is decided by its Raft group, and the record
+follows what the group's leader reports.
+
+The other modules are safety checks: `metadata_version` detects outdated metadata, `disk_rollback` detects outdated
+disks, `pending_moves` prevents premature retirement, and `isolated_leaders` replaces unreachable leaders.
+"""

@@ -1,1 +1,8 @@
-"""The view package."""
+"""The leader's live picture of the cluster, which is derived from heartbeats. This package performs no I/O.
+
+`reports` keeps the latest report of each chunkserver, and `operations` the replica moves and leader transfers in
+progress. `builder` combines them with the records into the `model` on which the schedulers and the health checks work.
+`capacity`, `cluster_time` and `failing_disks` calculate usable space, the agreed wall time and which disks to drain.
+
+Reports and operations exist only in memory. A new leader rebuilds them from full reports.
+"""

@@ -230,7 +230,7 @@ class Monitor:
             self._no_leader(key, state)
 
     def full_report(self, chunkserver: int, named: set[CopysetKey], expected: set[CopysetKey], now: float) -> None:
-        """Process a full report: drop the replicas that it does not list, and note which `expected` ones are missing."""
+        """Drop the replicas that a full report does not list, and note which `expected` ones are missing."""
         state = self.servers[chunkserver]
         state.full = True
         state.missing = {key: state.missing.get(key, now) for key in expected - named}

@@ -1,1 +1,11 @@
-"""The volumes package."""
+"""Block volumes: their namespace, attachments, sessions, segments and removal.
+
+`namespace` and `paths` manage the directory tree and the recycle bin, and `gc` removes deleted volumes. A volume is
+thin-provisioned in segments of 1 GiB, each of which consists of chunks that are stored in copysets (`segments`,
+`allocation`, `chunk_ids`, `chunk_allocations`).
+
+A volume has at most one writer, identified by (epoch, generation). The epoch increases when the volume passes to
+another node (`attachment`, `node_liveness`), and the generation each time it is opened for writing (`sessions`). A new
+epoch is committed in etcd and in all of the volume's copysets before any client learns it. Every change of a volume is
+made under that volume's lock.
+"""
