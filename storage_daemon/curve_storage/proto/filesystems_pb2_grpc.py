@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class FilesystemsStub:
-    """Who makes or deletes one does the steps in between, at store and metaservers; every call may be repeated.
+    """Creation and deletion each take two calls. In between, the caller updates the object store and the metaservers. Every
+    call is idempotent.
     """
 
     def __init__(self, channel):
@@ -98,7 +99,8 @@ class FilesystemsStub:
 
 
 class FilesystemsServicer:
-    """Who makes or deletes one does the steps in between, at store and metaservers; every call may be repeated.
+    """Creation and deletion each take two calls. In between, the caller updates the object store and the metaservers. Every
+    call is idempotent.
     """
 
     def Create(self, request, context):
@@ -114,14 +116,14 @@ class FilesystemsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CancelCreation(self, request, context):
-        """nothing happens to one that is ready
+        """Does nothing if the file system is ready.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """refused while it is mounted
+        """Fails while the file system is mounted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -247,7 +249,8 @@ def add_FilesystemsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Filesystems:
-    """Who makes or deletes one does the steps in between, at store and metaservers; every call may be repeated.
+    """Creation and deletion each take two calls. In between, the caller updates the object store and the metaservers. Every
+    call is idempotent.
     """
 
     @staticmethod

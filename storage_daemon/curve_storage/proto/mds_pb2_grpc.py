@@ -1557,14 +1557,14 @@ class AdminServicer:
     """Missing associated documentation comment in .proto file."""
 
     def ListNodes(self, request, context):
-        """those that hold volumes or mounts
+        """Lists the nodes that hold volumes or mounts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FenceNode(self, request, context):
-        """it stays the holder, of a new epoch
+        """Starts new epochs. The volumes stay attached.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1577,14 +1577,14 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetLeader(self, request, context):
-        """answered by every MDS
+        """Served by every MDS, not only the leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RaiseFeatureLevel(self, request, context):
-        """now, not after MdsConfig.level_after
+        """Raises the level without the configured delay.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

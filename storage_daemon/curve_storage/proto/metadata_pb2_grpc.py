@@ -83,7 +83,7 @@ class MetadataServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request, context):
-        """returns when etcd has it; GetState tells when it is in service
+        """Returns once the backup is in etcd. GetState reports the further progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -136,7 +136,7 @@ class VolumeHostServicer:
         raise NotImplementedError('Method not implemented!')
 
     def FilesystemStats(self, request, context):
-        """statfs in a helper with a deadline, so that a hung mount never hangs the caller
+        """Calls statfs in a helper process with a deadline, so that a hung mount cannot block the caller.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
