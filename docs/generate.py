@@ -5,6 +5,7 @@ A test fails when the committed pages are out of date.
 
 from __future__ import annotations
 
+import re
 import sys
 import types
 import typing
@@ -157,14 +158,13 @@ def table(head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
 def render_cli() -> str:
     program: Any = typer.main.get_command(cli.app)
     groups: dict[str, Any] = program.commands
-    exits = (cli.__doc__ or "").partition("Exit status: ")[2].strip().rstrip(".")
     out = [f"{NOTE}# The `curve` command\n"]
     out.append(
         "Every command has `--help`. `-o json` and `-o yaml` give the same data to programs. Errors go to standard\n"
         "error: what happened, to what, and after an arrow what to do.\n"
     )
-    statuses = [item.strip().split(" ", 1) for item in " ".join(exits.split()).split(";")]
-    out.append(table(("exit status", "meaning"), [(number, text) for number, text in statuses]))
+    statuses = re.findall(r"^- (\d+): (.+)\.$", cli.__doc__ or "", re.MULTILINE)
+    out.append(table(("exit status", "meaning"), statuses))
     out.append(
         "Completion: `curve --install-completion` for your shell. Without other options the command uses the cluster\n"
         "of `/etc/curve/client.yaml` or the running playground (see [configuration](configuration.md#client-file)).\n"

@@ -242,7 +242,8 @@ class Daemon:
                 self._candidates = await look()
             except CurveError as error:
                 endpoints = ", ".join(self._etcd.endpoints)
-                self._etcd_error = f"etcd is unreachable at {endpoints}: {error.what}"
+                # The operator matches the start of this text in the /readyz response, also across releases.
+                self._etcd_error = f"etcd does not answer at {endpoints}: {error.what}"
                 now = self._clock.monotonic()
                 if now - complained >= COMPLAIN_INTERVAL:
                     complained = now

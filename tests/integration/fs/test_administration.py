@@ -39,7 +39,9 @@ def test_from_creation_to_deletion(files: Files) -> None:
         (place / "file").unlink()
     files.curve("fs", "umount", place)
     assert "1 MiB" in files.curve("fs", "delete", "cli", status=5).stderr
-    assert "only its metaservers know" in files.curve("fs", "delete", "cli", "--leave-metadata", status=5).stderr
+    assert (
+        "without contacting its metaservers" in files.curve("fs", "delete", "cli", "--leave-metadata", status=5).stderr
+    )
     files.curve("fs", "delete", "cli", "--yes")
     assert not objects.exists() and "cli" not in [one["name"] for one in files.data("fs", "list")]
 

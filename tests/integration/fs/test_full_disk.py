@@ -103,7 +103,11 @@ def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(file
             return said("pausing the replica")
 
         until(starts_without_room)
-        until(lambda: "Free space on it" in str(files.on_cluster(lambda c: c.mds.admin.GetStatus(mds_pb2.Empty()))))
+        until(
+            lambda: (
+                "Free up space on the disk" in str(files.on_cluster(lambda c: c.mds.admin.GetStatus(mds_pb2.Empty())))
+            )
+        )
         os.setxattr(mounted.one, "user.meanwhile", b"2")
         settle(mounted.one)
         subprocess.run(["mount", "-o", "remount,size=2g", folder], check=True)  # more than its reserve

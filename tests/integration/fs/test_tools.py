@@ -52,7 +52,7 @@ def test_a_dump_becomes_a_file_system_of_its_own(files: Files, mounted: Mounted,
     assert "checksum" in files.curve("fs", "import", "copy", tmp_path / "cut", status=1).stderr
     assert "--objects-of" in files.curve("fs", "import", "copy", file, status=2).stderr
     done = files.curve("fs", "import", "copy", file, "--objects-of", mounted.name, status=8)
-    assert done.stdout.splitlines() == ["/lost: some of its objects are gone", "copy imported"]
+    assert done.stdout.splitlines() == ["/lost: some of its objects are missing", "copy imported"]
     files.curve("fs", "import", "copy", file, "--objects", mounted.objects, status=5)
     for path in mounted.objects.glob("*/*"):
         path.unlink()

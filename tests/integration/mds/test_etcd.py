@@ -116,7 +116,7 @@ async def test_a_damaged_value_is_named_and_not_served(make_trio: Any, etcd: Etc
 
     async def named() -> bool:
         code, text = await asyncio.to_thread(member.page, "/readyz")
-        return code == 503 and entry.key in text and "damaged" in text
+        return code == 503 and entry.key in text and "corrupt" in text
 
     await until(named)
     await client.put(entry.key.encode(), encode(entry))  # restored: it goes on by itself
@@ -139,7 +139,7 @@ async def test_another_clusters_etcd_is_refused(make_trio: Any, etcd: EtcdCluste
 
     async def refused() -> bool:
         code, text = await asyncio.to_thread(second.members[0].page, "/readyz")
-        return code == 503 and "the configuration says mine" in text
+        return code == 503 and "the configured cluster_id is mine" in text
 
     await until(refused)
 

@@ -124,7 +124,7 @@ async def test_flipped_bits_in_the_databases_of_etcd_heal(etcds: EtcdCluster, ma
     renewed = "state/cluster/id"  # at the beginning of each term, damaged or not
     healed = {each for each in rot - await damaged(client) if each[1] != renewed}
     assert healed and len({member for member, _ in healed}) == 1, "it reads from one member"
-    told = [line for line in leader.log.read_text().splitlines() if "written anew" in line]
+    told = [line for line in leader.log.read_text().splitlines() if "repaired it from" in line]
     assert len([line for line in told if renewed not in line]) == len(healed)
     assert all(any(key in line and member in line for line in told) for member, key in healed)
     _, figures = await asyncio.to_thread(leader.page, "/metrics")

@@ -118,7 +118,7 @@ async def test_status_and_followers(trio: Trio, client: MdsClient, storage: Stor
         return found if any(r.code == "chunkserver_unstable" for r in found.reasons) else None
 
     told = next(r for r in (await eventually(degraded)).reasons if r.code == "chunkserver_unstable")
-    assert "server s-z0" in told.message and "Start it again" in told.message
+    assert "server s-z0" in told.message and "Restart it" in told.message
 
 
 async def test_killing_the_leader_loses_nothing(trio: Trio, client: MdsClient, storage: Storage) -> None:

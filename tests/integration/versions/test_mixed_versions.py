@@ -231,7 +231,7 @@ async def test_upgrade_way_back_and_upgrade_under_load(versions: Versions) -> No
     await disks[0].ended(signal.SIGTERM)
     disks[0].start(OLD)
     assert await disks[0].ended() != 0
-    assert f"knows feature level 1, the cluster is at {LEVEL}" in disks[0].log.read_text()
+    assert f"only feature level 1, but the cluster is at level {LEVEL}" in disks[0].log.read_text()
     disks[0].start(NEW)
     for daemon in mds:
         await daemon.ended(signal.SIGTERM)

@@ -84,4 +84,4 @@ def test_writers_wait_for_space_with_a_reason_and_go_on() -> None:
             world.dispose([program.process])
     assert program.finished, f"writers still wait after {PATIENCE} s; before the deletion: {program.reasons}"
     assert 0 < program.acknowledged_before < WRITERS, "the pool was to be full for some of them"
-    assert any("is full and takes no more writes" in reason for reason in program.reasons), program.reasons
+    assert any("is full and rejects writes" in reason for reason in program.reasons), program.reasons

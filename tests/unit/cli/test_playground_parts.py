@@ -59,7 +59,7 @@ def test_ending_a_process_that_does_not_want_to(tmp_path: Path) -> None:
 
 
 def test_a_program_that_is_missing_is_said(tmp_path: Path) -> None:
-    with pytest.raises(errors.Unavailable, match="cannot be started"):
+    with pytest.raises(errors.Unavailable, match="cannot start the program"):
         spawn([str(tmp_path / "none")], tmp_path / "log", dict(os.environ))
 
 

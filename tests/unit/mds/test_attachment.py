@@ -359,7 +359,7 @@ async def test_a_second_machine_of_the_same_name_fences_the_first(pooled: Cluste
     assert {key for _, at, key in pooled.fences() if at == new.session.epoch} == copysets
     with pytest.raises(Fenced):
         await pooled.term.attachments.refresh(old.entry.id, old.session.id)
-    with pytest.raises(Fenced, match="another machine that is also called node-2"):
+    with pytest.raises(Fenced, match=r"another machine with the same node name \(node-2\)"):
         await open_(pooled, "/a", epoch=epoch, host="machine-1")
     with pytest.raises(Fenced):
         await open_(pooled, "/a", host="machine-1")
@@ -407,7 +407,7 @@ async def test_no_token_for_writing_outlasts_the_attachment_to_another_node(pool
 async def test_a_session_that_is_made_up_does_not_end_the_term(pooled: Cluster, numbers: str) -> None:
     made = await pooled.term.namespace.create_volume("/a", GiB)
     await attach(pooled, "/a", "n1")
-    with pytest.raises(InvalidArgument, match="is not a session"):
+    with pytest.raises(InvalidArgument, match="is not a valid session ID"):
         await pooled.term.attachments.refresh(made.id, f"r.{numbers}.{0:016x}", "n1")
 
 

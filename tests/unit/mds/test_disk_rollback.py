@@ -32,10 +32,10 @@ async def test_a_disk_that_was_set_back_is_refused(pooled: Cluster) -> None:
     await disk.beat()
     await pooled.lead()  # another MDS knows it, too
     await at(pooled, 10 * DAY, 9 * DAY)
-    with pytest.raises(FailedPrecondition, match=r"24\.0 hours older"):
+    with pytest.raises(FailedPrecondition, match=r"rolled back by 24\.0 hours"):
         await disk.register()
     await disk.beat()  # its first heartbeats are no excuse
-    with pytest.raises(FailedPrecondition, match="forgotten writes"):
+    with pytest.raises(FailedPrecondition, match="lost acknowledged writes"):
         await disk.register()
     await pooled.term.topology.set_state(disk.id, READWRITE)  # nothing better is left
     await disk.register()
@@ -68,5 +68,5 @@ async def test_wrong_clocks_are_no_disk_that_was_set_back_and_hide_none(
             await disk.beat()
     await disk.register()
     await at(pooled, days[-1] * DAY, mark.kept_ms - 2 * HOUR)
-    with pytest.raises(FailedPrecondition, match="hours older"):
+    with pytest.raises(FailedPrecondition, match="was rolled back by"):
         await disk.register()

@@ -43,7 +43,7 @@ async def test_level_rises_a_day_after_the_last_daemon_was_upgraded(cluster) -> 
     await pass_time(cluster, levels.round, 3 * DAY)
     assert cluster.term.core.tables.level == 1
     assert "MDS m2, chunkserver 3 (s3)" in levels.note()
-    with pytest.raises(FailedPrecondition, match="not known to MDS m2"):
+    with pytest.raises(FailedPrecondition, match="not supported by MDS m2"):
         await levels.raise_now()
     members["m2"] = LEVEL
     await pass_time(cluster, levels.round, DAY)
@@ -51,7 +51,7 @@ async def test_level_rises_a_day_after_the_last_daemon_was_upgraded(cluster) -> 
     await registered(cluster, [LEVEL, LEVEL, LEVEL])
     await pass_time(cluster, levels.round, DAY - 3600)
     assert cluster.term.core.tables.level == 1
-    assert "until then the release before can come back" in levels.note()
+    assert "until then a rollback to the previous release is possible" in levels.note()
     await pass_time(cluster, levels.round, 2 * 3600)
     assert cluster.term.core.tables.level == LEVEL
     assert levels.note() == "" and levels.prospect() is None
@@ -74,12 +74,12 @@ async def test_new_leader_goes_on_counting_but_not_after_one_that_knows_no_level
 
 async def test_level_can_be_held_back_and_raised_by_hand(cluster) -> None:  # type: ignore[no-untyped-def]
     await registered(cluster, [LEVEL])
-    with pytest.raises(Unavailable, match="which others run"):
+    with pytest.raises(Unavailable, match="not discovered the other MDSs"):
         await levels_of(cluster, {}).raise_now()
     levels = levels_of(cluster, {"m1": LEVEL})
     await cluster.term.scheduling.switch("level", False)
     await pass_time(cluster, levels.round, 3 * DAY)
-    assert cluster.term.core.tables.level == 1 and "held back" in levels.note()
+    assert cluster.term.core.tables.level == 1 and "increase is disabled" in levels.note()
     await levels.raise_now()
     assert cluster.term.core.tables.level == LEVEL
     await levels.raise_now()
@@ -92,9 +92,11 @@ async def test_chunkserver_below_the_level_is_refused_with_what_to_do(pooled) ->
     disk.state = Beat()
     term = pooled.term
     await term.core.state.commit(LevelRecord(level=LEVEL))
-    with pytest.raises(FailedPrecondition, match=f"knows feature level 1, the cluster is at {LEVEL}.*Run the version"):
+    with pytest.raises(
+        FailedPrecondition, match=f"only feature level 1, but the cluster is at level {LEVEL}.*Upgrade it"
+    ):
         await disk.register()
-    with pytest.raises(FailedPrecondition, match="Run the version"):
+    with pytest.raises(FailedPrecondition, match="Upgrade it"):
         await disk.beat()
     answer = await term.heartbeats.report(
         disk.id, disk.secret, address=disk.address, full=True, beat=Beat(level=LEVEL), replicas=(), mark=disk.mark
@@ -104,7 +106,9 @@ async def test_chunkserver_below_the_level_is_refused_with_what_to_do(pooled) ->
 
 async def test_mds_that_does_not_know_the_level_does_not_lead(cluster) -> None:  # type: ignore[no-untyped-def]
     await cluster.term.core.state.commit(LevelRecord(level=LEVEL + 1))
-    with pytest.raises(NewerVersion, match=f"feature level {LEVEL + 1}, this MDS knows up to {LEVEL}"):
+    with pytest.raises(
+        NewerVersion, match=f"feature level {LEVEL + 1}, but this MDS supports only up to level {LEVEL}"
+    ):
         await cluster.lead()
 
 
@@ -135,7 +139,7 @@ async def test_replicas_that_wait_for_a_newer_version_are_named_and_do_not_lead(
         await each.beat(obey=False)
     (reason,) = [reason for reason in health.judge(core) if reason.code == "replica_halted"]
     assert f"6 replicas on chunkserver {disk.id}" in reason.message and "2025-12-17" in reason.message
-    assert why in reason.message and "Run a newer version there" in reason.message
+    assert why in reason.message and "Upgrade that daemon" in reason.message
     assert (health.counts(core).healthy, health.counts(core).available) == (0, 6)
     assert not core.monitor.lost(next(iter(core.tables.copysets.values())), core.clock.monotonic()), (
         "nothing is rebuilt"

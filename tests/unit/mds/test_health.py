@@ -72,7 +72,7 @@ async def test_a_lost_disk_that_is_drained_is_not_said_to_wait(cluster: Cluster)
     await cluster.term.topology.set_state(1, PENDING)
     (reason,) = health.judge(cluster.term.core)
     assert reason.code == "chunkserver_unstable"
-    assert "is being drained" in reason.message and "begin to be copied" not in reason.message
+    assert "is being drained" in reason.message and "rebuilt elsewhere" not in reason.message
 
 
 async def test_a_drain_that_gets_on_is_no_trouble(cluster: Cluster) -> None:
@@ -92,7 +92,7 @@ async def test_a_scheduler_that_was_left_off_is_said_when_it_is_needed(cluster: 
     lost = cluster.disks[0]
     cluster.lose(lost)
     await cluster.beats(6)
-    assert not any("copied elsewhere" in reason.message for reason in health.judge(cluster.term.core))
+    assert not any("rebuilt elsewhere" in reason.message for reason in health.judge(cluster.term.core))
     await cluster.beats(700)
     reasons = {reason.code: reason.message for reason in health.judge(cluster.term.core)}
     assert "not being moved" in reasons["chunkserver_offline"]

@@ -339,14 +339,14 @@ async def test_what_makes_all_disks_fail_drains_none(cluster: Cluster) -> None:
     await cluster.drive()
     core = cluster.term.core
     assert {record.admin for record in core.tables.chunkservers.values()} == {READWRITE}
-    assert ["Others failed at the same time" in reason.message for reason in health.judge(core)] == [True] * 6
+    assert ["Other disks failed at the same time" in reason.message for reason in health.judge(core)] == [True] * 6
     for at in (10_000_000, 20_000_000, 30_000_000):
         cluster.disks[0].state = Beat(failed_ms=at, failure="I/O error")
         await cluster.disks[0].beat()
     assert core.tables.chunkservers[cluster.disks[0].id].admin == PENDING, "it goes on alone"
     cluster.clock.advance(8 * 86_400 - cluster.clock.wall())
     await cluster.drive()
-    assert len([reason for reason in health.judge(core) if "Others failed" in reason.message]) == 0, "long past"
+    assert len([reason for reason in health.judge(core) if "Other disks failed" in reason.message]) == 0, "long past"
 
 
 async def test_an_administrator_can_say_that_a_disk_is_good(cluster: Cluster) -> None:
@@ -386,7 +386,7 @@ async def test_a_new_mds_retires_nobody_before_it_has_heard_what_is_being_moved(
     await pooled.term.topology.set_state(4, PENDING)
     await pooled.lead()
     assert await pooled.term.topology.retire_drained() == []
-    with pytest.raises(Unavailable, match="just taken over"):
+    with pytest.raises(Unavailable, match="just become leader"):
         await pooled.term.topology.set_state(4, RETIRED)
     for disk in pooled.disks[:3]:
         await disk.beat()
@@ -405,7 +405,7 @@ async def test_draining_empties_and_retires(cluster: Cluster) -> None:
     assert not cluster.disks[0].replicas
     with pytest.raises(FailedPrecondition, match="retired"):
         await cluster.disks[0].register()
-    with pytest.raises(FailedPrecondition, match="for good"):
+    with pytest.raises(FailedPrecondition, match="permanently retired"):
         await cluster.term.topology.set_state(1, 0)
     with pytest.raises(NotFound) as unknown:
         await cluster.term.topology.set_state(99, 0)

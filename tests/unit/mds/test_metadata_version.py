@@ -317,7 +317,7 @@ async def test_a_session_newer_than_its_record(pooled: Cluster) -> None:
     old = dict(pooled.pairs)
     opened = await pooled.term.attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1)
     await restore(pooled, old)
-    with pytest.raises(Fenced, match="has not given out"):
+    with pytest.raises(Fenced, match="has not issued"):
         await pooled.term.attachments.refresh(entry.id, opened.session.id)
     await pooled.term.namespace.create_volume("/b", GiB)  # a client's word counts for its volume only
 
@@ -424,9 +424,9 @@ async def test_a_disk_that_the_metadata_do_not_know(pooled: Cluster) -> None:
         await pooled.term.topology.register(wish)
     await pooled.beats()  # a disk put into the wrong machine harms nobody
     wish = replace(wish, mark=Mark(cluster.cluster_id))
-    with pytest.raises(Unavailable, match="do not know that disk"):
+    with pytest.raises(Unavailable, match="is not in the metadata"):
         await pooled.term.topology.register(wish)
-    with pytest.raises(Unavailable, match="do not know that disk"):
+    with pytest.raises(Unavailable, match="is not in the metadata"):
         await pooled.term.namespace.create_volume("/a", GiB)
 
 
@@ -468,5 +468,5 @@ async def test_a_copyset_that_knows_a_later_epoch_ends_the_attachment(pooled: Cl
         raise Fenced("a newer writer has the volume (epoch 8)")
 
     pooled.before_frame = refuse
-    with pytest.raises(FailedPrecondition, match="newer writer of the volume than the metadata"):
+    with pytest.raises(FailedPrecondition, match="newer writer than the metadata"):
         await pooled.term.attachments.attach("/a", 0, node="n1", read_only=False, force=True, timeout=1)

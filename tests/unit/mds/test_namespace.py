@@ -77,7 +77,7 @@ async def test_space_is_promised_once(pooled: Cluster) -> None:
     made = [r for r in results if not isinstance(r, BaseException)]
     refused = [r for r in results if isinstance(r, NoSpace)]
     assert (len(made), len(refused)) == (3, 2)
-    assert "30 GiB more do not fit" in str(refused[0]) and "10 GiB are left" in str(refused[0])
+    assert "cannot provision 30 GiB" in str(refused[0]) and "10 GiB is left" in str(refused[0])
     with pytest.raises(NoSpace):
         await namespace.extend("/v0", 0, 41 * GiB)
     assert (await namespace.extend("/v0", 0, 40 * GiB)).size == 40 * GiB
@@ -140,7 +140,7 @@ async def test_force_deletes_from_the_bin(pooled: Cluster) -> None:
     await term.namespace.delete("/a", 0, force=False)
     await term.namespace.delete("", made.id, force=True)
     assert term.core.tables.entries[made.id].status == DELETING
-    with pytest.raises(FailedPrecondition, match="removed for good"):
+    with pytest.raises(FailedPrecondition, match="permanently removed"):
         await term.namespace.recover("", made.id, target_path="")
 
 
@@ -247,7 +247,7 @@ async def test_an_unknown_outcome_ends_the_term(pooled: Cluster) -> None:
 
     await term.namespace.create_volume("/first", GiB)
     term.core.state._store.commit = lost
-    with pytest.raises(Unavailable, match="not known"):
+    with pytest.raises(Unavailable, match="may or may not have been applied"):
         await term.namespace.create_volume("/a", GiB)
     assert term.ended.is_set()
     with pytest.raises(NotLeader):

@@ -41,7 +41,7 @@ async def test_unknown_records_stop_an_mds_before_it_leads() -> None:
     body = msgspec.msgpack.encode({"id": 1})
     for key, value in (("state/snapshot/1", sealed("state/snapshot/1", body)), (ENTRY.key, sealed(ENTRY.key, body, 2))):
         state = ClusterState(MemoryStore({key: value}), lambda _: None)
-        with pytest.raises(NewerVersion, match="does not know") as caught:
+        with pytest.raises(NewerVersion, match="does not support") as caught:
             await state.load()
         assert caught.value.where == key
         assert "Run the version" in caught.value.todo

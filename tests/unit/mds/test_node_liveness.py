@@ -28,7 +28,7 @@ async def written(cluster: Cluster, path: str, node: str) -> Any:
 async def test_only_the_named_volumes_of_a_silent_node_are_fenced(pooled: Cluster) -> None:
     a, b, c = [await written(pooled, *each) for each in (("/a", "n1"), ("/b", "n1"), ("/c", "n2"))]
     await pooled.beats(29)
-    with pytest.raises(FailedPrecondition, match="heard 29 s ago"):
+    with pytest.raises(FailedPrecondition, match="silent for only 29 s"):
         await pooled.term.presence.fence("n1", 1, [a.entry.id], 3)  # never sooner than a session ends
     await pooled.beats(1)
     for _ in range(2):

@@ -136,7 +136,7 @@ def test_promises() -> None:
 
     check(2 * GiB)
     check(7 * GiB, 1.5)
-    with pytest.raises(NoSpace, match=r"3 GiB more do not fit: poolset p holds 10 GiB.*8 GiB.*2 GiB are left"):
+    with pytest.raises(NoSpace, match=r"cannot provision 3 GiB: poolset p has .* 10 GiB.*8 GiB.*2 GiB is left"):
         check(3 * GiB)
     with pytest.raises(NoSpace, match=r"over-provisioning 1.5"):
         check(8 * GiB, 1.5)

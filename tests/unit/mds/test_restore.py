@@ -359,7 +359,7 @@ async def test_what_is_refused(scene: Scene) -> None:
         load_backup.check({key: value[:-1] if "/pool/" in key else value for key, value in backup.items()})
     with pytest.raises(FailedPrecondition, match="--force"):
         load_backup.admit(scene.term.core, mine, {mine}, force=False)
-    with pytest.raises(FailedPrecondition, match="is of cluster another"):
+    with pytest.raises(FailedPrecondition, match="belongs to cluster another"):
         load_backup.admit(scene.term.core, "another", {mine}, force=True)
 
     cluster.pairs.clear()
@@ -370,7 +370,7 @@ async def test_what_is_refused(scene: Scene) -> None:
     with pytest.raises(Unavailable, match="lost the metadata"):
         await scene.term.topology.register(Registration("blank", "", "10.0.0.9:8200", "server-9", "zone-9"))
     disks = await scene.term.lineage.clusters_of_disks()
-    with pytest.raises(FailedPrecondition, match="is of cluster another"):
+    with pytest.raises(FailedPrecondition, match="belongs to cluster another"):
         load_backup.admit(scene.term.core, "another", disks, force=True)
     load_backup.admit(scene.term.core, mine, disks, force=False)
 
@@ -421,7 +421,7 @@ async def test_the_time_of_a_lease_in_doubt_is_nobodys_silence(scene: Scene, wai
     leading.set()
     await asyncio.sleep(0.05)
     restoring.cancel()
-    assert term.core.restoring.startswith(waits_for)
+    assert term.core.restoring.startswith(f"waiting for {waits_for}")
 
 
 async def test_a_writer_that_goes_on_may_open_again_as_it_was_attached(scene: Scene) -> None:

@@ -2,6 +2,7 @@
 
 From feature level 2 on, a segment is sent to its copysets before it is recorded in etcd. Segments from before that
 level are sent in the background, and each copyset is then notified that its allocation table is complete.
+See docs/development/formats.md, "Chunk allocations".
 """
 
 from __future__ import annotations
