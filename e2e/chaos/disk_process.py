@@ -14,13 +14,13 @@ import os
 import random
 from pathlib import Path
 
-from curve_storage.block.attach.file_device import FileDevice
 from curve_storage.block.attach.volume_file import VolumeFile
 from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError
 from curve_storage.fuse import mount
 from curve_storage.fuse.session import Session
 from e2e.chaos.faulty_device import FaultyDevice, Mode
+from e2e.chaos.file_device import FileDevice
 
 
 async def serve(backing: Path, target: Path, control: Path, seed: int) -> None:

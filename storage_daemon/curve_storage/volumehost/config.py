@@ -93,10 +93,6 @@ class VolumeHostConfig(ConfigModel):
     late_writes: LateWritesConfig = Field(
         default=LateWritesConfig(), description="Handling of unsynced writes of mounts that were lost or disconnected"
     )
-    device_files: Path | None = Field(
-        default=None, description="Tests and benchmarks only: serve the file <volume id> of this folder, not a volume"
-    )
-    device_delay: float = Field(default=0.0, ge=0, description="With device_files: seconds each read and write takes")
 
     @property
     def socket(self) -> Path:

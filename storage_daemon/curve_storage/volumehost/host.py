@@ -37,6 +37,9 @@ from curve_storage.volumehost.supervisor.process_handle import DataProcess
 from curve_storage.volumehost.supervisor.supervised import Served, Upgraded
 from curve_storage.volumehost.supervisor.warm_spare import Spare
 
+VOLUME_PROGRAM = "curve_storage.volumehost.volume_process"
+"""The module that is started as the data process of a block volume."""
+
 _log = logs.get("host")
 _KEEPER_EVERY = 2.0
 """Seconds between checks that the keeper holds every descriptor."""
@@ -64,9 +67,8 @@ class VolumeHost:
         """The errors for volumes whose state was written by a newer version. This version must not touch them."""
         self.keeper_problem: str | None = "the keeper has not been contacted yet"
         keeper = KeeperClient(config.keeper)
-        self._node = Node(
-            config, StateStore(config.volumes), keeper, clock, Spare(config.root), machine_id.identity(config.root)
-        )
+        spare = Spare(config.root, VOLUME_PROGRAM)
+        self._node = Node(config, StateStore(config.volumes), keeper, clock, spare, machine_id.identity(config.root))
         self.mounts = FileMounts(config, keeper, clock, self._client)
         self._node.spare.others_load = self.mounts.spare.others_load = self._loading
         self._mds: MdsClient | None = None
@@ -336,8 +338,6 @@ class VolumeHost:
         """Look up the ID of the volume with this path at the MDS."""
         if not path:
             raise InvalidArgument("the request has neither a volume id nor a path", todo="Specify one of them")
-        if self.config.device_files is not None:
-            raise InvalidArgument("with device_files, volumes have ids only", where=path)
         request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path=path))
         reply = await self._client().namespace.GetVolume(request, timeout=_MDS_TIMEOUT)
         if reply.volume.directory:

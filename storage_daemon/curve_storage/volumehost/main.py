@@ -43,9 +43,8 @@ def main() -> None:
             raise ConfigError(
                 "the volume host must run as root, because it creates mounts", where=str(arguments.config)
             )
-        if config.device_files is None:
-            # The claim comes before any handover, and lasts until the process ends.
-            owner.claim(config, load(ClientConfig, find_config_file(config.client), {}).mds)
+        # The claim comes before any handover, and lasts until the process ends.
+        owner.claim(config, load(ClientConfig, find_config_file(config.client), {}).mds)
         asyncio.run(run(config))
     except CurveError as error:
         sys.exit(f"curve-volumehost: {error}")

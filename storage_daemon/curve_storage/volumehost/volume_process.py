@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage.block.attach.device import BlockDevice, FencedDevice
-from curve_storage.block.attach.file_device import FileDevice
 from curve_storage.block.attach.nbd_server import NbdServer
 from curve_storage.block.attach.volume_file import FILE_INODE, VolumeFile
 from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound
@@ -39,13 +38,11 @@ class VolumeProcess(Serving):
             _log.warning("data process is not fully protected against memory pressure", reason=sentence)
 
     async def _open_device(self) -> BlockDevice:
-        arguments = self._arguments
-        if arguments.device_file is not None:
-            return FileDevice(arguments.device_file, read_only=arguments.read_only, delay=arguments.device_delay)
         from curve_storage.block.client.volume import BlockVolume
         from curve_storage.client.cluster import Cluster
         from curve_storage.client.config import load_client_config
 
+        arguments = self._arguments
         while True:
             try:
                 if self._cluster is None:
@@ -159,16 +156,12 @@ def parse_arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--nbd-socket", type=Path)
     parser.add_argument("--size", type=int, default=0, help="last known size in bytes")
     parser.add_argument("--host", default="", help="ID of this machine")
-    parser.add_argument("--device-file", type=Path, help="tests and benchmarks: serve this local file, not a volume")
-    parser.add_argument(
-        "--device-delay", type=float, default=0.0, help="with --device-file: seconds per read and write"
-    )
     arguments = parser.parse_args(argv)
     if arguments.backend == "nbd" and arguments.nbd_socket is None:
         parser.error("--backend nbd needs --nbd-socket")
     if arguments.backend == "loop" and arguments.descriptor < 0:
         parser.error("--backend loop needs --descriptor")
-    if not arguments.volume_id and not arguments.path and arguments.device_file is None:
+    if not arguments.volume_id and not arguments.path:
         parser.error("one of --volume-id and --path is needed")
     return arguments
 
@@ -179,9 +172,9 @@ def _load() -> None:
     import curve_storage.client.config  # noqa: F401
 
 
-def main() -> None:
+def main(process_type: type[VolumeProcess] = VolumeProcess) -> None:
     arguments = parse_arguments(lifecycle.command_line(_load))
-    lifecycle.serve(arguments, "volume", f"curve-vol-{arguments.volume_id}", lambda: VolumeProcess(arguments))
+    lifecycle.serve(arguments, "volume", f"curve-vol-{arguments.volume_id}", lambda: process_type(arguments))
 
 
 if __name__ == "__main__":

@@ -16,13 +16,13 @@ from curve_csi.block import blank_check, filesystem
 from curve_csi.host import mounts
 from curve_storage.block.attach import loop
 from curve_storage.block.attach.device import Buffer
-from curve_storage.block.attach.file_device import FileDevice
 from curve_storage.block.attach.volume_file import FILE_NAME, VolumeFile
 from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.fuse import mount
 from curve_storage.fuse.session import Session
 from curve_storage.units import MiB
+from e2e.chaos.file_device import FileDevice
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 SIZE = 320 * MiB

@@ -17,7 +17,6 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.attach.file_device import FileDevice
 from curve_storage.block.attach.volume_file import VolumeFile
 from curve_storage.clock import SystemClock
 from curve_storage.fuse import abi, mount
@@ -26,6 +25,7 @@ from curve_storage.fuse.ops import Attributes, Buffer, Caching, FilesystemSpace,
 from curve_storage.fuse.request import Request
 from curve_storage.fuse.session import Session
 from curve_storage.system import mountinfo
+from e2e.chaos.file_device import FileDevice
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
 MiB = 1 << 20

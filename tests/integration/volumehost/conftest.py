@@ -25,6 +25,7 @@ from curve_storage.proto import volumehost_pb2_grpc
 from curve_storage.rpc.errors import from_status
 from curve_storage.system import mountinfo
 from curve_storage.volumehost import fuse_abort
+from tests.support import file_volume_process
 from tests.support.waiting import WaitTimeout
 
 MiB = 1 << 20
@@ -62,11 +63,14 @@ class Node:
         self.config = folder / "host.yaml"
         self.logs = folder / "logs"
         self.logs.mkdir()
+        self.delay = delay
+        client = folder / "client.yaml"
+        client.write_text(json.dumps({"mds": ["127.0.0.1:1"]}))  # It names the cluster, but is never contacted.
         self.config.write_text(
             json.dumps(
                 {
                     "root": str(self.root), "node": "n1", "http": "127.0.0.1:0", "watchdog": 3.0,
-                    "device_files": str(self.devices), "device_delay": delay, "open_timeout": 60.0,
+                    "client": str(client), "open_timeout": 60.0,
                 }
             )
         )  # fmt: skip
@@ -82,10 +86,14 @@ class Node:
 
     # -- processes
 
-    def _start(self, module: str, *arguments: str, prefix: tuple[str, ...] = ()) -> subprocess.Popen[bytes]:
-        command = [*prefix, sys.executable, "-m", f"curve_storage.volumehost.{module}", *arguments]
-        with open(self.logs / f"{module}.log", "ab") as log:
-            return subprocess.Popen(command, stdout=log, stderr=log)
+    def _start(self, log_name: str, command: list[str], env: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
+        with open(self.logs / log_name, "ab") as log:
+            return subprocess.Popen(command, stdout=log, stderr=log, env=env)
+
+    def spawn_host(self, config: Path, devices: Path | None = None) -> subprocess.Popen[bytes]:
+        """Start a volume host that serves the files in `devices` (by default this node's), without waiting for it."""
+        command = [*self.prefix, sys.executable, "-m", "tests.support.file_volumehost", "--config", str(config)]
+        return self._start("main.log", command, file_volume_process.environment(devices or self.devices, self.delay))
 
     def contain_host(self) -> None:
         """From now on the host runs as in a pod: a mount namespace of its own, mounts shared both ways."""
@@ -95,10 +103,11 @@ class Node:
         self.prefix = ("unshare", "--mount", "--propagation", "unchanged")
 
     def start_keeper(self) -> None:
-        self.keeper = self._start("keeper", "--socket", str(self.root / "keeper.sock"))
+        command = [sys.executable, "-m", "curve_storage.volumehost.keeper", "--socket", str(self.root / "keeper.sock")]
+        self.keeper = self._start("keeper.log", command)
 
     def start_host(self) -> None:
-        self.host = self._start("main", "--config", str(self.config), prefix=self.prefix)
+        self.host = self.spawn_host(self.config)
         self._channel = None
         host = self.host
 

@@ -35,11 +35,11 @@ class Pods:
         node.format_and_mount(node.attach(1).device, folder / "fs")
         self.fio = node.fio(folder / "fs", 600)
 
-    def start(self, hand_over: float = 60.0, **changed: Any) -> Host:
+    def start(self, hand_over: float = 60.0, devices: Path | None = None, **changed: Any) -> Host:
         node = self.node
         config = node.config.with_suffix(f".{len(node.background)}")
         config.write_text(json.dumps({**json.loads(node.config.read_text()), "hand_over": hand_over, **changed}))
-        node.host = node._start("main", "--config", str(config), prefix=node.prefix)
+        node.host = node.spawn_host(config, devices)
         node.background.append(node.host)
         host: Host = node.host
         return host
@@ -103,7 +103,7 @@ def test_a_rollout_a_deleted_pod_and_a_rollback(make_node: Callable[..., Any], t
 def test_a_host_that_cannot_serve_is_not_ready_and_harms_nothing(make_node: Callable[..., Any], tmp_path: Path) -> None:
     pods = Pods(make_node(start=False), tmp_path)
     before = pods.served_by(pods.first)
-    broken = pods.start(device_files=str(tmp_path / "nothing"), open_timeout=3.0)
+    broken = pods.start(devices=tmp_path / "nothing", open_timeout=3.0)
     pods.node.until(
         lambda: "live upgrade of a data process failed" in (pods.node.logs / "main.log").read_text(), "it has tried"
     )

@@ -7,9 +7,9 @@ import struct
 from pathlib import Path
 from typing import Any
 
-from curve_storage.block.attach.file_device import FileDevice
 from curve_storage.errors import Fenced
 from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
+from e2e.chaos.file_device import FileDevice
 
 
 async def test_a_write_in_hand_gets_no_error(tmp_path: Path) -> None:

@@ -46,7 +46,7 @@ def test_release_before_reads_what_is_written(tmp_path: Path) -> None:
 
 
 async def test_host_leaves_the_volume_alone(tmp_path: Path) -> None:
-    config = VolumeHostConfig(root=tmp_path, node="n", device_files=tmp_path)
+    config = VolumeHostConfig(root=tmp_path, node="n")
     files = put(StateStore(config.volumes), version=9)
     keeper = subprocess.Popen(
         [sys.executable, "-m", "curve_storage.volumehost.keeper", "--socket", str(config.keeper)],

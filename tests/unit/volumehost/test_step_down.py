@@ -19,7 +19,7 @@ A_WHILE = 0.05
 
 
 def configured(root: Path) -> VolumeHostConfig:
-    return VolumeHostConfig(root=root, node="n1", device_files=root, hand_over=60)
+    return VolumeHostConfig(root=root, node="n1", hand_over=60)
 
 
 @pytest.fixture

@@ -8,5 +8,4 @@ volume can be exported over NBD.
 - `volume_file`: the FUSE file system.
 - `loop`: management of loop devices.
 - `nbd_protocol`, `nbd_server`: the NBD export.
-- `file_device`: a local file in place of a volume, for tests and benchmarks.
 """

@@ -177,16 +177,13 @@ class Attachment(Served):
 
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:
         self._save(generation=self.state.generation + 1, takeovers=self.state.takeovers + after_death)
-        state, config = self.state, self._node.config
+        state = self.state
         arguments = [
             "--volume-id", str(state.volume_id), "--path", state.path, "--epoch", str(state.epoch),
             "--backend", state.backend, "--size", str(state.size), "--host", self._node.host,
         ]  # fmt: skip
         if state.read_only:
             arguments.append("--read-only")
-        if config.device_files is not None:
-            arguments += ["--device-file", str(config.device_files / str(state.volume_id))]
-            arguments += ["--device-delay", str(config.device_delay)]
         if state.backend is Backend.NBD:
             arguments += ["--nbd-socket", str(self.nbd_socket)]
         return state.generation, arguments

@@ -47,7 +47,7 @@ class Spare:
             therefore postponed, for one minute at most.
     """
 
-    def __init__(self, root: Path, program: str = "curve_storage.volumehost.volume_process") -> None:
+    def __init__(self, root: Path, program: str) -> None:
         self.program = program
         self.others_load: Callable[[], bool] = lambda: False
         self._root = root

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import file_volume_process
 from tests.support.waiting import WaitTimeout
 
 MiB = 1 << 20
@@ -23,18 +24,19 @@ pytestmark = [pytest.mark.timeout(180)]
 
 
 class Server:
-    def __init__(self, folder: Path, *options: str) -> None:
-        self.file = folder / "device"
+    def __init__(self, folder: Path, *options: str, delay: float) -> None:
+        self.file = folder / "1"
         self.socket = folder / "nbd.sock"
         self.uri = f"nbd+unix:///?socket={self.socket}"
         with open(self.file, "wb") as file:
             file.truncate(SIZE)
         self.process = subprocess.Popen(
             [
-                sys.executable, "-m", "curve_storage.volumehost.volume_process", "--backend", "nbd", "--path", "/demo",
-                "--control", str(folder / "control"), "--nbd-socket", str(self.socket), "--device-file", str(self.file),
+                sys.executable, "-m", file_volume_process.PROGRAM, "--backend", "nbd", "--path", "/demo",
+                "--control", str(folder / "control"), "--nbd-socket", str(self.socket), "--volume-id", "1",
                 *options,
             ],
+            env=file_volume_process.environment(folder, delay),
             stderr=subprocess.DEVNULL,
         )  # fmt: skip
         deadline = time.monotonic() + 60
@@ -49,8 +51,8 @@ class Server:
 def serve(tmp_path: Path) -> Iterator[Callable[..., Server]]:
     servers: list[Server] = []
 
-    def start(*options: str) -> Server:
-        servers.append(Server(tmp_path, *options))
+    def start(*options: str, delay: float = 0.0) -> Server:
+        servers.append(Server(tmp_path, *options, delay=delay))
         return servers[-1]
 
     yield start
@@ -115,7 +117,7 @@ def test_qemu_img_and_qemu_io(serve: Callable[..., Server], tmp_path: Path) -> N
 def test_fio_verifies(serve: Callable[..., Server]) -> None:
     if "nbd" not in command("fio", "--enghelp"):
         pytest.skip("this fio was built without its nbd engine")
-    server = serve("--device-delay", "0.001")
+    server = serve(delay=0.001)
     out = command(
         "fio", "--name=v", "--ioengine=nbd", f"--uri={server.uri}", f"--size={SIZE}", "--rw=randwrite",
         "--bsrange=4k-512k", "--blockalign=4k", "--iodepth=16", "--io_size=48m", "--verify=crc32c", "--do_verify=1",
@@ -165,7 +167,7 @@ def test_refusals_keep_the_connection(serve: Callable[..., Server]) -> None:
 
 
 def test_many_requests_in_flight_from_many_connections(serve: Callable[..., Server]) -> None:
-    server = serve("--device-delay", "0.01")
+    server = serve(delay=0.01)
     request = struct.Struct(">IHHQQI")
     connections = []
     for _ in range(4):

@@ -11,12 +11,12 @@ import pytest
 
 from curve_storage.block.attach import loop
 from curve_storage.block.attach.device import Buffer, FencedDevice
-from curve_storage.block.attach.file_device import FileDevice
 from curve_storage.block.attach.volume_file import FILE_INODE, VolumeFile
 from curve_storage.errors import Fenced, OutOfRange
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Attributes
 from curve_storage.fuse.request import Request
+from e2e.chaos.file_device import FileDevice
 
 SIZE = 1 << 20
 ROOT = Request(unique=2, repeated=False, uid=0, gid=0, pid=1)

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from curve_storage.block.attach.file_device import FileDevice
 from curve_storage.block.attach.nbd_server import NbdServer
 from curve_storage.clock import SystemClock
 from curve_storage.errors import Corruption, InvalidArgument
 from curve_storage.units import BLOCK_SIZE
 from e2e.chaos.faults import Outcome
 from e2e.chaos.faulty_device import FaultyDevice, Mode
+from e2e.chaos.file_device import FileDevice
 from e2e.chaos.load_generators import DirectFile, FioJob, FioLoad, ShadowLoad, direct_access
 from e2e.chaos.nbd_client import NbdClient, NbdError
 from e2e.chaos.plan import KINDS, Fault

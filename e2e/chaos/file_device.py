@@ -1,6 +1,6 @@
 """A `BlockDevice` backed by a local file, for testing and benchmarking the node side without a cluster.
 
-It provides neither replication nor fencing, and is not meant for production use.
+It provides neither replication nor fencing.
 """
 
 from __future__ import annotations
