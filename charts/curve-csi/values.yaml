@@ -120,10 +120,10 @@ volumehost:
   #   passthrough: which cached files the kernel reads directly (never, unwritable or always)
   #   entry_timeout, attribute_timeout: seconds for which the kernel caches names and attributes (0 to 1; default 1)
   fileCache: {}
-  # Mounts of file systems take no leases: each change and each close waits for the metaservers
-  filesInStep: false
-  # Additional keys for the volume host's configuration file (see docs/reference/configuration.md). For example, late_writes.limit
-  # is the time in seconds (3600) within which a returning node's unsynced writes are still applied.
+  # Let file system mounts apply changes locally under a lease. If false, every change and close waits for the metaservers.
+  writeBehind: true
+  # Additional keys for the volume host's configuration file (see docs/reference/configuration.md). For example,
+  # late_writes.limit is the time in seconds (3600) within which a returning node's unsynced writes are still applied.
   config: {}
 
 keeper:

@@ -11,7 +11,7 @@ data:
   volumehost.yaml: |
     {{- $config := dict "root" (printf "%s/volumehost" (include "curve-csi.dataDir" $)) "node" "set-by-CURVE_NODE" "client" "/etc/curve/client.yaml" "http" (printf "0.0.0.0:%d" (int .Values.volumehost.httpPort)) "log_level" .Values.logLevel }}
     {{- with .Values.volumehost.fileCache }}{{ $_ := set $config "file_cache" . }}{{ end }}
-    {{- with .Values.volumehost.filesInStep }}{{ $_ := set $config "files_in_step" . }}{{ end }}
+    {{- if eq (toString .Values.volumehost.writeBehind) "false" }}{{ $_ := set $config "write_behind" false }}{{ end }}
     {{- /* Kubernetes accepts maxSurge or maxUnavailable, but not both. A handover needs maxSurge, so that both
            pods run at once. */}}
     {{- $strategy := deepCopy .Values.volumehost.updateStrategy }}

@@ -177,7 +177,7 @@ class NodeCertificate:
         )
         end = 0.0 if why else x509.load_pem_x509_certificate(cert).not_valid_after_utc.timestamp()
         metrics.gauge(
-            "curve_node_certificate_end_seconds",
+            "curve_node_certificate_expiry_timestamp_seconds",
             "Expiry of this node's certificate as a Unix time; 0 if it has no valid one",
         ).set(end)
         return why

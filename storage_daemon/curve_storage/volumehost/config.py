@@ -80,8 +80,10 @@ class VolumeHostConfig(ConfigModel):
         description="Seconds that a stopping volume host waits for its successor to take over the data processes; "
         "needed in containers",
     )
-    files_in_step: bool = Field(
-        default=False, description="Mounts take no leases: each change and each close waits for the metaservers"
+    write_behind: bool = Field(
+        default=True,
+        description="Let mounts apply changes locally under a lease; if false, every change and close waits for the "
+        "metaservers",
     )
     loop_block_size: int = Field(default=4096, description="Logical block size of loop devices in bytes: 512 or 4096")
     open_timeout: float = Field(

@@ -79,7 +79,7 @@ class FilesystemProcess(Serving):
                     given.descriptor,
                     limits,
                     given.passthrough,
-                    in_step=given.in_step,
+                    write_behind=given.write_behind,
                     timeouts=Timeouts(given.entry_timeout, given.attribute_timeout),
                 )
             except (FailedPrecondition, InvalidArgument) as error:
@@ -169,7 +169,12 @@ def main() -> None:
         required=True,
         help="seconds without contact to the cluster after which unsynced writes are refused",
     )
-    parser.add_argument("--in-step", action="store_true", help="every change waits for the metaservers")
+    parser.add_argument(
+        "--no-write-behind",
+        dest="write_behind",
+        action="store_false",
+        help="make every change wait for the metaservers",
+    )
     parser.add_argument(
         "--generation", type=int, required=True, help="number of this process; higher than that of all its predecessors"
     )

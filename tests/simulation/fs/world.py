@@ -85,7 +85,7 @@ class FileNode:
         self.unsaved: dict[int, int] = {}
         self._work = work
         self._cache = Limits(world.rng.choice((0, 300 * KiB, 256 * MiB)), 0.1)
-        self._in_step = world.rng.random() < 0.1
+        self._write_behind = world.rng.random() >= 0.1
 
     def boot(self) -> None:
         """With a new mount."""
@@ -157,7 +157,9 @@ class FileNode:
         self._session = None
         self._served = mount = await self._open(cluster, self.mount, self._generation, again=self._facts is not None)
         folder = self._folder(self.mount)
-        requests = await mount.take_over(folder, caches, self._descriptor, self._cache, "never", in_step=self._in_step)
+        requests = await mount.take_over(
+            folder, caches, self._descriptor, self._cache, "never", write_behind=self._write_behind
+        )
         ended = asyncio.Event()
 
         def negotiated(facts: SessionFacts) -> None:

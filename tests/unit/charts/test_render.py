@@ -327,10 +327,10 @@ def test_configuration_of_the_volume_host_is_one_it_reads() -> None:
         return parse(VolumeHostConfig, yaml.safe_load(text), where="chart"), own["DaemonSet"]
 
     read, pods_before = made(config={"watchdog": 7})
-    assert read.watchdog == 7 and not read.files_in_step
+    assert read.watchdog == 7 and read.write_behind
     assert str(read.client) == "/etc/curve/client.yaml"
-    read, pods_after = made(config={"watchdog": 7}, fileCache={"size": 0, "passthrough": "never"}, filesInStep=True)
-    assert (read.file_cache.size, read.file_cache.passthrough, read.files_in_step) == (0, "never", True)
+    read, pods_after = made(config={"watchdog": 7}, fileCache={"size": 0, "passthrough": "never"}, writeBehind=False)
+    assert (read.file_cache.size, read.file_cache.passthrough, read.write_behind) == (0, "never", False)
     assert pods_after != pods_before, "the volume hosts would go on with the old one"
 
 

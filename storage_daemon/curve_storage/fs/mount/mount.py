@@ -95,7 +95,7 @@ class Mount:
 
     async def take_over(
         self, folder: Path, caches: Path, device: int, limits: Limits, policy: Policy,
-        *, in_step: bool = False, timeouts: Timeouts | None = None,
+        *, write_behind: bool = True, timeouts: Timeouts | None = None,
     ) -> FileRequests:  # fmt: skip
         """Fence earlier processes, resume from their state, and return the handler for FUSE requests.
 
@@ -105,7 +105,7 @@ class Mount:
             directory: The mount's state directory.
             caches: The node's directory of retained caches.
             device: The file descriptor of the FUSE connection.
-            in_step: Whether to disable write-behind.
+            write_behind: Whether the mount acquires leases, under which it applies changes locally.
         """
         owner = Owner(retained.identity(self._grant.filesystem), self._partitions.session)
         retained.take(caches, owner.filesystem, folder / retained.CACHE)
@@ -114,7 +114,7 @@ class Mount:
         filesystem.start(self._grant.keep())
         self._chores = Chores(filesystem, self._late_limit)
         await self._chores.begin()
-        await self._partitions.recover(folder, Cargo(self._objects, self._cluster.clock), take_leases=not in_step)
+        await self._partitions.recover(folder, Cargo(self._objects, self._cluster.clock), take_leases=write_behind)
         if self._read_only and policy == "unwritable":
             policy = "always"
         passthrough = Passthrough(filesystem, cache, folder / "passed", device, policy)

@@ -72,7 +72,7 @@ class ObjectServer:
             self._closing.push_async_callback(self.holder.close)
             self.holder.start()
             text = "1 while this server is the active one for its volume"
-            metrics.gauge("curve_objectserver_holder", text).set_function(lambda: place.space() is not None)
+            metrics.gauge("curve_objectserver_active", text).set_function(lambda: place.space() is not None)
         self.port = await server.start(*split_address(config.listen))
         self._closing.push_async_callback(server.stop)
         for index, (name, text) in enumerate(

@@ -162,9 +162,11 @@ class FileMount(Served):
             f"--entry-timeout={cache.entry_timeout}", f"--attribute-timeout={cache.attribute_timeout}",
             f"--kept={self._config.kept / state.name}", f"--late-limit={self._config.late_writes.limit}",
         ]  # fmt: skip
-        return state.generation, arguments + ["--read-only"] * state.read_only + [
-            "--in-step"
-        ] * self._config.files_in_step
+        if state.read_only:
+            arguments.append("--read-only")
+        if not self._config.write_behind:
+            arguments.append("--no-write-behind")
+        return state.generation, arguments
 
     def _blob(self) -> dict[str, Any]:
         return {"facts": self._facts}

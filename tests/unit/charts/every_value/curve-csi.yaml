@@ -69,7 +69,7 @@ volumehost:
   podAnnotations: {example.com/volumehost-note: noted}
   updateStrategy: {type: OnDelete, rollingUpdate: {maxUnavailable: 42%}}
   fileCache: {size: 37Gi, free: 0.25, keep: 77, passthrough: always, entry_timeout: 0.375, attribute_timeout: 0.625}
-  filesInStep: true
+  writeBehind: false
   config: {watchdog: 7}
 keeper:
   resources: {requests: {cpu: 61m, memory: 17Mi}}

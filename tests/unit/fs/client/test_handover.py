@@ -35,7 +35,7 @@ def process(folder: Path, *, descriptor: int = -1, standby: bool = False) -> Any
     """Without a file system: it answers everything with ESTALE."""
     arguments: Any = SimpleNamespace(
         filesystem="shared", path="/mnt", facts="", control=folder / "control", folder=folder, descriptor=descriptor,
-        standby=standby, takeover=standby, in_step=False, cache_size=0, cache_free=0, passthrough="never",
+        standby=standby, takeover=standby, write_behind=True, cache_size=0, cache_free=0, passthrough="never",
         caches=folder / "caches", entry_timeout=1.0, attribute_timeout=1.0,
         kept=folder / "kept", late_limit=3600.0,
     )  # fmt: skip
