@@ -246,7 +246,7 @@ def test_leftovers_are_cleaned_at_start(make_node: MakeNode, tmp_path: Path) -> 
     targets = [str(entry.target) for entry in mountinfo.mounts()]
     assert str(node.root / "volumes/1/mount") not in targets
     info = node.call("Info", pb.InfoRequest())
-    assert "volume 2 has no owner" in info.message
+    assert "volume 2 is not attached, but its orphaned device" in info.message
     (folder / "still").write_text("works")
     command("sync", "-f", folder)
     node.unmount(folder)

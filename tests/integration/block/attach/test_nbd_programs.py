@@ -72,7 +72,7 @@ def command(*parts: str | Path, ok: bool = True) -> str:
 def test_nbdinfo(serve: Callable[..., Server]) -> None:
     server = serve()
     (export,) = json.loads(command("nbdinfo", "--json", server.uri))["exports"]
-    assert export["export-size"] == SIZE and export["description"] == "Curve volume 0"
+    assert export["export-size"] == SIZE and export["description"] == "Curve volume 1"
     for name, expected in {
         "is_read_only": False, "can_flush": True, "can_fua": True, "can_trim": True, "can_zero": True,
         "can_multi_conn": True, "can_df": True, "can_cache": True,
