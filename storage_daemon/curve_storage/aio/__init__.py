@@ -1,4 +1,5 @@
 """Helpers for asyncio that depend only on the standard library.
 
 - `eager`: coroutines that start immediately and get a task only if they have to wait.
+- `tasks`: sets of background tasks, and ways to run several coroutines concurrently.
 """

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterable
 
 import msgspec
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.client.peer_health import PeerHealth
 from curve_storage.client.reachability import BrokenLinks
 from curve_storage.clock import Clock
@@ -28,8 +28,6 @@ ASK_TIMEOUT = 0.3
 REFRESH_TIMEOUT = 2.0
 REFRESH_INTERVAL = 1.0
 """The minimum seconds between requests to the MDS for one copyset's members."""
-
-T = TypeVar("T")
 
 
 class LeaderAnswer(msgspec.Struct):
@@ -91,7 +89,7 @@ class Router:
         self.links = BrokenLinks(client, health, clock)
         self._clock = clock
         self._routes: dict[int, Route] = {}
-        self._background: set[asyncio.Task[Any]] = set()
+        self._background = TaskSet()
         self.on_change: list[Callable[[Route], None]] = []
 
     def route(self, group: int) -> Route:
@@ -133,7 +131,7 @@ class Router:
                 route.leader = copyset.leader if copyset.leader in members else 0
             for node, now in members.items():
                 if before.get(node, now) != now:
-                    self._start(self._readdress(route, node, before[node], now, pool))
+                    self._background.spawn(self._readdress(route, node, before[node], now, pool))
             if before and before != members:
                 self._tell(route)
 
@@ -164,7 +162,7 @@ class Router:
     async def _search(self, route: Route, pool: ChannelPool) -> None:
         before = route.leader
         if self._clock.monotonic() - route.refreshed >= REFRESH_INTERVAL:
-            refresh = self._start(self._refresh(route, pool))
+            refresh = self._background.spawn(self._refresh(route, pool))
             # The MDS may be unavailable or out of date, so wait for it only if there are no known members to query.
             if not route.members:
                 await asyncio.wait({refresh})
@@ -180,11 +178,14 @@ class Router:
         if route.leader != before:
             self._tell(route)
         elif named and route.leader not in reached:
-            self._start(self.links.searched(route, reached, pool, lambda pool: self._reached(route, pool)))
+            self._background.spawn(self.links.searched(route, reached, pool, lambda pool: self._reached(route, pool)))
 
     def _ask_all(self, route: Route, pool: ChannelPool) -> dict[asyncio.Task[LeaderAnswer | None], int]:
         """Start a leader query to every member, and return a map from each task to its member ID."""
-        return {self._start(self._ask(route, node, address, pool)): node for node, address in route.members.items()}
+        return {
+            self._background.spawn(self._ask(route, node, address, pool)): node
+            for node, address in route.members.items()
+        }
 
     async def _reached(self, route: Route, pool: ChannelPool) -> set[int]:
         """Return the IDs of the members that reply to a leader query."""
@@ -201,12 +202,6 @@ class Router:
             # A term has at most one leader, so replies with the same term cannot conflict.
             route.term, route.leader, found = answer.term, answer.leader, True
         return found
-
-    def _start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.get_running_loop().create_task(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
-        return task
 
     async def _refresh(self, route: Route, pool: ChannelPool) -> None:
         with contextlib.suppress(CurveError):

@@ -17,6 +17,7 @@ import grpc
 from aetcd import rpc
 from grpc import aio
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.config import EtcdConfig
 from curve_storage.coordination.keepalive import Renewals
 from curve_storage.coordination.model import Compare, KeyValue, Lease, TxnResult
@@ -90,7 +91,7 @@ class EtcdClient:
         self._targets = [_parse_endpoint(endpoint, config) for endpoint in config.endpoints]
         self._members: list[Stubs | None] = [None] * len(self._targets)
         self._current = random.randrange(len(self._targets))
-        self._background: set[asyncio.Task[None]] = set()
+        self._background = TaskSet()
         self._renewals = Renewals()
         self._closed = False
 
@@ -392,9 +393,7 @@ class EtcdClient:
 
     def _retire(self, stubs: Stubs) -> None:
         """Close a member's channel in the background, allowing its calls to finish."""
-        task = asyncio.get_running_loop().create_task(stubs.channel.close(grace=10))
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
+        self._background.spawn(stubs.channel.close(grace=10))
 
     def leave(self, position: int) -> None:
         """Switch from the failed member at `position` to the next, unless another call has already switched."""

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import structlog
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock, to_next
 from curve_storage.errors import CurveError, FailedPrecondition, Internal, NotLeader
 from curve_storage.mds import feature_level
@@ -76,7 +77,7 @@ class Term:
         self.ended = asyncio.Event()
         self.reason = ""
         self._closed = False
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = TaskSet()
         state = ClusterState(store, self._abandoned)
         self.core = Core(config, clock, state, signer, rng or random.SystemRandom())
         if on_event is not None:
@@ -184,10 +185,7 @@ class Term:
 
     def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         name = getattr(work, "__qualname__", "")
-        task = asyncio.create_task(work, name="loop:" + name if name.endswith("_loop") else name)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return self._tasks.spawn(work, name="loop:" + name if name.endswith("_loop") else name)
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a request to completion even if its caller disconnects, so that no change is left half done."""

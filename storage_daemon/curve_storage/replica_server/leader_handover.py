@@ -8,11 +8,11 @@ broken links cannot make the leadership oscillate.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Mapping
 
 import msgspec
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
 from curve_storage.consensus.api import Addresses, ConsensusHost, GroupStatus, Role
 from curve_storage.errors import CurveError
@@ -92,15 +92,13 @@ class Handover:
         self._clock = clock
         self._said: dict[int, Reached] = {}
         self._tried: dict[int, float] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     def register(self, server: Server) -> None:
         server.handle(MessageType.REACH, self.reach, scope="any")
 
     async def stop(self) -> None:
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.cancel_and_wait()
 
     def reach(self, request: Request) -> None:
         """Handle a REACH request. Raises NotFound if this server has no replica of the copyset."""
@@ -111,9 +109,7 @@ class Handover:
         if status.role is Role.LEADER:
             self._hand_over(status)
         elif status.leader and not meta.relayed:
-            task = asyncio.get_running_loop().create_task(self._relay(meta, status.leader))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.spawn(self._relay(meta, status.leader))
 
     def unreached(self, status: GroupStatus) -> frozenset[int]:
         """Return the voters that some client cannot reach and that should not lead. Empty unless this member leads."""

@@ -17,6 +17,7 @@ from typing import Any, cast
 from grpc import ChannelCredentials, aio
 from structlog.contextvars import get_contextvars
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.config import TlsFiles
 from curve_storage.errors import (
     ConfigError,
@@ -142,9 +143,7 @@ class _Group:
         # second with its old certificates.
         old, self._channels, self._stamp = self._channels, {}, stamp
         for channel in old.values():
-            retiring = asyncio.get_running_loop().create_task(channel.close(grace=30))
-            _background.add(retiring)
-            retiring.add_done_callback(_background.discard)
+            _background.spawn(channel.close(grace=30))
 
     def after(self, address: str) -> str:
         """Return the address to try after `address` has failed."""
@@ -180,7 +179,7 @@ class _Group:
             await channel.close()
 
 
-_background: set[asyncio.Task[None]] = set()
+_background = TaskSet()
 
 
 class _Method:

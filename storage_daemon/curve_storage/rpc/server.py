@@ -15,6 +15,7 @@ from typing import Any
 import grpc
 from grpc import aio
 
+from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError, CurveError, Internal, Unavailable
 from curve_storage.rpc.channel import SERVER_OPTIONS, read_pem, tls_stamp
@@ -76,7 +77,7 @@ class ErrorInterceptor(aio.ServerInterceptor):
                         return result
                     # Let the handler finish even if the client disconnects, because handlers change state in several
                     # steps.
-                    return await asyncio.shield(_keep(result))
+                    return await asyncio.shield(_running.add(asyncio.ensure_future(result)))
                 except (aio.AbortError, asyncio.CancelledError):
                     code = "cancelled"
                     raise
@@ -188,21 +189,7 @@ def _server_credentials(tls: TlsFiles) -> grpc.ServerCredentials:
     return grpc.dynamic_ssl_server_credentials(configuration(), changed, require_client_authentication=True)
 
 
-_running: set[asyncio.Future[Any]] = set()
-
-
-def _keep(result: Awaitable[Any]) -> asyncio.Future[Any]:
-    task = asyncio.ensure_future(result)
-    _running.add(task)
-    task.add_done_callback(_finished)
-    return task
-
-
-def _finished(task: asyncio.Future[Any]) -> None:
-    _running.discard(task)
-    if not task.cancelled() and task.exception() is not None:
-        # The exception has now been retrieved. The waiting call reports it, unless the client has disconnected.
-        pass
+_running = TaskSet(ignore_exception)
 
 
 def _request_id(details: grpc.HandlerCallDetails) -> str:

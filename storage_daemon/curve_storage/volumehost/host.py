@@ -10,6 +10,7 @@ import os
 from collections.abc import Awaitable, Coroutine
 from typing import Any, TypeVar
 
+from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.client.config import load_client_config
 from curve_storage.clock import Clock
 from curve_storage.errors import (
@@ -73,7 +74,7 @@ class VolumeHost:
         self._node.spare.others_load = self.mounts.spare.others_load = self._loading
         self._mds: MdsClient | None = None
         self._keeper_check: asyncio.Task[None] | None = None
-        self._running: set[asyncio.Task[Any]] = set()
+        self._running = TaskSet(ignore_exception)
 
     # -- Life cycle
 
@@ -155,7 +156,7 @@ class VolumeHost:
             self._keeper_check.cancel()
         self._node.spare.close()
         if self._running:
-            await asyncio.wait(self._running, timeout=5.0)
+            await asyncio.wait(list(self._running), timeout=5.0)
         for attachment in self.attachments.values():
             await attachment.release()
         await self.mounts.stop()
@@ -317,16 +318,7 @@ class VolumeHost:
 
         This avoids half-finished attachments. A retry of the call waits for the first attempt on the volume's lock.
         """
-        task = asyncio.get_running_loop().create_task(operation)
-        self._running.add(task)
-        task.add_done_callback(self._ended)
-        return await _shielded(task)
-
-    def _ended(self, task: asyncio.Task[Any]) -> None:
-        self._running.discard(task)
-        if not task.cancelled():
-            # Retrieve the exception, so that asyncio does not log it if the caller was cancelled.
-            task.exception()
+        return await _shielded(self._running.spawn(operation))
 
     def _client(self) -> MdsClient:
         if self._mds is None:

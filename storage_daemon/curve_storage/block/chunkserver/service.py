@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.pending_owners import PendingOwners
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
@@ -112,7 +113,7 @@ class ChunkService:
         self._disk = disk
         self._repairer = repairer
         self._statistics = statistics
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self.loading = True
 
     def register(self, server: Server) -> None:
@@ -134,9 +135,7 @@ class ChunkService:
 
     async def stop(self) -> None:
         await self._placed.stop()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.cancel_and_wait()
 
     # ---- Mutations
 
@@ -566,9 +565,7 @@ class ChunkService:
         return NotLeader("another chunkserver leads this copyset", leader=hint, where=f"copyset {group:#x}")
 
     def _start(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(self._guarded(request, work))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(self._guarded(request, work))
 
     async def _guarded(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, and make sure that the request is answered if it fails or is cancelled."""

@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.client.data_path import DataPath
 from curve_storage.block.client.session import Session
 from curve_storage.client.cluster import Cluster
@@ -80,7 +81,7 @@ class VectorPath(DataPath):
         self._open: dict[tuple[int, int], Vector] = {}
         self._due = False
         self._crowd = False
-        self._alone: set[asyncio.Task[None]] = set()
+        self._alone = TaskSet()
         # The number of write batches in flight for each Raft group.
         self._writing: dict[int, int] = {}
         self.calls.on_look = self._send_waiting
@@ -195,9 +196,7 @@ class VectorPath(DataPath):
 
     def _one_by_one(self, vector: Vector, failure: Failure | None) -> None:
         for small in vector.requests:
-            task = self._loop.create_task(self._go_alone(vector, small, failure))
-            self._alone.add(task)
-            task.add_done_callback(self._alone.discard)
+            self._alone.spawn(self._go_alone(vector, small, failure))
 
     async def _go_alone(self, vector: Vector, small: Small, failure: Failure | None) -> None:
         """Run one request of a failed or unsent batch on its own, with retries, and call its callback."""

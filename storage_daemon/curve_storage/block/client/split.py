@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Coroutine, Iterator
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Final
 
 from curve_storage.units import CHUNK_SIZE, MiB
 
@@ -26,14 +25,3 @@ def pieces(offset: int, length: int, limit: int = MAX_REQUEST) -> Iterator[tuple
 def zeros(length: int) -> memoryview:
     """Return a read-only view of `length` zero bytes."""
     return _ZEROS[:length] if length <= MAX_REQUEST else memoryview(bytes(length))
-
-
-async def together(parts: list[Coroutine[Any, Any, None]]) -> None:
-    """Runs the parts of one request together. All have ended when it returns or raises: buffers are free again."""
-    if len(parts) == 1:
-        await parts[0]
-        return
-    results = await asyncio.gather(*parts, return_exceptions=True)
-    for result in results:
-        if isinstance(result, BaseException):
-            raise result

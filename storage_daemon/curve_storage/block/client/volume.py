@@ -14,11 +14,12 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from curve_storage.aio.tasks import gather_all
 from curve_storage.block.client.batching import SMALL, Done, Small, VectorPath
 from curve_storage.block.client.range_lock import RangeOrder
 from curve_storage.block.client.segment_map import Chunks, SegmentMap
 from curve_storage.block.client.session import RENEW_TIMEOUT, Session, open_patiently
-from curve_storage.block.client.split import MAX_REQUEST, pieces, together, zeros
+from curve_storage.block.client.split import MAX_REQUEST, pieces, zeros
 from curve_storage.block.client.throttle import VolumeThrottle
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import Buffer
@@ -316,7 +317,7 @@ class BlockVolume:
         async def part(start: int, size: int) -> None:
             target[start - offset : start - offset + size] = await self._read_piece(start, size)
 
-        await together([part(start, size) for start, size in pieces(offset, length)])
+        await gather_all([part(start, size) for start, size in pieces(offset, length)])
         return target
 
     async def _read_piece(self, offset: int, length: int) -> memoryview:
@@ -337,7 +338,7 @@ class BlockVolume:
             await self._write_piece(offset, data)
             return
         view = memoryview(data)
-        await together(
+        await gather_all(
             [self._write_piece(start, view[start - offset : start - offset + n]) for start, n in pieces(offset, length)]
         )
 
@@ -361,9 +362,9 @@ class BlockVolume:
             group, chunk = chunks[(start & _SEGMENT_MASK) >> _CHUNK_SHIFT]
             window.append(self._discard_piece(group, chunk, start & _CHUNK_MASK, size))
             if len(window) == DISCARD_WINDOW:
-                await together(window)
+                await gather_all(window)
                 window = []
-        await together(window)
+        await gather_all(window)
 
     async def _discard_piece(self, group: int, chunk: int, offset: int, length: int) -> None:
         try:
@@ -391,7 +392,7 @@ class BlockVolume:
                 parts.append(self._write_aligned(first, data[first - offset : last - offset]))
             if last < end:
                 parts.append(self._merge(last, last, data[last - offset :]))
-            await together(parts)
+            await gather_all(parts)
         finally:
             self._order.leave(key)
 

@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
 from curve_storage.consensus.api import Addresses, Buffer, Ended, GroupStatus, Membership, Role, StateMachine
 from curve_storage.consensus.config import ConsensusConfig
@@ -121,7 +122,7 @@ class Host:
         self._ticker = Ticker(clock, self.config.tick, self._due, self._pass_time)
         self._sync = log_sync(self._batch_done)
         self._maintenance = ThreadPoolExecutor(1, thread_name_prefix="log-maintenance")
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet(_log_failure)
         self._inflight_requests = 0
         self._inflight_bytes = 0
         self._looked = 0.0
@@ -183,10 +184,9 @@ class Host:
         self._flush()
         self._running = False
         self._ticker.stop()
-        for task in list(self._tasks):
-            task.cancel()
+        self._tasks.cancel()
         if self._tasks:
-            await asyncio.wait(self._tasks)
+            await asyncio.wait(list(self._tasks))
         self.engine.close(self._down())
         self._sync.settle()
         await self.in_background(self._sync.stop)
@@ -206,19 +206,7 @@ class Host:
         self._on_fatal(error)
 
     def spawn(self, work: Any, name: str) -> asyncio.Task[None]:
-        task: asyncio.Task[None] = self._loop.create_task(work, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
-        return task
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error(
-                "a background task of the Raft host failed",
-                task=task.get_name(),
-                error=f"{type(error).__name__}: {error}",
-            )
+        return self._tasks.spawn(work, name=name)
 
     async def in_background(self, action: Callable[[], Any]) -> Any:
         return await self.disk_wait.for_room(asyncio.get_running_loop().run_in_executor(self._maintenance, action))
@@ -539,3 +527,10 @@ class Host:
         """
         self.engine.set_apply_paused(group, paused)
         self.schedule()
+
+
+def _log_failure(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        log.error(
+            "a background task of the Raft host failed", task=task.get_name(), error=f"{type(error).__name__}: {error}"
+        )

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import (
     AlreadyExists,
@@ -24,7 +25,6 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.fs.admin import lifecycle
-from curve_storage.fs.client.data.object_io import together
 from curve_storage.fs.client.meta.client import Partitions
 from curve_storage.fs.metadata import consistency, dump_import, keys
 from curve_storage.fs.metadata.partition import Partition
@@ -183,7 +183,7 @@ async def restore(
         async def fill(target: ObjectStore, partitions: Partitions) -> None:
             if source is not None:
                 objects = _objects(partition)
-                await together(_copy(objects, source, target, lacking) for _ in range(_COPIES))
+                await gather_or_cancel(_copy(objects, source, target, lacking) for _ in range(_COPIES))
             attempt = secrets.randbits(63)
             for page in _pages(partition):
                 if (await partitions.change(ROOT, Load(attempt, page), expected=(errno.EEXIST,))).errno:

@@ -13,11 +13,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Corruption, FailedPrecondition, NotFound
 from curve_storage.fs.admin import dump
 from curve_storage.fs.admin.lifecycle import administered, check_store, has_objects_without_marker, marker_content
-from curve_storage.fs.client.data.object_io import checksums_of, together
+from curve_storage.fs.client.data.object_io import checksums_of
 from curve_storage.fs.client.meta.client import Partitions
 from curve_storage.fs.metadata import consistency, keys
 from curve_storage.fs.metadata.partition import Partition
@@ -130,7 +131,7 @@ class _Run:
             for problem in consistency.problems(partition):
                 self._note(problem)
             records = consistency.records(partition)
-            await together(self._look_at(records) for _ in range(_READERS))
+            await gather_or_cancel(self._look_at(records) for _ in range(_READERS))
             for node, _, record in consistency.records(partition, keys.GARBAGE):
                 for name in record.objects.names(node, record.length) if record.objects else ():
                     self._claim(name)

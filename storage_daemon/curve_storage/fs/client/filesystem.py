@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
 from curve_storage.aio import eager
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, NoSpace
 from curve_storage.fs.client.admission import Admission
@@ -119,7 +120,7 @@ class Filesystem:
         """The inode after this mount's last change. It overrides older replies that were in flight during a close."""
         self._cached: OrderedDict[int, int] = OrderedDict()
         """For each released file, the content version of the pages that the kernel has cached."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._dropping = ThreadPoolExecutor(thread_name_prefix="pages")
         """Threads for invalidating pages.
 
@@ -533,16 +534,13 @@ class Filesystem:
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background until it finishes or `stop` is called."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(work)
 
     def stop(self) -> None:
         """Stop all changes to the cluster and to the mount's state directory."""
         self.partitions.stop()
         self.objects.stop()
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
         for file in self.files.values():
             file.stop()
         if self.cache is not None:

@@ -21,6 +21,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.clock import ClusterClock
@@ -107,7 +108,7 @@ class Holder:
         self._search: asyncio.Task[_Tenure] | None = None
         self._taking = False
         self._leaving = False
-        self._closings: set[asyncio.Task[object]] = set()
+        self._closings = TaskSet()
         self._monitors: list[asyncio.Task[None]] = []
         self._mds_failing_since: float | None = None
         self._holder_stalled_since: float | None = None
@@ -303,7 +304,7 @@ class Holder:
             self._search.cancel()
             await asyncio.wait([self._search])
         self._end()
-        await asyncio.gather(*self._closings)
+        await self._closings.join()
         await self._peers.close()
         await self._relays.close()
         # Releasing the volume spares the next holder from having to detect that this one is gone.
@@ -324,9 +325,7 @@ class Holder:
             self._in_background(_close(tenure.volume, tenure.objects))
 
     def _in_background(self, work: Coroutine[Any, Any, object]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        self._closings.add(task)
-        task.add_done_callback(self._closings.discard)
+        self._closings.spawn(work)
 
     async def _find(self, *, doubt: bool = False, relieve: str = "") -> _Tenure:
         """Return the active term, taking the volume over if appropriate. Concurrent callers share one attempt.

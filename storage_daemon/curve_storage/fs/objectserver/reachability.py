@@ -11,11 +11,11 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Final, TypeVar
 
+from curve_storage.aio.tasks import gather_all
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.clock import Clock
 from curve_storage.errors import Corruption, CurveError
-from curve_storage.fs.objectserver.volume_backend.device import together
 from curve_storage.telemetry import metrics
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
@@ -80,7 +80,7 @@ async def can_reach(cluster: Cluster, volume_id: int, offsets: list[int]) -> boo
             volume = await BlockVolume.open(cluster, volume_id=volume_id, read_only=True)
             # A corruption error also proves that the chunkservers are reachable.
             with suppress(Corruption):
-                await together([volume.read(offset, BLOCK_SIZE) for offset in offsets])
+                await gather_all([volume.read(offset, BLOCK_SIZE) for offset in offsets])
     except (TimeoutError, CurveError):
         return False
     finally:

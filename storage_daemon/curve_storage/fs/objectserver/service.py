@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 
 from crc32c import crc32c
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import (
     Corruption,
     CurveError,
@@ -75,7 +76,7 @@ class ObjectService:
 
     def __init__(self, place: Place) -> None:
         self._place = place
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._putting: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
         self._puts = self._put_bytes = 0
         self._reading: dict[ServerConnection, int] = {}
@@ -101,7 +102,7 @@ class ObjectService:
 
     async def finish(self) -> None:
         """Wait for the requests in progress."""
-        await asyncio.gather(*self._tasks)
+        await self._tasks.join()
 
     def _begin(self, work: Work, request: Request) -> None:
         ask = protocol.decode_ask(request.meta)
@@ -116,9 +117,7 @@ class ObjectService:
             return await work(request, ask, store)
 
     def _start(self, request: Request, work: Awaitable[bytes | None]) -> None:
-        task = asyncio.get_running_loop().create_task(_answer(request, work))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(_answer(request, work))
 
     async def _put(self, request: Request, ask: Ask, store: ObjectStore) -> None:
         if ask.name.endswith(RELEASED):

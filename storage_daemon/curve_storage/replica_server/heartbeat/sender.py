@@ -16,6 +16,7 @@ from dataclasses import replace
 from typing import Any
 
 from curve_storage import __version__
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import ClusterClock, to_next
 from curve_storage.consensus.api import ConsensusHost, GroupStatus, Role
 from curve_storage.consensus.host.disk_watchdog import DiskWait
@@ -86,7 +87,7 @@ class Heartbeat:
         self._last: mds_pb2.HeartbeatRequest | None = None
         # The signature of the last report that the MDS has acknowledged for each group.
         self._sent: dict[int, tuple[object, ...]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self.last_success: float | None = None
         self.problem = ""
         self.retired = False
@@ -105,9 +106,7 @@ class Heartbeat:
                     async with asyncio.timeout(to_next(self._interval, self._clock.monotonic())):
                         await self._wanted.wait()
         finally:
-            for task in list(self._tasks):
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await self._tasks.cancel_and_wait()
 
     def report(self) -> None:
         """Send the next heartbeat immediately."""
@@ -291,6 +290,4 @@ class Heartbeat:
                 log.warning("disk housekeeping failed; will retry", error=str(error))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(work)

@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.proto import filesystems_pb2
@@ -46,7 +47,7 @@ class FileMounts:
         self._keeper = keeper
         self._clock = clock
         self._mds = mds
-        self._releases: set[asyncio.Task[None]] = set()
+        self._releases = TaskSet()
         self._salvages = Salvages(config)
         self._trimming: asyncio.Task[None] | None = None
 
@@ -77,8 +78,7 @@ class FileMounts:
     async def stop(self) -> None:
         """Stop supervising the mounts. Their data processes continue to serve I/O."""
         self.spare.close()
-        for task in self._releases:
-            task.cancel()
+        self._releases.cancel()
         if self._trimming is not None:
             self._trimming.cancel()
         for mount in list(self.all.values()):
@@ -175,9 +175,7 @@ class FileMounts:
             self._release_beside(mount.state.id)
 
     def _release_beside(self, number: int) -> None:
-        task = asyncio.get_running_loop().create_task(self._release(number))
-        self._releases.add(task)
-        task.add_done_callback(self._releases.discard)
+        self._releases.spawn(self._release(number))
 
     async def _release(self, number: int) -> None:
         """Release a mount at the MDS on behalf of a data process that did not, once its crash recovery has finished."""

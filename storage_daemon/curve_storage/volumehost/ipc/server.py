@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc import packet
@@ -32,7 +33,7 @@ class ControlServer:
         self._path = path
         self._handler = handler
         self._listener: socket.socket | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._loop = asyncio.get_running_loop()
 
     def start(self) -> None:
@@ -75,9 +76,7 @@ class ControlServer:
             os.close(descriptor)
         # Each connection carries one request, so stop reading from it.
         self._loop.remove_reader(connection.fileno())
-        task = self._loop.create_task(self._answer(connection, message))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(self._answer(connection, message))
 
     async def _answer(self, connection: socket.socket, message: dict[str, Any]) -> None:
         try:

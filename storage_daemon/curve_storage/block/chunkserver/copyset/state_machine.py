@@ -533,11 +533,11 @@ class Copyset:
     async def _flush(self, dirty: list[ChunkFile]) -> list[Handle]:
         """Write the headers of the dirty chunks that still exist to the page cache, and return the files to sync."""
         handles = []
-        for number, chunk in enumerate(dirty, 1):
+        for count, chunk in enumerate(dirty, 1):
             handle = chunk.handle
             if self.chunks.flush(chunk):
                 handles.append(handle)
-            if number % _FLUSH_PER_TURN == 0:
+            if count % _FLUSH_PER_TURN == 0:
                 await asyncio.sleep(0)
         return handles
 

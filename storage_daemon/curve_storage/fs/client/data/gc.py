@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from curve_storage.aio import eager
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError
-from curve_storage.fs.client.data.object_io import names_of, together
+from curve_storage.fs.client.data.object_io import names_of
 from curve_storage.fs.client.meta.client import Partitions
 from curve_storage.fs.protocol.requests import Garbage, Sweep
 from curve_storage.objectstore.api import MARK, ObjectStore
@@ -38,6 +39,6 @@ async def delete_batch(
             await store.delete(names)
         except CurveError:
             await store.get(MARK, 0, 1)  # During an outage this raises, and nothing is postponed.
-            await together(delete_separately() for _ in range(MAX_CONCURRENT_DELETIONS))
+            await gather_or_cancel(delete_separately() for _ in range(MAX_CONCURRENT_DELETIONS))
     await partitions.change(first, Sweep([entry.key for entry in batch if entry.key not in failures], list(failures)))
     return next(iter(failures.values()), None)

@@ -35,18 +35,6 @@ _BUFFERS_KEPT: Final = 1.0
 """Seconds after the last upload at which the upload buffers are freed."""
 
 
-async def together(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Run coroutines concurrently and return their results. On the first error, cancel the others and raise it."""
-    tasks = [asyncio.ensure_future(work) for work in works]
-    try:
-        return await asyncio.gather(*tasks)
-    except BaseException:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        raise
-
-
 async def all_or_undone(works: Iterable[Coroutine[Any, Any, T]], undo: Callable[[list[T]], Awaitable[None]]) -> list[T]:
     """Run all coroutines to completion. If one fails, pass the others' results to `undo` and raise its error."""
     ends = await asyncio.gather(*works, return_exceptions=True)

@@ -7,9 +7,10 @@ import errno
 from collections import OrderedDict
 from typing import Final
 
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, NotFound
 from curve_storage.fs.client.data.extents import Extents
-from curve_storage.fs.client.data.object_io import RecordObjects, together
+from curve_storage.fs.client.data.object_io import RecordObjects
 from curve_storage.fs.client.meta.client import Partitions
 from curve_storage.fs.protocol.model import BLOCK, CHUNK, LARGEST, Inode, Record
 from curve_storage.fs.protocol.requests import GetInode, GetRecords, NextChunk
@@ -107,7 +108,7 @@ class Content:
         if len(parts) == 1:
             await fetch(*parts.pop())
         for first in range(0, len(parts), _AT_ONCE):
-            await together(fetch(*part) for part in parts[first : first + _AT_ONCE])
+            await gather_or_cancel(fetch(*part) for part in parts[first : first + _AT_ONCE])
         return data
 
     async def _chunk(self, number: int) -> Extents[Record]:

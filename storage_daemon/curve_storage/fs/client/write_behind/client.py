@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final, get_args
 
 from curve_storage.aio import eager
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.fs.client.meta.access_grant import FileGrant
@@ -67,7 +68,7 @@ class WriteBehind(Partitions):
         self._cargo: Cargo | None = None
         self._policy = LeasePolicy()
         self._acquiring = asyncio.Lock()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._homes = {first >> NODE_BITS: self._home(first) for first in self.firsts}
         self._lost: set[int] = set()
         self._inherited: list[Journal] = []
@@ -309,8 +310,7 @@ class WriteBehind(Partitions):
             await lease.forget()
 
         self._leases += (lease,)
-        self._tasks.add(task := asyncio.create_task(live()))
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(live())
 
     async def _let_go(self, node: int) -> None:
         """Remove an inode from this mount's leases, and wait until the metaservers have all earlier changes."""
@@ -386,5 +386,4 @@ class WriteBehind(Partitions):
         super().stop()
         if self._cargo is not None:
             self._cargo.stop()
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()

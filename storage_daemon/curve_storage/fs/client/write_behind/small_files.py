@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.data.object_io import RecordObjects
@@ -55,7 +56,7 @@ class Cargo:
         self._bytes = 0
         self._records = 0
         self._rests_until = float("-inf")
-        self._tasks: set[asyncio.Task[Write]] = set()
+        self._tasks = TaskSet()
 
     @property
     def has_room(self) -> bool:
@@ -71,10 +72,7 @@ class Cargo:
         records = _of(command)
         self._bytes += size_of(command)
         self._records += len(records)
-        task = asyncio.get_running_loop().create_task(self._unload(command, records))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return self._tasks.spawn(self._unload(command, records))
 
     async def _unload(self, command: Write, records: list[Record]) -> Write:
         stored: dict[int, Record] = {}
@@ -98,5 +96,4 @@ class Cargo:
         return Write(command.node, [stored.get(record.offset, record) for record in command.records], command.time)
 
     def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()

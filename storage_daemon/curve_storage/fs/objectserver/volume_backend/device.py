@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
 from curve_storage.errors import Corruption, CurveError, Fenced, NoSpace, Unavailable
@@ -125,15 +125,3 @@ class Device:
                 task.cancel()
                 if not answer.done():
                     answer.set_exception(error)
-
-
-async def together(parts: Sequence[Awaitable[T]]) -> list[T]:
-    """Await all operations concurrently, and return their results or raise the first error once all have finished."""
-    if len(parts) == 1:
-        return [await parts[0]]
-    results: list[T] = []
-    for result in await asyncio.gather(*parts, return_exceptions=True):
-        if isinstance(result, BaseException):
-            raise result
-        results.append(result)
-    return results

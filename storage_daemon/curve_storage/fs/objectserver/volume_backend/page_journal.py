@@ -22,8 +22,9 @@ from typing import Final
 
 from crc32c import crc32c
 
+from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, Internal, NoSpace
-from curve_storage.fs.objectserver.volume_backend.device import Device, together
+from curve_storage.fs.objectserver.volume_backend.device import Device
 from curve_storage.fs.objectserver.volume_backend.layout import REBUILD_HINT, Layout, Superblock
 from curve_storage.units import BLOCK_SIZE
 
@@ -224,7 +225,7 @@ class Pages:
 
     async def _begin_lap(self) -> None:
         """Write the journaled pages to their home addresses, then invalidate the journal with a new lap ID."""
-        await together([self._device.write(self.layout.home(n), page) for n, page in self._journaled.items()])
+        await gather_all([self._device.write(self.layout.home(n), page) for n, page in self._journaled.items()])
         superblock = replace(self._superblock, lap=os.urandom(16), pages=self._journaled_count)
         await _write_superblock(self._device, self.layout, superblock.encode())
         self._keep(self._journaled)
@@ -268,4 +269,4 @@ async def _blank(device: Device, layout: Layout) -> bool:
         )
     stripes = range(layout.stripe, device.size, layout.stripe)[:_STRIPES_PROBED]
     places = [(0, layout.lap), (layout.home(0), 1), (layout.backup, 2), *((start, 1) for start in stripes)]
-    return all(bytes(data) == bytes(len(data)) for data in await together([device.read(*place) for place in places]))
+    return all(bytes(data) == bytes(len(data)) for data in await gather_all([device.read(*place) for place in places]))

@@ -11,9 +11,10 @@ from typing import Final
 import apsw
 from crc32c import crc32c
 
+from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Corruption, FailedPrecondition, Unavailable
 from curve_storage.fs.objectserver.volume_backend import footer
-from curve_storage.fs.objectserver.volume_backend.device import Blocks, Device, together
+from curve_storage.fs.objectserver.volume_backend.device import Blocks, Device
 from curve_storage.fs.objectserver.volume_backend.extents import Extent, window
 from curve_storage.fs.objectserver.volume_backend.footer import Footer
 from curve_storage.fs.objectserver.volume_backend.index import Entry
@@ -74,7 +75,7 @@ async def check(blocks: Blocks, where: str, layout: Layout = _STANDARD, *, data:
             report.objects -= 1
 
     for at in range(0, len(entries) if data else 0, _MAX_CONCURRENT_OBJECTS):
-        await together([verify(*each) for each in entries[at : at + _MAX_CONCURRENT_OBJECTS]])
+        await gather_all([verify(*each) for each in entries[at : at + _MAX_CONCURRENT_OBJECTS]])
     report.damaged.sort()
     return report
 
@@ -155,7 +156,7 @@ async def _select(device: Device, candidates: list[Footer], report: Report) -> l
     candidates = sorted(candidates, key=lambda each: each.order, reverse=True)
     for at in range(0, len(candidates), _MAX_CONCURRENT_OBJECTS):
         batch = candidates[at : at + _MAX_CONCURRENT_OBJECTS]
-        for each, intact in zip(batch, await together([_is_intact(device, one.entry) for one in batch]), strict=True):
+        for each, intact in zip(batch, await gather_all([_is_intact(device, one.entry) for one in batch]), strict=True):
             if (each.folder, each.name) in chosen or any(_overlaps(taken, extent) for extent in each.entry.extents):
                 continue
             if intact:

@@ -22,10 +22,11 @@ from typing import Final, TypeVar
 
 from crc32c import crc32c
 
+from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, NotFound, Unavailable
 from curve_storage.fs.objectserver.volume_backend import footer
 from curve_storage.fs.objectserver.volume_backend.database import Database
-from curve_storage.fs.objectserver.volume_backend.device import Blocks, Device, together
+from curve_storage.fs.objectserver.volume_backend.device import Blocks, Device
 from curve_storage.fs.objectserver.volume_backend.extents import Extent, whole_chunks, window, without
 from curve_storage.fs.objectserver.volume_backend.index import Entry, Index
 from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
@@ -221,7 +222,7 @@ class VolumeObjects:
             with self._holding(extents):
                 parts: list[memoryview] = []
                 for at in range(0, len(extents), _AT_ONCE):
-                    parts += await together([self._device.read(*extent) for extent in extents[at : at + _AT_ONCE]])
+                    parts += await gather_all([self._device.read(*extent) for extent in extents[at : at + _AT_ONCE]])
             data = bytes((parts[0] if len(parts) == 1 else memoryview(b"".join(parts)))[within : within + end - offset])
             if len(data) == entry.size and crc32c(data) != entry.checksum:
                 await self._pages.settle()
@@ -354,7 +355,7 @@ class VolumeObjects:
 
     async def _overwrite(self, extents: list[Extent], operations: list[Awaitable[None]]) -> None:
         try:
-            await together(operations)
+            await gather_all(operations)
         except BaseException:
             # Hold these blocks permanently: the failed write may still be applied until the next writer fences this
             # one.
@@ -380,7 +381,7 @@ class VolumeObjects:
 
         addresses = [sum(extents[-1]) - 1 for extents in objects if extents]
         for at in range(0, len(addresses), _AT_ONCE):
-            await together([erase(address) for address in addresses[at : at + _AT_ONCE]])
+            await gather_all([erase(address) for address in addresses[at : at + _AT_ONCE]])
 
     async def _discard(self, freed: list[Extent]) -> None:
         """Discard the chunks that became entirely free with these extents, returning their space to the cluster."""

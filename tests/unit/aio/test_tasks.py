@@ -1,0 +1,64 @@
+"""Tests for task sets and for the two ways of running coroutines concurrently."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from curve_storage.aio.tasks import TaskSet, gather_all, gather_or_cancel
+
+
+async def fail() -> None:
+    raise ValueError("failed")
+
+
+async def slow(events: list[str]) -> None:
+    try:
+        await asyncio.sleep(0.01)
+        events.append("finished")
+    except asyncio.CancelledError:
+        await asyncio.sleep(0)
+        events.append("cancelled")
+        raise
+
+
+async def test_failed_task_leaves_the_set_and_does_not_cancel_the_others() -> None:
+    done: list[asyncio.Task[Any]] = []
+    tasks = TaskSet(done.append)
+    failing, waiting = tasks.spawn(fail(), name="failing"), tasks.spawn(asyncio.sleep(60))
+    with pytest.raises(ValueError, match="failed"):
+        await tasks.join()
+    assert done == [failing] and failing.get_name() == "failing"
+    assert list(tasks) == [waiting] and not waiting.done()
+    await tasks.cancel_and_wait()
+
+
+async def test_cancel_and_wait_returns_after_the_tasks_have_cleaned_up() -> None:
+    tasks, events = TaskSet(), list[str]()
+    tasks.spawn(slow(events))
+    await asyncio.sleep(0)
+    await tasks.cancel_and_wait()
+    assert events == ["cancelled"] and not tasks
+
+
+async def test_gather_all_lets_the_other_work_finish_before_it_raises() -> None:
+    events: list[str] = []
+    with pytest.raises(ValueError, match="failed"):
+        await gather_all([slow(events), fail()])
+    assert events == ["finished"]
+
+
+async def test_gather_or_cancel_ends_the_other_work_before_it_raises() -> None:
+    async def cancelled_in_time(events: list[str]) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0)
+            events.append("cancelled")
+
+    events: list[str] = []
+    with pytest.raises(ValueError, match="failed"):
+        await gather_or_cancel([cancelled_in_time(events), fail()])
+    assert events == ["cancelled"]
