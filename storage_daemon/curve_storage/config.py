@@ -8,12 +8,31 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import yaml
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
-from curve_storage.errors import ConfigError
+from curve_storage.errors import ConfigError, InvalidArgument
+from curve_storage.units import parse_size
+
+
+def as_size(value: Any) -> Any:
+    """Convert a quantity such as "64Mi" to bytes, and return values of other types unchanged.
+
+    Raises:
+        ValueError: The quantity is malformed. pydantic reports this as an error of the field.
+    """
+    if not isinstance(value, str):
+        return value
+    try:
+        return parse_size(value)
+    except InvalidArgument as error:
+        raise ValueError(str(error)) from error
+
+
+Size = Annotated[int, BeforeValidator(as_size)]
+"""A configuration field in bytes that also accepts a quantity such as "64Mi"."""
 
 
 class ConfigModel(BaseModel):

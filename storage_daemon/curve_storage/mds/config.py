@@ -3,24 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Literal
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import Field, model_validator
 
-from curve_storage.config import ConfigModel, EtcdConfig, TlsFiles
-from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, GiB, parse_size
-
-
-def _size(value: Any) -> Any:
-    if not isinstance(value, (str, int)) or isinstance(value, bool):
-        return value
-    try:
-        return parse_size(value)
-    except Exception as error:
-        raise ValueError(str(error)) from error
-
-
-Size = Annotated[int, BeforeValidator(_size)]
+from curve_storage.config import ConfigModel, EtcdConfig, Size, TlsFiles
+from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, GiB
 
 
 class HeartbeatConfig(ConfigModel):

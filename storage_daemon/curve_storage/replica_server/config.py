@@ -3,32 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Final
 
-from pydantic import BeforeValidator, Field, field_validator
+from pydantic import Field, field_validator
 
-from curve_storage.config import ConfigModel, TlsFiles
+from curve_storage.config import ConfigModel, Size, TlsFiles
 from curve_storage.consensus.config import LARGEST_SEGMENT
-from curve_storage.errors import InvalidArgument
-from curve_storage.units import GiB, KiB, MiB, parse_size
+from curve_storage.units import GiB, KiB, MiB
 from curve_storage.wire.messages import DEFAULT_MAX_META, MAX_PAYLOAD, MessageType
 
 _LONGEST_WRITE: Final = MAX_PAYLOAD[MessageType.CHUNK_WRITE]
 LEAST_SEGMENT: Final = 2 * (_LONGEST_WRITE + DEFAULT_MAX_META)
 """The smallest allowed segment in bytes. The largest write must fit into half a segment, or it never succeeds."""
-
-
-def as_size(value: Any) -> Any:
-    """Convert a size with a unit, such as "64Mi", to bytes. Values that are not strings are returned unchanged."""
-    if isinstance(value, str):
-        try:
-            return parse_size(value)
-        except InvalidArgument as error:
-            raise ValueError(f"{error.what}. {error.todo}") from error
-    return value
-
-
-Size = Annotated[int, BeforeValidator(as_size)]
 
 
 class LogConfig(ConfigModel):

@@ -7,9 +7,8 @@ from typing import Literal
 
 from pydantic import Field
 
-from curve_storage.config import ConfigModel
+from curve_storage.config import ConfigModel, Size
 from curve_storage.fs.protocol.requests import LATE_LIMIT
-from curve_storage.replica_server.config import Size
 from curve_storage.units import GiB
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from curve_storage.replica_server.config import DaemonConfig, LogConfig, Size
+from curve_storage.config import Size
+from curve_storage.replica_server.config import DaemonConfig, LogConfig
 from curve_storage.units import GiB, MiB
 
 
