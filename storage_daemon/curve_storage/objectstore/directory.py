@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from curve_storage.errors import Corruption, NoSpace, NotFound, Unavailable
 from curve_storage.objectstore.api import MARK
+from curve_storage.system.atomic_file import fsync_directory
 
 T = TypeVar("T")
 PAGE = 10_000
@@ -39,7 +40,7 @@ class DirectoryStore:
     async def prepare(self) -> None:
         def make() -> None:
             self._root.mkdir(mode=0o700, exist_ok=True)
-            _sync(self._root.parent)
+            fsync_directory(self._root.parent)
 
         await self._run(make)
 
@@ -51,7 +52,7 @@ class DirectoryStore:
         folder, new = os.path.dirname(path), False
         if folder != self.where and folder not in self._folders:
             Path(folder).mkdir(mode=0o700, exist_ok=True)
-            _sync(self._root)
+            fsync_directory(self._root)
             self._folders.add(folder)
         try:
             try:
@@ -74,7 +75,7 @@ class DirectoryStore:
                 with suppress(OSError):
                     os.unlink(path)
             raise
-        _sync(folder)
+        fsync_directory(folder)
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
         def read() -> bytes:
@@ -158,11 +159,3 @@ class DirectoryStore:
                 where=str(error.filename or self.where),
                 todo="Check that this directory exists on this machine and is writable",
             ) from error
-
-
-def _sync(folder: Path | str) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

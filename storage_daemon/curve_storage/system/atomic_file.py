@@ -19,7 +19,7 @@ TEMPORARY: Final = ".tmp"
 _SEAL = Struct("<8sII")
 
 
-def fsync_directory(path: Path) -> None:
+def fsync_directory(path: Path | str) -> None:
     """Make the entries of the directory `path` durable. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:

@@ -10,8 +10,8 @@ import secrets
 from pathlib import Path
 
 from curve_storage.system import mirrored_file
+from curve_storage.system.atomic_file import write_atomic
 from curve_storage.telemetry import logs
-from curve_storage.volumehost.state import write_whole
 
 FILE = "machine.json"
 HARDWARE = Path("/sys/class/dmi/id/product_uuid")
@@ -42,7 +42,7 @@ def identity(root: Path, hardware: Path = HARDWARE) -> str:
     made = secrets.token_hex(16)
     try:
         root.mkdir(parents=True, exist_ok=True)
-        write_whole(path, mirrored_file.encode({"id": made, "hardware": serial}))
+        write_atomic(path, mirrored_file.encode({"id": made, "hardware": serial}))
     except OSError as error:
         _log.warning("failed to save the machine ID; continuing without one", file=str(path), reason=str(error))
         return ""

@@ -10,7 +10,6 @@ Each volume has a directory that contains:
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, fields, replace
 from enum import StrEnum
@@ -19,6 +18,7 @@ from typing import Any
 
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.system import mirrored_file
+from curve_storage.system.atomic_file import fsync_directory, write_atomic
 from curve_storage.telemetry import logs
 
 _VERSION = 2
@@ -116,7 +116,7 @@ class StateStore:
     def save(self, state: VolumeState) -> None:
         folder = self.folder(state.volume_id)
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        mirrored_file.save(folder / "state.json", state.body(), write_whole)
+        mirrored_file.save(folder / "state.json", state.body(), write_atomic)
 
     def load(self, volume_id: int) -> VolumeState | None:
         """Load a volume's state, or return None if there is none. A damaged file is repaired from its mirror copy.
@@ -127,7 +127,7 @@ class StateStore:
         """
         path = self.folder(volume_id) / "state.json"
         try:
-            body, repaired = mirrored_file.load(path, write_whole)
+            body, repaired = mirrored_file.load(path, write_atomic)
             for sentence in repaired:
                 _log.warning("volume state repaired", volume=volume_id, what=sentence)
             state = VolumeState.from_body(body)
@@ -166,33 +166,9 @@ class StateStore:
             else:
                 entry.unlink(missing_ok=True)
         folder.rmdir()
-        _sync_folder(self.root)
+        fsync_directory(self.root)
 
 
 def controls_in(folder: Path) -> list[Path]:
     """Return the control sockets in a directory, newest first, including those of dead processes."""
     return sorted(folder.glob("control.*"), key=lambda path: int(path.suffix[1:] or 0), reverse=True)
-
-
-def write_whole(path: Path, data: bytes) -> None:
-    """Replace a file atomically and durably."""
-    temporary = path.with_name(path.name + ".new")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    try:
-        view = memoryview(data)
-        # A nearly full disk accepts a partial write, and reports ENOSPC only on the next one.
-        while view:
-            view = view[os.write(fd, view) :]
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-    temporary.rename(path)
-    _sync_folder(path.parent)
-
-
-def _sync_folder(folder: Path) -> None:
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

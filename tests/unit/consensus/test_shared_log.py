@@ -442,10 +442,10 @@ def test_a_start_needs_no_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     path = tmp_path / "incarnation"
     assert next_incarnation(path) == 1
 
-    def full(self: Path, target: Path) -> None:
+    def full(source: Path, target: Path) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(Path, "rename", full)
+    monkeypatch.setattr(os, "rename", full)
     assert [next_incarnation(path) for _ in range(12)] == list(range(2, 14))
     path.unlink()
     with pytest.raises(DiskFailed, match="No space left"):

@@ -9,7 +9,7 @@ from tests.unit.docs.documents import ROOT
 
 SOURCES = ("storage_daemon/curve_storage", "operator/curve_operator", "csi/curve_csi")
 WRITES = re.compile(
-    r"write_atomic\(|write_whole\(|mirrored_file\.save\(|O_CREAT|open\([^)]*\"[wax]b?\"|\.write_text\(|\.write_bytes\(|os\.pwrite"
+    r"write_atomic\(|mirrored_file\.save\(|O_CREAT|open\([^)]*\"[wax]b?\"|\.write_text\(|\.write_bytes\(|os\.pwrite"
     r"|_client\.(txn|put|put_operation)\(|Rdict\("
 )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -16,7 +17,7 @@ from curve_storage.clock import SystemClock
 from curve_storage.errors import Unavailable
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs import mount_state
-from curve_storage.volumehost.fs.mount_state import STATE, UNRELEASED, MountState
+from curve_storage.volumehost.fs.mount_state import UNRELEASED, MountState
 from curve_storage.volumehost.fs.registry import FileMounts
 from curve_storage.volumehost.ipc.client import KeeperClient
 
@@ -40,15 +41,18 @@ async def started(config: VolumeHostConfig, asked: list[None]) -> AsyncIterator[
         await mounts.stop()
 
 
-async def test_a_full_disk_loses_nothing(tmp_path: Path) -> None:
+async def test_a_full_disk_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config, asked = VolumeHostConfig(root=tmp_path, node="node"), list[None]()
     mount_state.save(folder := config.mounts / LOST.name, LOST)
     for part in ("journals", "staged"):
         (folder / part).mkdir()
         (folder / part / "0.1").write_text(part)
-    for each in (folder, folder / "salvage"):
-        each.mkdir(exist_ok=True)
-        (each / f"{STATE}.new").symlink_to("/dev/full")
+
+    def disk_full(path: Path, data: bytes) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device", str(path))
+
+    (folder / "salvage").mkdir()
+    monkeypatch.setattr(mount_state, "write_atomic", disk_full)
     keeper = [sys.executable, "-m", "curve_storage.volumehost.keeper", "--socket", str(config.keeper)]
     with subprocess.Popen(keeper) as process:
         try:

@@ -14,11 +14,11 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import BinaryIO
 
 from crc32c import crc32c
 
 from curve_storage.errors import DiskFailed
+from curve_storage.system.atomic_file import write_atomic
 from curve_storage.telemetry import logs
 
 log = logs.get("incarnation")
@@ -57,34 +57,18 @@ def next_incarnation(path: Path, wall: Callable[[], float] = time.time) -> int:
     data = encode(present + 1)
     try:
         try:
-            _replace(path, data)
+            write_atomic(path, data)
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not path.exists():
                 raise
             # A full disk must not prevent startup, so overwrite the file in place. If a crash tears this write, the
             # next start treats the file as damaged.
             with path.open("r+b") as file:
-                _write(file, data)
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
     except OSError as error:
         raise DiskFailed(
             f"cannot write the incarnation file: {error.strerror}", where=str(path), todo="Check the disk"
         ) from error
     return present + 1
-
-
-def _replace(path: Path, data: bytes) -> None:
-    fresh = path.with_suffix(".new")
-    with fresh.open("wb") as file:
-        _write(file, data)
-    fresh.rename(path)
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
-
-
-def _write(file: BinaryIO, data: bytes) -> None:
-    file.write(data)
-    file.flush()
-    os.fsync(file.fileno())

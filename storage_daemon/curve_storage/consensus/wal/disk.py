@@ -10,6 +10,7 @@ from typing import Final, Protocol
 
 from curve_storage.consensus.api import Buffer
 from curve_storage.errors import DiskFailed
+from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import MiB
 
 _IOV_MAX: Final = 1024
@@ -191,11 +192,7 @@ class RealDisk:
             raise _failed(error, self._directory / name, "cannot remove") from error
 
     def _sync_directory(self) -> None:
-        fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        fsync_directory(self._directory)
 
 
 def _failed(error: OSError, path: Path, what: str) -> DiskFailed:

@@ -20,6 +20,7 @@ from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DeadlineExceeded, InUse, NotFound
 from curve_storage.fs.client.cache import retained
 from curve_storage.fuse import mount
+from curve_storage.system.atomic_file import write_atomic
 from curve_storage.system.mountinfo import Mount, mounts, visible
 from curve_storage.volumehost import fuse_abort
 from curve_storage.volumehost.config import VolumeHostConfig
@@ -28,7 +29,6 @@ from curve_storage.volumehost.fs.crash_recovery import Salvages
 from curve_storage.volumehost.fs.mount_state import FINISHED, UNRELEASED, MountState
 from curve_storage.volumehost.ipc.client import KeeperClient
 from curve_storage.volumehost.probe import probe
-from curve_storage.volumehost.state import write_whole
 from curve_storage.volumehost.supervisor.supervised import CLOSE, PROBE, STOP, Condition, Served
 from curve_storage.volumehost.supervisor.warm_spare import Spare
 
@@ -225,7 +225,7 @@ class FileMount(Served):
         if not self.released:
             # A full disk must not prevent the unmount.
             with suppress(OSError):
-                write_whole(self._folder.with_suffix(UNRELEASED), b"")
+                write_atomic(self._folder.with_suffix(UNRELEASED), b"")
         await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
         self.process = None
         self._gone.set()

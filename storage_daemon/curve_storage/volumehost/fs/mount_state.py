@@ -16,7 +16,7 @@ import msgspec
 
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.system import mirrored_file
-from curve_storage.volumehost.state import write_whole
+from curve_storage.system.atomic_file import write_atomic
 
 FINISHED: Final = "finished"
 """The marker file that a data process creates when it has flushed everything and needs no successor."""
@@ -51,7 +51,7 @@ class MountState(msgspec.Struct, frozen=True):
 
 def save(folder: Path, state: MountState) -> None:
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    mirrored_file.save(folder / STATE, msgspec.to_builtins(state), write_whole)
+    mirrored_file.save(folder / STATE, msgspec.to_builtins(state), write_atomic)
 
 
 def load(folder: Path) -> MountState | None:
@@ -63,7 +63,7 @@ def load(folder: Path) -> MountState | None:
     """
     path = folder / STATE
     try:
-        body, _ = mirrored_file.load(path, write_whole)
+        body, _ = mirrored_file.load(path, write_atomic)
         if body.get("version") != _VERSION:
             raise NewerVersion(
                 "the mount's state file was written by a newer version",
