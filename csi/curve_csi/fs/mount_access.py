@@ -35,7 +35,7 @@ _WATCH: Final = 10
 A watch on the API server of a failed node just goes silent, and must time out before that node's pods are moved.
 """
 _PAUSE: Final = 2.0
-log = logs.get("curve_csi.publishing")
+log = logs.get("curve_csi.mount_access")
 
 
 def claims_of(pod: Mapping[str, Any]) -> tuple[str, list[Claim]] | None:

@@ -119,5 +119,5 @@ async def complain_until_noticed(registrations: Sequence[Registration], period: 
             return
         log.error(
             "no kubelet has registered the driver: no volume can be used on this node",
-            todo="Add the --root-dir of its kubelet to otherKubeletDirs of the chart curve-csi",
+            hint="Add the --root-dir of its kubelet to otherKubeletDirs of the chart curve-csi",
         )

@@ -509,7 +509,7 @@ class Session:
             self._log.warning(
                 "the kernel refused to resend unanswered FUSE requests",
                 reason=str(error),
-                todo="Use Linux 6.9 or newer",
+                hint="Use Linux 6.9 or newer",
             )
 
     def _fail_lost(self, next_unique: int) -> None:

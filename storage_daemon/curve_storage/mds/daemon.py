@@ -247,7 +247,7 @@ class Daemon:
                 now = self._clock.monotonic()
                 if now - complained >= COMPLAIN_INTERVAL:
                     complained = now
-                    log.error(self._etcd_error, todo="Start etcd or correct etcd.endpoints; this MDS keeps retrying")
+                    log.error(self._etcd_error, hint="Start etcd or correct etcd.endpoints; this MDS keeps retrying")
                 await asyncio.sleep(LOOK_INTERVAL)
                 continue
             if self._etcd_error:

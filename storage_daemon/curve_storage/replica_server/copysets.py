@@ -116,7 +116,7 @@ class Copysets(Generic[MachineT]):
             if named is None:
                 log.error(
                     "ignoring an unexpected entry in the copysets directory", path=str(directory),
-                    todo="Keep it if a newer version has run here. A replica that is missing is rebuilt from its peers",
+                    hint="Keep it if a newer version has run here. A replica that is missing is rebuilt from its peers",
                 )  # fmt: skip
                 continue
             group = named

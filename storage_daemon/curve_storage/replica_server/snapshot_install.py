@@ -24,7 +24,7 @@ UNCHANGED = "unchanged"
 _PAUSE = 0.25
 _T = TypeVar("_T")
 
-log = logs.get("exchange")
+log = logs.get("snapshot_install")
 
 
 class _Open(Protocol):
@@ -78,7 +78,7 @@ async def with_space(target: Path, step: Callable[[], Awaitable[_T]]) -> _T:
             log.warning(
                 "cannot finish installing a Raft snapshot because the disk is full; retrying",
                 path=str(target),
-                todo="Free space on its file system",
+                hint="Free space on its file system",
             )
             told = True
         await asyncio.sleep(_PAUSE)

@@ -42,7 +42,7 @@ _LOOK_EVERY = 5.0
 _LOOK_TIMEOUT = 2.0
 _RELAY = "/curve.mds.v1.Relay/Call"
 
-log = logs.get("rpc.leader")
+log = logs.get("rpc.mds_client")
 
 
 class MdsClient:

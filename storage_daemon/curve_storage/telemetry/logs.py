@@ -3,6 +3,8 @@
 The standard keys are `ts`, `level`, `event`, `source`, `component`, `node` and `request_id`. `request_id` comes from a
 context variable, so every line logged while a request is handled carries its ID. Repeated events are rate-limited, so
 that a fault that affects every request cannot fill the disk.
+
+A line that suggests a remedy has it in the key `hint`.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ class Repeats:
             self._seen.clear()
         self._seen[kind] = (whole, 0)
         if left_out:
-            event["left_out"] = left_out
+            event["suppressed"] = left_out
         return event
 
 

@@ -25,7 +25,7 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost.worker.memory_protection import name_process
 
 _RETRY = 0.5
-_log = logs.get("salvage")
+_log = logs.get("crash_recovery")
 
 
 async def _open(cluster: Cluster, given: argparse.Namespace) -> Mount | None:

@@ -185,7 +185,7 @@ async def test_it_is_said_when_the_kubelet_has_none_of_the_folders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: asyncio.Queue[str] = asyncio.Queue()
-    monkeypatch.setattr(log, "error", lambda text, todo: said.put_nowait(todo))
+    monkeypatch.setattr(log, "error", lambda text, hint: said.put_nowait(hint))
     made = [Registration(tmp_path / name, "d", "/csi/csi.sock") for name in "ab"]
     await made[1].open()
     complaining = asyncio.create_task(complain_until_noticed(made, period=0.001))

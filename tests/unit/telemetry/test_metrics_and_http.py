@@ -197,7 +197,7 @@ def test_a_line_repeated_without_end_is_left_out_and_counted() -> None:
     assert len(passed(3, "another")) == 3
     assert len(passed(1000, method="debug")) == 1000
     now += repeats.PAUSE
-    assert passed(2) == [{"event": "request failed", "source": "fuse", "left_out": 100_000 - repeats.BURST}]
+    assert passed(2) == [{"event": "request failed", "source": "fuse", "suppressed": 100_000 - repeats.BURST}]
     now += 3600
     assert len(passed(1000)) == repeats.BURST
 

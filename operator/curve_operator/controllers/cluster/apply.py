@@ -43,7 +43,7 @@ from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry import logs
 
-log = logs.get("curve_operator.act")
+log = logs.get("curve_operator.apply")
 
 _ADMIN_STATES = {
     "active": pb.ADMIN_STATE_READWRITE,

@@ -153,5 +153,5 @@ class Checkpointer:
                 group=culprit,
                 blockers=len(blockers),
                 segments=len(engine.log.segments),
-                todo="Raise log.max_size if this recurs; the group's checkpoint is being forced",
+                hint="Raise log.max_size if this recurs; the group's checkpoint is being forced",
             )

@@ -50,7 +50,7 @@ def _known(group: int, kind: int, header: bytes) -> bool:
                 "received a Raft entry that needs a newer version; the replica accepts no further entries",
                 group=group,
                 what=error.what,
-                todo=error.todo,
+                hint=error.todo,
             )
         return False
     return True

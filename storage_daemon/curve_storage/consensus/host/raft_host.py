@@ -161,7 +161,7 @@ class Host:
                     "replica is damaged and will not take part in its Raft group",
                     group=number,
                     reason=group.corrupt,
-                    todo="Rebuild the replica from its peers: remove it from this server, then add the server to "
+                    hint="Rebuild the replica from its peers: remove it from this server, then add the server to "
                     "the group again",
                 )
         self.engine = Engine(self.node_id, shared, self.config.raft, self._rng, self)

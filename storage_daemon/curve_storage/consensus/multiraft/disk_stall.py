@@ -42,7 +42,7 @@ class Stall:
         self._slow_at = self._since = now
         log.warning(
             "the local disk is much slower than those of the other Raft members; giving up leaderships",
-            todo="Check for a hung or failing disk: see dmesg and the metric curve_raft_log_sync_seconds",
+            hint="Check for a hung or failing disk: see dmesg and the metric curve_raft_log_sync_seconds",
         )
         self._tell(groups, now)
         return now

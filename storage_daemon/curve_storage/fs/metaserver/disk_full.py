@@ -35,7 +35,7 @@ async def watch(host: Host, machines: Mapping[int, Machine], on_failed: Callable
             except CurveError as error:
                 on_failed(error)
         for group in waiting - paused:
-            log.error("the disk is full; pausing the replica", group=group, todo="Free space on the metaserver's disk")
+            log.error("the disk is full; pausing the replica", group=group, hint="Free space on the metaserver's disk")
         for group in paused - waiting:
             log.info("disk space is available again; resuming the replica", group=group)
         for group in waiting | paused:

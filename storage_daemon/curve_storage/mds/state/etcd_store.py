@@ -40,7 +40,7 @@ class EtcdStore:
             log.error(
                 "etcd members disagree on the number of metadata records; one of them may be corrupt",
                 read=len(pairs), counts=counts,
-                todo="Remove the etcd member that differs from the others and add it again with an empty data "
+                hint="Remove the etcd member that differs from the others and add it again with an empty data "
 "directory",
             )  # fmt: skip
             if not most(len(pairs), counts.values()):

@@ -64,6 +64,6 @@ async def repair(store: Store, key: str, damage: Corruption | NewerVersion) -> R
         log.error(
             "a record was corrupt on an etcd member; repaired it from another member's copy",
             key=key, damaged_on=damaged, taken_from=good.member,
-            todo="Monitor the disk of that member, and replace it if this happens again",
+            hint="Monitor the disk of that member, and replace it if this happens again",
         )  # fmt: skip
     return decode(key, good.value)

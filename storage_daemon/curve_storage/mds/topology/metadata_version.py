@@ -51,7 +51,7 @@ JUMP = 1 << 20
 _LOOK_AGAIN = 0.1
 _ASK_TIMEOUT = 1.0
 
-log = logs.get("mds.lineage")
+log = logs.get("mds.metadata_version")
 
 
 class Mark(NamedTuple):

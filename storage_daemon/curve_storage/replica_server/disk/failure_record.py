@@ -33,7 +33,7 @@ PATIENCE = 0.5
 """Seconds allowed for writing the file and reporting to the MDS together."""
 _LONGEST = 500
 
-log = logs.get("last_word")
+log = logs.get("failure_record")
 
 
 class LastWord:

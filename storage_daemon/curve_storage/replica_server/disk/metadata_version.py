@@ -21,7 +21,7 @@ FILE = "metadata.json"
 _KEEP_TIME_EVERY = 600_000
 """Milliseconds between updates of the stored time. Tokens are valid for longer than this."""
 
-log = logs.get("metadata_mark")
+log = logs.get("metadata_version")
 
 
 class MetadataMark:

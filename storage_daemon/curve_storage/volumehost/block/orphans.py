@@ -20,7 +20,7 @@ from curve_storage.volumehost.block.attachment import Node, kept_name
 from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.supervisor.process_handle import listener
 
-_log = logs.get("leftovers")
+_log = logs.get("orphans")
 _DEADLINE = 10.0
 """Timeout in seconds for each call that may hang on an orphaned mount."""
 

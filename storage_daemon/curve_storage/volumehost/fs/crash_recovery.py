@@ -35,7 +35,7 @@ _LONGEST_PAUSE: Final = 60.0
 """Maximum seconds between two recovery attempts."""
 _TRIM_INTERVAL: Final = 60.0
 
-_log = logs.get("salvage")
+_log = logs.get("crash_recovery")
 
 
 class Salvages:

@@ -25,7 +25,7 @@ from curve_storage.telemetry import logs
 
 FOLDER: Final = "kept"
 
-_log = logs.get("salvage")
+_log = logs.get("kept_writes")
 
 
 @dataclass(frozen=True)

@@ -96,7 +96,7 @@ class Served(ABC):
         self._facts: dict[str, Any] | None = None
         self._failure: str | None = None
         self._supervision: asyncio.Task[None] | None = None
-        self._log = logs.get("served").bind(path=where)
+        self._log = logs.get("supervisor").bind(path=where)
 
     @abstractmethod
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:

@@ -44,7 +44,7 @@ _CLOSE = 3.0
 _RETRY = 0.5
 # Seconds that an orphaned process waits to be found while a new volume host is running.
 _ORPHAN = 20.0
-_log = logs.get("serving")
+_log = logs.get("worker")
 
 
 class Stage(StrEnum):

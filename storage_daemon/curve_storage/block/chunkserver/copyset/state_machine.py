@@ -315,7 +315,7 @@ class Copyset:
             "unknown Raft command; this replica stops applying entries until it is upgraded",
             group=self.group,
             what=error.what,
-            todo=error.todo,
+            hint=error.todo,
         )
         raise error
 

@@ -119,7 +119,7 @@ class Scrubber:
             return
         for path in rotten:
             _found.inc()
-            log.error("found a corrupt identity file on the disk and rewrote it", path=path, todo=_WATCH)
+            log.error("found a corrupt identity file on the disk and rewrote it", path=path, hint=_WATCH)
 
     async def copyset(self, copyset: Copyset) -> None:
         """Repair a copyset's missing and bad chunks, then verify the chunks that are due.
@@ -207,7 +207,7 @@ class Scrubber:
             _found.inc()
             log.error(
                 "found a corrupt chunk header or checksum table; the next checkpoint rewrites it",
-                group=copyset.group, chunk=chunk.id, path=str(chunk.path), todo=_WATCH,
+                group=copyset.group, chunk=chunk.id, path=str(chunk.path), hint=_WATCH,
             )  # fmt: skip
 
     async def _meta(self, copyset: Copyset) -> None:
@@ -217,7 +217,7 @@ class Scrubber:
                 _found.inc()
                 log.error(
                     "found a corrupt checkpoint file of a replica and rewrote it",
-                    group=copyset.group, path=str(copyset.path), todo=_WATCH,
+                    group=copyset.group, path=str(copyset.path), hint=_WATCH,
                 )  # fmt: skip
         except StoreReadOnly:
             self._unsaved.add(copyset.group)

@@ -32,7 +32,7 @@ _AT_ONCE = 8
 STEP: Final = 64 * MiB
 """How many more bytes all copysets together may defer before they are paused."""
 
-log = logs.get("relief")
+log = logs.get("deferred_drain")
 
 
 class Relief:
@@ -122,7 +122,7 @@ class Relief:
         for group in waiting - self._waiting:
             log.warning(
                 "acknowledged writes are waiting for space on this disk; no data was lost", group=group,
-                todo="Delete volumes, add chunkservers, or enlarge pool.size",
+                hint="Delete volumes, add chunkservers, or enlarge pool.size",
             )  # fmt: skip
         for group in self._waiting - waiting:
             log.info("acknowledged writes are no longer waiting for space", group=group)
