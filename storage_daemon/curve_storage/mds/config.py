@@ -106,7 +106,7 @@ class MdsConfig(ConfigModel):
         "busy volume over more disks, but each write costs more, because only writes to the same copyset share "
         "log records",
     )
-    level_after: float = Field(
+    feature_level_delay: float = Field(
         default=86400.0,
         gt=0,
         description="Seconds for which all daemons must support a higher feature level before the cluster is raised to "

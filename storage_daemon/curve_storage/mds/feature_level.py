@@ -87,7 +87,7 @@ class Levels:
             for record in core.tables.chunkservers.values()
             if record.admin != RETIRED and known(record.level) < LEVEL
         ]
-        return Prospect(LEVEL, behind, max(0.0, core.config.level_after - self._counted))
+        return Prospect(LEVEL, behind, max(0.0, core.config.feature_level_delay - self._counted))
 
     def sessions_behind(self) -> int:
         """Return the number of volumes that are open in a client that does not support the cluster's level.
@@ -128,7 +128,7 @@ class Levels:
             return
         self._counted += now - self._looked if self._looked is not None else self._stored(prospect.next)
         first, self._looked = self._looked is None, now
-        after = core.config.level_after
+        after = core.config.feature_level_delay
         if self._counted >= after and not self.held:
             await self._raise(prospect.next)
         elif first or after > self._counted >= core.tables.counters[_SECONDS.format(prospect.next)] + after / _STEPS:

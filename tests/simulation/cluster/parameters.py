@@ -63,7 +63,7 @@ class Draw:
         world.log_segments, world.releases = self.log_segments, self.releases
         world.bulk = self.bulk
         if self.newest_level:
-            world.level_after = 1.0
+            world.feature_level_delay = 1.0
         if self.lasting:
             world.storm, world.paces = False, (0.3, 1.0)
 

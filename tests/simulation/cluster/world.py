@@ -70,7 +70,7 @@ class World:
         """The most of a chunkserver's log: one of these numbers."""
         self.releases: tuple[str, ...] = ()
         """Earlier ones that some machine runs."""
-        self.level_after = 86400.0
+        self.feature_level_delay = 86400.0
         """Seconds until the feature level rises."""
         self.counts: Counter[str] = Counter()
         self.trace: list[str] = []
@@ -233,7 +233,7 @@ class MdsMachine:
             schedulers=model.SchedulersConfig(interval=1.0, transfer_timeout=5.0, change_timeout=40.0, cooling=2.0),
         )
         if not self.release:
-            config = config.model_copy(update={"level_after": self.process.world.level_after})
+            config = config.model_copy(update={"feature_level_delay": self.process.world.feature_level_delay})
         self.daemon = counterpart(self.release, "mds.daemon").Daemon(config, process)
         return self.daemon.run()  # type: ignore[no-any-return]
 
