@@ -523,7 +523,7 @@ def delete_tree(
 
 
 @app.command()
-def collect(name: NameArgument, config: ConfigOption = None) -> None:
+def gc(name: NameArgument, config: ConfigOption = None) -> None:
     """Run garbage collection now: delete the objects of deleted files and quota directories that have expired.
 
     Mounts do this automatically, so this is needed only for a file system that is not mounted.
