@@ -113,4 +113,4 @@ def test_the_quick_start_works_as_written(home: Path) -> None:
     assert "\n2147483648\n" in output  # the device, while it was mounted; then the file system
     sizes = re.findall(r"^/dev/loop\d+\s+(\S+)", output, re.M)
     assert sizes and sizes[-1].startswith(("1.9G", "2.0G")), sizes
-    assert "WAS" in output and re.search(r"^\d+\s+/demo\s+2 GiB", output, re.M)
+    assert "ORIGINAL PATH" in output and re.search(r"^\d+\s+/demo\s+2 GiB", output, re.M)

@@ -40,7 +40,7 @@ CHUNKSERVER_COLUMNS = (
     Column("", lambda r: percent(r["used"], r["capacity"]), right=True),
     Column("COPYSETS", lambda r: str(r["copysets"]), right=True),
     Column("LEADERS", lambda r: str(r["leaders"]), right=True),
-    Column("HEARD", lambda r: _ago(r["last_heartbeat"])),
+    Column("LAST HEARTBEAT", lambda r: _ago(r["last_heartbeat"])),
 )
 COPYSET_COLUMNS = (
     Column("COPYSET", lambda r: f"{r['pool_id']}/{r['copyset_id']}"),

@@ -28,7 +28,7 @@ COLUMNS = (
 )
 BIN_COLUMNS = (
     Column("ID", lambda r: str(r["id"]), right=True),
-    Column("WAS", lambda r: r["original_path"]),
+    Column("ORIGINAL PATH", lambda r: r["original_path"]),
     Column("SIZE", lambda r: size(r["size"]), right=True),
     Column("DELETED", lambda r: short_time(r["deleted"])),
 )
@@ -61,7 +61,7 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
             ("limits", ", ".join(limit_words)),
             ("labels", ", ".join(f"{k}={v}" for k, v in sorted(data["labels"].items()))),
             ("created", short_time(data["created"])),
-            ("was", data["original_path"]),
+            ("original path", data["original_path"]),
             ("deleted", short_time(data["deleted"])),
         ),
         output,

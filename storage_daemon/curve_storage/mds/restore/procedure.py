@@ -99,7 +99,7 @@ class Recovery:
                 return
             except CurveError as error:
                 self._core.restoring = f"retrying after an error: {error}"
-                self._core.on_event("restore_waits", {"why": str(error)})
+                self._core.on_event("restore_failed_will_retry", {"why": str(error)})
                 await asyncio.sleep(1.0)
 
     async def _listen(self, until: Callable[[], float]) -> None:
@@ -379,7 +379,7 @@ class Recovery:
                 await core.state.commit(entry, *(restore_findings.attachment_lost(volume, path) for path in lost))
             entry = volumes.superseded(entry, traces, core.later_than(max(entry.epoch, traces.newest[0])))
             await self._sessions.commit_epoch(entry)
-            core.on_event("volume_superseded", {"volume": volume, "epoch": entry.epoch})
+            core.on_event("unclaimed_volume_fenced", {"volume": volume, "epoch": entry.epoch})
             return entry
 
     async def _fence_everywhere(self, entry: Entry) -> None:

@@ -326,7 +326,7 @@ class Topology:
             if after is record:
                 return
             await self._core.state.commit(after)
-        event = "disk_failed" if after.admin == record.admin else "disk_goes_on_failing"
+        event = "disk_failed" if after.admin == record.admin else "draining_repeatedly_failing_disk"
         self._core.on_event(event, {"chunkserver": chunkserver, "why": beat.failure, "count": len(after.disk_failures)})
 
     async def set_state(self, chunkserver: int, admin: int) -> None:
@@ -370,7 +370,7 @@ class Topology:
             if admin == READWRITE:
                 record = msgspec.structs.replace(failing_disks.forgiven(record), kept_ms=0)
             await self._core.state.commit(msgspec.structs.replace(record, admin=admin))
-            self._core.on_event("chunkserver_state", {"chunkserver": chunkserver, "admin": admin})
+            self._core.on_event("chunkserver_state_changed", {"chunkserver": chunkserver, "admin": admin})
 
     async def retire_drained(self) -> list[int]:
         """Retire the draining chunkservers that are empty, and return their IDs.

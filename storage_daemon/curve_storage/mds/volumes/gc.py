@@ -53,7 +53,7 @@ class Cleaner:
             raise
         except CurveError as error:
             if self.waiting.get(volume) != str(error):
-                self._core.on_event("removal_waits", {"volume": volume, "why": str(error)})
+                self._core.on_event("volume_removal_failed_will_retry", {"volume": volume, "why": str(error)})
             self.waiting[volume] = str(error)
             return 0
         self.waiting.pop(volume, None)
