@@ -22,10 +22,11 @@ from curve_storage.fs.client.cache import cached_file, disk_cache
 from curve_storage.fs.client.meta import access_grant
 from curve_storage.fs.client.write_behind import client, lease, lease_policy
 from curve_storage.fs.metaserver import (
+    daemon,  # noqa: F401  # Only modules that are already loaded get patched.
     kv_store,
     state_machine,
 )
-from curve_storage.fs.mount import mount  # noqa: F401  # what is loaded by then is patched
+from curve_storage.fs.mount import mount  # noqa: F401
 from tests.simulation.fs import database
 from tests.simulation.fs.object_servers import patch_servers
 from tests.simulation.fs.store import RecordedRemoteStore
