@@ -1,0 +1,1 @@
+"""Test suites of Curve and their shared support code."""

@@ -1,4 +1,4 @@
-"""Fixtures for all tests. `etcd` is one real etcd member for the whole session: use your own key prefix in it."""
+"""Fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from tests.support.etcd_cluster import EtcdCluster, EtcdMissing
 
 @pytest.fixture(scope="session")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    """Run one etcd member for the whole session. Each test must use its own key prefix."""
     try:
         cluster = EtcdCluster(tmp_path_factory.mktemp("etcd"))
     except EtcdMissing as error:
@@ -23,7 +24,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 
 @pytest.fixture(autouse=True)
 def _logging_as_before() -> Iterator[None]:
-    """`logs.configure` is for a whole process: later tests would log at its level, and to its stream."""
+    """Restore the logging configuration after each test, because `logs.configure` affects the whole process."""
     root = logging.getLogger()
     before, handlers, level = structlog.get_config(), list(root.handlers), root.level
     yield

@@ -1,0 +1,1 @@
+"""Integration tests that use real processes, sockets, mounts, etcd or a Kubernetes API server."""

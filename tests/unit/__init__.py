@@ -1,0 +1,1 @@
+"""Unit tests, in packages that mirror the source tree."""

@@ -1,4 +1,4 @@
-"""Five minutes of chaos with a new seed each time; what a run that was killed leaves is found and removed."""
+"""Run the chaos test for five minutes with a random seed, and test the cleanup after a killed run."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ pytestmark = [
 ]
 ROOT = Path(__file__).resolve().parents[3]
 MINUTES = os.environ.get("CURVE_TEST_CHAOS_MINUTES", "5")
-LIMIT = 900.0  # start and comparison take about a minute and a half on a quiet machine
+# Setup and the final comparison take about 90 seconds on an idle machine.
+LIMIT = 900.0
 
 
 @pytest.fixture
 def directory() -> Iterator[Path]:
-    """Short: Unix sockets are in it."""
+    """Create a temporary directory whose path is short enough for Unix sockets."""
     with tempfile.TemporaryDirectory(prefix="chaos-") as name:
         yield Path(name)
 
@@ -56,13 +57,13 @@ def only_timed_out(output: str) -> bool:
 
 
 def verdict(output: str) -> str:
-    """How the schedule is repeated, what was wrong, and the summary."""
+    """Return the output lines that give the seed and describe the problems."""
     return "\n".join(line for line in output.splitlines() if line.startswith(("seed ", "PROBLEM: ", "error: ")))
 
 
 @pytest.mark.turns(4)
 @pytest.mark.timeout(LIMIT + 120)
-def test_nothing_is_lost_in_chaos(directory: Path) -> None:
+def test_chaos_run_loses_no_data(directory: Path) -> None:
     seed = ["--seed", os.environ["CURVE_TEST_SEED"]] if "CURVE_TEST_SEED" in os.environ else []
     process = chaos(directory, "--minutes", MINUTES, *seed)
     try:
@@ -82,10 +83,11 @@ def test_nothing_is_lost_in_chaos(directory: Path) -> None:
 
 @pytest.mark.turns(4)
 @pytest.mark.timeout(600)
-def test_a_killed_run_is_cleaned_by_the_next(directory: Path) -> None:
+def test_clean_option_removes_leftovers_of_killed_chaos_run(directory: Path) -> None:
     process = chaos(directory, "--minutes", "5")
     assert process.stdout is not None
-    for line in process.stdout:  # ends at the latest when the process does
+    # The loop also ends if the process exits.
+    for line in process.stdout:
         if "faults begin" in line:
             break
     devices = cleanup.devices(directory)

@@ -1,0 +1,1 @@
+"""Integration tests of Raft hosts with real sockets and log files."""

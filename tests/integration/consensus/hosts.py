@@ -1,4 +1,4 @@
-"""Hosts on loopback, each with its own server, pool, log directory and a state machine that keeps its commands."""
+"""Harness for Raft hosts on loopback, each with its own server, connection pool and log directory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SMALL = ConsensusConfig(log=LogConfig(segment_size=1 << 18, max_size=1 << 21), c
 
 
 class Commands:
-    """The list of all commands; its checkpoint is one file, its snapshot that file in small pieces."""
+    """A state machine that records every command. It checkpoints to one file and sends snapshots in small pieces."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -129,6 +129,8 @@ class _Sink:
 
 
 class Node:
+    """One Raft host with its server and state machine."""
+
     def __init__(self, cluster: Cluster, number: int) -> None:
         self.cluster = cluster
         self.number = number
@@ -161,7 +163,7 @@ class Node:
         await self.pool.close()
 
     async def kill(self) -> None:
-        """As SIGKILL does it: no resignation, connections gone, what was not synced is not waited for."""
+        """Simulate SIGKILL: drop the connections without transferring leadership or waiting for pending syncs."""
         assert self.host is not None
         host, self.host = self.host, None
         host._running = False
@@ -182,6 +184,8 @@ class Node:
 
 
 class Cluster:
+    """A set of in-process Raft hosts that replicate one group."""
+
     def __init__(self, directory: Path, config: ConsensusConfig = SMALL) -> None:
         self.directory = directory
         self.config = config
@@ -225,7 +229,7 @@ class Cluster:
         return found[0]
 
     async def propose(self, header: bytes, payload: bytes = b"") -> Any:
-        """As a client does: follows the leader and repeats until it is done."""
+        """Propose a command on the current leader, retrying like a client until it is committed."""
         deadline = time.monotonic() + 30
         while True:
             leader = self.leader()

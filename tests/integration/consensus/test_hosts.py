@@ -1,4 +1,4 @@
-"""Real hosts, sockets, threads and files: three in one process on loopback."""
+"""Test Raft hosts in one process, with real sockets, threads and log files."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ async def all_equal(cluster: Cluster, numbers: tuple[int, ...], last: str) -> No
     assert len({tuple(texts(cluster.nodes[number])) for number in numbers}) == 1, "the replicas differ"
 
 
-async def test_time_passes_under_constant_load(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is looked at now and then (checkpoints, room in the log) is not put off by every command."""
+async def test_periodic_tick_runs_under_constant_load(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Commands must not postpone periodic work such as checkpoints and log space checks."""
     await cluster.start(1, 2, 3)
     leader = (await cluster.wait_leader()).live
     looks: list[float] = []
@@ -53,7 +53,7 @@ async def test_time_passes_under_constant_load(cluster: Cluster, monkeypatch: py
     assert len(looks) >= 4
 
 
-async def test_commands_reach_all_members_and_their_results_come_back(cluster: Cluster) -> None:
+async def test_commands_are_replicated_and_results_returned_to_proposer(cluster: Cluster) -> None:
     await cluster.start(1, 2, 3)
     first = await cluster.propose(b"one", b"x" * 5000)
     results = await asyncio.gather(*[cluster.propose(b"n%d" % number) for number in range(200)])
@@ -69,7 +69,7 @@ async def test_commands_reach_all_members_and_their_results_come_back(cluster: C
     assert refusal.value.leader == str(leader.number)
 
 
-async def test_reads_by_lease_and_by_barrier(cluster: Cluster) -> None:
+async def test_only_leader_serves_lease_reads_and_read_barriers(cluster: Cluster) -> None:
     await cluster.start(1, 2, 3)
     await cluster.propose(b"one")
     leader = await cluster.wait_leader()
@@ -81,7 +81,7 @@ async def test_reads_by_lease_and_by_barrier(cluster: Cluster) -> None:
         await follower.live.read_barrier(GROUP)
 
 
-async def test_killed_leader_is_replaced_and_comes_back(cluster: Cluster) -> None:
+async def test_killed_leader_is_replaced_and_catches_up_after_restart(cluster: Cluster) -> None:
     await cluster.start(1, 2, 3)
     acknowledged = [text for number in range(50) if (text := f"a{number}") and await cluster.propose(text.encode())]
     old = await cluster.wait_leader()
@@ -94,7 +94,7 @@ async def test_killed_leader_is_replaced_and_comes_back(cluster: Cluster) -> Non
     assert [text for text in texts(old) if text in acknowledged] == acknowledged, "acknowledged commands are missing"
 
 
-async def test_everything_survives_when_all_are_killed_at_once(cluster: Cluster) -> None:
+async def test_committed_commands_survive_killing_all_members(cluster: Cluster) -> None:
     await cluster.start(1, 2, 3)
     for number in range(20):
         await cluster.propose(b"a%d" % number)
@@ -108,13 +108,14 @@ async def test_everything_survives_when_all_are_killed_at_once(cluster: Cluster)
     assert texts(cluster.nodes[1]) == expected, "acknowledged commands are missing"
 
 
-async def test_member_that_was_away_catches_up_from_the_log_while_there_is_room(cluster: Cluster) -> None:
+async def test_briefly_offline_member_catches_up_from_log_without_snapshot(cluster: Cluster) -> None:
     await cluster.start(1, 2, 3)
     await cluster.propose(b"first")
     leader = await cluster.wait_leader()
     away = next(node for node in cluster.nodes.values() if node is not leader)
     await away.kill()
-    for number in range(11):  # half of what the log may hold
+    # Write half of the log's capacity.
+    for number in range(11):
         await asyncio.gather(*[cluster.propose(b"b%d-%d" % (number, part), b"y" * 8000) for part in range(10)])
     for node in cluster.nodes.values():
         if node is not away:
@@ -127,25 +128,27 @@ async def test_member_that_was_away_catches_up_from_the_log_while_there_is_room(
     assert away.machine is not None and away.machine.restores == 0
 
 
-async def test_member_that_was_away_for_long_gets_a_snapshot(cluster: Cluster) -> None:
+async def test_member_behind_truncated_log_receives_snapshot(cluster: Cluster) -> None:
     await cluster.start(1, 2, 3)
     await cluster.propose(b"first")
     leader = await cluster.wait_leader()
     away = next(node for node in cluster.nodes.values() if node is not leader)
     await away.kill()
-    for number in range(40):  # several times what the log may hold
+    # Write several times the log's capacity.
+    for number in range(40):
         await asyncio.gather(*[cluster.propose(b"b%d-%d" % (number, part), b"y" * 8000) for part in range(10)])
     await until(lambda: all(n is away or n.status().first_index > 100 for n in cluster.nodes.values()), "released log")
     await away.start()
     await cluster.propose(b"end")
     await all_equal(cluster, (1, 2, 3), "end")
     assert away.machine is not None and away.machine.restores >= 1
-    await away.kill()  # what was installed is durable
+    # The installed snapshot must survive a crash.
+    await away.kill()
     await away.start()
     await all_equal(cluster, (1, 2, 3), "end")
 
 
-async def test_snapshot_goes_on_after_the_connection_broke(cluster: Cluster) -> None:
+async def test_snapshot_transfer_completes_after_connection_loss(cluster: Cluster) -> None:
     await cluster.start(1, 2, 3)
     leader = await cluster.wait_leader()
     away = next(node for node in cluster.nodes.values() if node is not leader)
@@ -185,7 +188,7 @@ async def test_member_is_replaced_by_a_new_one(cluster: Cluster) -> None:
     assert cluster.nodes[4].status().role is Role.FOLLOWER
 
 
-async def test_leader_that_is_removed_hands_over(cluster: Cluster) -> None:
+async def test_removed_leader_transfers_leadership(cluster: Cluster) -> None:
     await cluster.start(1, 2, 3)
     await cluster.propose(b"one")
     leader = await cluster.wait_leader()
@@ -209,7 +212,7 @@ async def test_leadership_is_transferred(cluster: Cluster) -> None:
     assert (await cluster.wait_leader(other_than=leader.number)).number == target
 
 
-async def test_idle_group_sleeps_and_wakes(tmp_path: Path) -> None:
+async def test_idle_group_hibernates_and_wakes_on_proposal_or_leader_failure(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, ConsensusConfig(raft=RaftConfig(hibernate_after=0.3), log=SMALL.log))
     try:
         await cluster.start(1, 2, 3)
@@ -218,25 +221,28 @@ async def test_idle_group_sleeps_and_wakes(tmp_path: Path) -> None:
         await cluster.propose(b"two")
         await until(lambda: all(node.status().hibernating for node in cluster.nodes.values()), "sleep again")
         leader = await cluster.wait_leader()
-        await leader.kill()  # nobody may need a proposal to notice
+        # The followers must detect the failure without a proposal waking them.
+        await leader.kill()
         await cluster.wait_leader(other_than=leader.number)
         await cluster.propose(b"three")
     finally:
         await cluster.stop()
 
 
-async def test_pulse_is_answered_at_once(cluster: Cluster) -> None:
-    """So that idle processes, and the machine they share, wake together."""
+async def test_host_heartbeat_is_answered_immediately(cluster: Cluster) -> None:
+    """Idle processes on the same machine then wake up at the same time."""
     await cluster.start(1, 2)
     await cluster.wait_leader()
     first, second = cluster.nodes[1].live, cluster.nodes[2].live
     await until(lambda: second.status(GROUP).hibernating and first.status(GROUP).hibernating, "sleep")
     assert second._ticker._timer is not None
     second._ticker._timer.cancel()
-    second._ticker.at = 0.0  # its own time stands still: only a pulse can make it look
+    # With its timer stopped, only an incoming heartbeat can make the host tick.
+    second._ticker.at = 0.0
     peer = second._peers.known[1]
     peer.sent = before = peer.sent - 10
-    peer.lost_ticks = 1  # its connection is being made anew: another look would call it dead
+    # Simulate a reconnect in progress, during which another tick would declare the peer dead.
+    peer.lost_ticks = 1
     heard = peer.heard
     first._post(2, [], time.monotonic())
     await until(lambda: peer.heard > heard, "pulse")
@@ -248,7 +254,7 @@ async def test_pulse_is_answered_at_once(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("slow", [False, True])
-async def test_full_log_names_the_group_and_goes_on_after_its_checkpoint(slow: bool, tmp_path: Path) -> None:
+async def test_full_log_error_names_blocking_group_and_clears_after_checkpoint(slow: bool, tmp_path: Path) -> None:
     config = ConsensusConfig(log=LogConfig(segment_size=1 << 18, max_size=3 << 18), raft=RaftConfig(window_bytes=0))
     cluster = Cluster(tmp_path, config)
     try:
@@ -277,7 +283,7 @@ async def test_full_log_names_the_group_and_goes_on_after_its_checkpoint(slow: b
         await cluster.stop()
 
 
-async def test_each_state_machine_sets_the_pace_of_its_checkpoints(cluster: Cluster, tmp_path: Path) -> None:
+async def test_slow_checkpoint_does_not_delay_checkpoints_of_other_groups(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start(1)
     await cluster.propose(b"one")
     node = cluster.nodes[1]
@@ -305,9 +311,7 @@ async def test_each_state_machine_sets_the_pace_of_its_checkpoints(cluster: Clus
 
 
 @pytest.mark.parametrize("size", [0, 20_000])
-async def test_a_group_without_a_majority_does_not_fill_the_log_of_the_others(
-    size: int, cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_group_without_quorum_does_not_fill_shared_log(size: int, cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start(1, 2, 3)
     await cluster.propose(b"one")
     leader = await cluster.wait_leader()
@@ -320,7 +324,8 @@ async def test_a_group_without_a_majority_does_not_fill_the_log_of_the_others(
     await until(lambda: leader.status().last_index >= 6, "entries in the log")
     refused = [each for each in waiting if each.done() and isinstance(each.exception(), Overloaded)]
     assert bool(refused) == (size > 0), "clients wait with more than can be moved"
-    for _ in range(100):  # three times what the log may hold
+    # Write three times the log's capacity.
+    for _ in range(100):
         await asyncio.wait_for(host.propose(GROUP + 1, b"w", bytes(60_000)), 10)
     assert host.engine.log.pool.files <= SMALL.log.max_size // SMALL.log.segment_size
     assert host.engine.log.segments[0].sequence > 8
@@ -333,8 +338,8 @@ async def test_a_group_without_a_majority_does_not_fill_the_log_of_the_others(
     await all_equal(cluster, (1, 2, 3), "end")
 
 
-async def test_one_copy_is_enough_while_other_groups_fill_the_log(tmp_path: Path) -> None:
-    """Several times what the log holds is written meanwhile: the few entries that the receiver needs next stay."""
+async def test_one_snapshot_suffices_while_other_groups_fill_shared_log(tmp_path: Path) -> None:
+    """The entries that follow the snapshot are retained although several times the log's capacity is written."""
     cluster = Cluster(tmp_path, dataclasses.replace(SMALL, snapshot_bytes_per_second=4000))
     try:
         await cluster.start(1, 2, 3)
@@ -385,7 +390,7 @@ async def test_failed_sync_is_fatal(cluster: Cluster, monkeypatch: pytest.Monkey
     await cluster.propose(b"the others go on")
 
 
-async def test_damaged_replica_is_named_and_rebuilt_from_its_peers(cluster: Cluster, tmp_path: Path) -> None:
+async def test_replica_with_corrupt_log_is_reported_and_rebuilt_from_peers(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.start(1, 2, 3)
     for number in range(30):
         await cluster.propose(b"e%d" % number, b"z" * 2000)
@@ -395,7 +400,8 @@ async def test_damaged_replica_is_named_and_rebuilt_from_its_peers(cluster: Clus
     name = damaged.live.engine.log.segments[0].file.name
     await damaged.kill()
     path = tmp_path / f"node{damaged.number}" / "log" / name
-    with path.open("r+b") as file:  # a bit flips in what had been synced, and was followed by more
+    # Flip a bit in a synced entry that is not the last one, so that it cannot pass for a torn write.
+    with path.open("r+b") as file:
         file.seek(position + 500)
         byte = file.read(1)
         file.seek(position + 500)

@@ -1,4 +1,4 @@
-"""A lost replica is rebuilt beside steady writes, on real files and connections."""
+"""Test the rebuild of a lost replica under steady writes, with real files and connections."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from curve_storage.units import MiB
 
 
 @pytest.mark.timeout(120)
-async def test_a_rebuild_ends_though_the_log_is_short_against_a_copy(tmp_path: Path) -> None:
-    """Three times what the log holds is written during the first copy."""
+async def test_rebuild_completes_when_writes_during_snapshot_exceed_log_capacity(tmp_path: Path) -> None:
+    """Three times the log's capacity is written during the first snapshot transfer."""
     load = rebuild.Load(chunks=8, written=MiB, copy=2 * MiB, log=2 * MiB, writes=100, hot=1, alone=0.5, longest=40.0)
     result = await rebuild.measure(tmp_path, load)
     print(rebuild.report(load, result))

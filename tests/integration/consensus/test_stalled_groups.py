@@ -1,4 +1,4 @@
-"""A group without a majority keeps what it has in the log: the log of a loaded process stays bounded all the same."""
+"""Test that the shared log stays bounded under load while a group without quorum retains its entries."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DATA = bytes(8000)
 
 
 def prepare(directory: Path, segments: float) -> int:
-    """The log of a member that has lost both others with so much that was not committed. Returns its last index."""
+    """Write a log with `segments` segments of uncommitted entries for a group without quorum. Return its last index."""
     directory.mkdir(parents=True)
     log = SharedLog(RealDisk(directory), SMALL.log)
     log.open()
@@ -42,7 +42,7 @@ def prepare(directory: Path, segments: float) -> int:
 
 
 async def load(cluster: Cluster, segments: int) -> int:
-    """Another group writes so much. Returns how many files the log had at most."""
+    """Write `segments` segments through another group and return the peak number of log files."""
     files = 0
     for _ in range(segments * SEGMENT // len(DATA) // 10):
         await asyncio.gather(*[cluster.propose(b"busy", DATA) for _ in range(10)])
@@ -64,9 +64,10 @@ async def start(cluster: Cluster) -> Node:
     return node
 
 
-# The copies come on top of a full log, and begin in a new file. Where they need most of it, it is twice as large first.
+# Retained entries are copied to a new file on top of a full log. If they need most of the log, it first doubles in
+# size.
 @pytest.mark.parametrize(("needed", "bound"), [(3, LIMIT + 3 + 1), (6, 3 * 6 + 3)], ids=["some", "most of the log"])
-async def test_the_log_stays_bounded_beside_a_group_that_needs_many_segments(
+async def test_shared_log_stays_bounded_when_stalled_group_retains_many_segments(
     needed: int, bound: int, tmp_path: Path
 ) -> None:
     last = prepare(tmp_path / "node1" / "log", needed)
@@ -83,7 +84,7 @@ async def test_the_log_stays_bounded_beside_a_group_that_needs_many_segments(
 
 @pytest.mark.parametrize("level", [FeatureLevel(OLDEST), FeatureLevel(LEVEL)], ids=["oldest", "newest"])
 @pytest.mark.parametrize("needed", [0.1, 0.6])
-async def test_others_go_on_when_the_file_system_has_no_room_for_another_segment(
+async def test_other_groups_continue_when_no_new_log_segment_can_be_created(
     needed: float, level: FeatureLevel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_room(*_: object) -> None:
@@ -91,7 +92,8 @@ async def test_others_go_on_when_the_file_system_has_no_room_for_another_segment
 
     last = prepare(tmp_path / "node1" / "log", needed)
     for path in sorted((tmp_path / "node1" / "log").glob("segment-*.log"))[3:]:
-        path.unlink()  # free ones: the log has not grown to its limit yet
+        # Remove free segments, as if the log had not yet grown to its limit.
+        path.unlink()
     monkeypatch.setattr(RealDisk, "create", no_room)
     cluster = Cluster(tmp_path)
     cluster.level = level
@@ -105,7 +107,7 @@ async def test_others_go_on_when_the_file_system_has_no_room_for_another_segment
         await cluster.stop()
 
 
-async def test_no_record_that_the_release_before_does_not_know_before_the_level_rises(tmp_path: Path) -> None:
+async def test_log_uses_no_new_record_types_at_oldest_feature_level(tmp_path: Path) -> None:
     last = prepare(tmp_path / "node1" / "log", 3)
     cluster = Cluster(tmp_path)
     cluster.level = FeatureLevel(OLDEST)
@@ -125,7 +127,7 @@ async def test_no_record_that_the_release_before_does_not_know_before_the_level_
 
 
 def fill_file_system(directory: Path, files: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log has so many files, and gets no more."""
+    """Leave the log with exactly `files` segment files and make the creation of further ones fail."""
 
     def no_room(*_: object) -> None:
         raise DiskFailed("cannot create: No space left on device")
@@ -140,7 +142,7 @@ def fill_file_system(directory: Path, files: int, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("files", [3, LIMIT])
-async def test_others_go_on_when_there_is_room_for_checkpoints_again_but_for_no_segment(
+async def test_other_groups_resume_when_checkpoints_succeed_but_log_cannot_grow(
     files: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refused(_: Commands) -> int:
@@ -164,7 +166,7 @@ async def test_others_go_on_when_there_is_room_for_checkpoints_again_but_for_no_
 
 
 @pytest.mark.parametrize("files", [3, LIMIT])
-async def test_a_log_that_cannot_grow_does_not_wait_for_a_member_that_is_sent_a_copy(
+async def test_log_that_cannot_grow_drops_entries_pinned_for_snapshot_transfer(
     files: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last = prepare(tmp_path / "node1" / "log", files * 0.4)

@@ -1,0 +1,1 @@
+"""Integration tests of the etcd client and leader election."""

@@ -1,7 +1,8 @@
-"""A process for the election tests: campaigns, and while it leads appends guarded writes; tells what it does on stdout.
+"""A process for the election tests that campaigns and, while it is the leader, commits guarded writes.
 
-One JSON object per line: {"event": …, "at": CLOCK_MONOTONIC seconds, …}; events: elected, leading (a sample of
-is_leader() being true, "at" taken before the check), written, refused, lost, resigned.
+It prints one JSON object per line: {"event": ..., "at": CLOCK_MONOTONIC seconds, ...}. The events are elected, leading,
+written, refused, stopping, lost and resigned. A "leading" event means that is_leader() returned true; its "at" is taken
+before the check.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def tell(event: str, at: float | None = None, **more: Any) -> None:
 
 
 def stop_before_sending(client: EtcdClient, after: int) -> None:
-    """The process stops itself (SIGSTOP) between the last look at its leadership and sending write number `after`."""
+    """Make the process SIGSTOP itself between its last leadership check and sending write number `after`."""
     genuine = client.submit
     count = 0
 

@@ -1,7 +1,7 @@
-"""Faults around the election, with a real etcd of three members and writers in processes of their own.
+"""Test leader election under faults, with a three-member etcd and writers in separate processes.
 
-Whatever happens, the history in etcd must read as one leader after the other: sorted by revision, the terms of the
-accepted writes never go back, a term has one writer, and every acknowledged write is there.
+The history in etcd must always show one leader at a time: in revision order the terms of accepted writes never
+decrease, each term has one writer, and every acknowledged write is present.
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 
 
 class Writer:
+    """An `election_writer.py` process and the events that it has printed."""
+
     def __init__(self, name: str, directory: Path, endpoints: list[str], prefix: str, *options: str) -> None:
         self.name = name
         self._path = directory / f"{name}.jsonl"
@@ -66,6 +68,8 @@ class Writer:
 
 
 class Scene:
+    """The writers of one test, with checks of the history that they leave in etcd."""
+
     def __init__(self, cluster: EtcdCluster, directory: Path) -> None:
         self.cluster = cluster
         self.prefix = f"/{uuid.uuid4().hex}/"
@@ -93,7 +97,7 @@ class Scene:
         await self.until(lambda: writer.written() >= goal, f"{writer.name} writes")
 
     async def check(self) -> list[dict[str, Any]]:
-        """The history in order of revision; fails when two writers interleave or an acknowledged write is missing."""
+        """Return the history in revision order. Fail if two writers interleave or an acknowledged write is missing."""
         client = EtcdClient(self.cluster.config(self.prefix), deadline=30)
         kvs, now = await client.get_prefix(b"history/")
         await client.close()
@@ -111,13 +115,14 @@ class Scene:
         there = {entry["key"]: entry["revision"] for entry in history}
         for writer in self.writers:
             for event in writer.events("written"):
-                if event["revision"] <= now:  # the writers may still be running
+                # The writers may still be running, so ignore later revisions.
+                if event["revision"] <= now:
                     assert there.get(event["key"]) == event["revision"], "an acknowledged write is missing"
         self.check_times()
         return history
 
     def check_times(self) -> None:
-        """Nobody believes to lead any more once a later leader has been elected (same clock: one machine)."""
+        """Assert that no writer acted as leader after a successor was elected. All writers share one clock."""
         elected = sorted((event["term"], event["at"]) for writer in self.writers for event in writer.events("elected"))
         for writer in self.writers:
             for event in writer.events("leading"):
@@ -142,7 +147,7 @@ async def scene(three: EtcdCluster, tmp_path: Path) -> AsyncIterator[Scene]:
 
 
 async def second_writer(scene: Scene, **options: Any) -> Writer:
-    """Starts b and waits until it stands in line behind the leader."""
+    """Start writer "b" and wait until it is registered as a candidate behind the leader."""
     writer = scene.writer("b", **options)
     client = EtcdClient(scene.cluster.config(scene.prefix), deadline=30)
     async with asyncio.timeout(60):
@@ -152,7 +157,7 @@ async def second_writer(scene: Scene, **options: Any) -> Writer:
     return writer
 
 
-async def test_killed_leader(scene: Scene) -> None:
+async def test_standby_takes_over_from_killed_leader(scene: Scene) -> None:
     first = scene.writer("a")
     await scene.writes(first)
     second = await second_writer(scene)
@@ -162,29 +167,31 @@ async def test_killed_leader(scene: Scene) -> None:
     assert [entry["name"] for entry in history if entry["name"] == "b"] and history[0]["name"] == "a"
 
 
-async def test_resigned_leader_is_followed_at_once(scene: Scene) -> None:
+async def test_standby_takes_over_immediately_when_leader_resigns(scene: Scene) -> None:
     first = scene.writer("a", "--ttl", "60")
     await scene.writes(first)
     second = await second_writer(scene)
-    first.process.terminate()  # long before its lease of 60 s could expire
+    # The standby must take over long before the 60-second lease expires.
+    first.process.terminate()
     await scene.writes(second)
     assert first.process.wait(30) == 0
     assert first.events("resigned")
     await scene.check()
 
 
-async def test_killed_standby_changes_nothing(scene: Scene) -> None:
+async def test_killing_standby_does_not_affect_leader(scene: Scene) -> None:
     first = scene.writer("a")
     await scene.writes(first)
     second = await second_writer(scene)
     second.process.kill()
-    await asyncio.sleep(4)  # more than its lease
+    # Wait until the standby's lease has expired.
+    await asyncio.sleep(4)
     await scene.writes(first)
     assert len(first.events("elected")) == 1 and not first.events("lost")
     await scene.check()
 
 
-async def test_etcd_leader_killed(scene: Scene) -> None:
+async def test_writes_continue_after_etcd_leader_is_killed(scene: Scene) -> None:
     first = scene.writer("a")
     await scene.writes(first)
     second = await second_writer(scene)
@@ -199,7 +206,7 @@ async def test_etcd_leader_killed(scene: Scene) -> None:
     await scene.check()
 
 
-async def test_etcd_without_majority_and_back(scene: Scene) -> None:
+async def test_leader_steps_down_without_etcd_quorum_and_writes_resume_afterwards(scene: Scene) -> None:
     first = scene.writer("a")
     await scene.writes(first)
     second = await second_writer(scene)
@@ -215,7 +222,7 @@ async def test_etcd_without_majority_and_back(scene: Scene) -> None:
     await scene.check()
 
 
-async def test_leader_cut_from_etcd(scene: Scene) -> None:
+async def test_leader_partitioned_from_etcd_is_replaced(scene: Scene) -> None:
     proxies = [Proxy(address) for address in scene.cluster.endpoints]
     try:
         endpoints = [await proxy.start() for proxy in proxies]
@@ -228,7 +235,8 @@ async def test_leader_cut_from_etcd(scene: Scene) -> None:
         lost = await scene.until(lambda: first.events("lost"), "the cut leader notices")
         assert lost[0]["at"] < second.events("elected")[0]["at"] + 30
         for proxy in proxies:
-            proxy.heal()  # what was held back arrives now, late
+            # The delayed requests of the old leader now reach etcd.
+            proxy.heal()
         await scene.writes(second, 50)
         history = await scene.check()
         assert {entry["name"] for entry in history} == {"a", "b"}
@@ -237,7 +245,7 @@ async def test_leader_cut_from_etcd(scene: Scene) -> None:
             await proxy.stop()
 
 
-async def test_paused_leader(scene: Scene) -> None:
+async def test_paused_leader_is_replaced_and_steps_down_on_resume(scene: Scene) -> None:
     first = scene.writer("a")
     await scene.writes(first)
     second = await second_writer(scene)
@@ -249,8 +257,8 @@ async def test_paused_leader(scene: Scene) -> None:
     await scene.check()
 
 
-async def test_leader_paused_between_check_and_write(scene: Scene) -> None:
-    """The window that no clock closes: only the guard in etcd refuses this write. Without it, it lands."""
+async def test_guard_rejects_write_of_leader_paused_after_leadership_check(scene: Scene) -> None:
+    """No timeout can close this race. Only the guard in etcd rejects the write; without the guard it succeeds."""
     first = scene.writer("a", "--stop-before", "10", "--unguarded")
     await scene.until(lambda: first.events("stopping"), "a stops itself")
     second = scene.writer("b")
@@ -269,7 +277,7 @@ async def test_leader_paused_between_check_and_write(scene: Scene) -> None:
     await client.close()
 
 
-async def test_two_of_three_candidates_die_in_turn(scene: Scene) -> None:
+async def test_last_candidate_leads_after_two_leaders_are_killed(scene: Scene) -> None:
     writers = {name: scene.writer(name) for name in ("a", "b", "c")}
     for _ in range(2):
         leader = await scene.until(
@@ -284,7 +292,7 @@ async def test_two_of_three_candidates_die_in_turn(scene: Scene) -> None:
 
 
 class Proxy:
-    """Forwards TCP to one address until `cut`: then everything sent hangs, as if the network had been unplugged."""
+    """A TCP proxy to one address. After `cut`, traffic is held back as in a network partition."""
 
     def __init__(self, target: str) -> None:
         host, _, port = target.rpartition(":")

@@ -1,4 +1,4 @@
-"""EtcdClient, Election and GuardedStore against a real etcd of one member."""
+"""Test EtcdClient, Election and GuardedStore against a real single-member etcd."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def client(etcd: EtcdCluster) -> AsyncIterator[EtcdClient]:
     await made.close()
 
 
-async def test_keys(client: EtcdClient) -> None:
+async def test_put_get_delete_and_paged_prefix_read(client: EtcdClient) -> None:
     assert await client.get(b"a") is None
     revision = await client.put(b"a", b"1")
     kv = await client.get(b"a")
@@ -49,7 +49,7 @@ async def test_keys(client: EtcdClient) -> None:
     assert await client.get(b"a") is None
 
 
-async def test_transactions(client: EtcdClient) -> None:
+async def test_transactions_apply_only_if_comparisons_hold(client: EtcdClient) -> None:
     first = await client.txn([Compare.absent(b"k")], {b"k": b"1"}, otherwise_get=[b"k"])
     assert first.succeeded and first.found == []
     second = await client.txn([Compare.absent(b"k")], {b"k": b"2"}, otherwise_get=[b"k", b"none"])
@@ -62,7 +62,7 @@ async def test_transactions(client: EtcdClient) -> None:
         await client.txn(puts={b"%d" % number: b"" for number in range(129)})
 
 
-async def test_leases(client: EtcdClient) -> None:
+async def test_revoking_lease_deletes_its_keys(client: EtcdClient) -> None:
     lease = await client.grant(3)
     assert lease.ttl >= 3
     await client.put(b"leased", b"x", lease=lease.id)
@@ -76,7 +76,7 @@ async def test_leases(client: EtcdClient) -> None:
         await client.put(b"leased", b"x", lease=lease.id)
 
 
-async def test_watch(client: EtcdClient) -> None:
+async def test_watch_replays_events_from_start_revision(client: EtcdClient) -> None:
     revision = await client.put(b"w/1", b"a")
     await client.put(b"w/2", b"b")
     await client.delete(b"w/1")
@@ -90,20 +90,21 @@ async def test_watch(client: EtcdClient) -> None:
     assert seen == [("put", b"w/1", b"a"), ("put", b"w/2", b"b"), ("delete", b"w/1", b"")]
 
 
-async def test_a_lease_is_renewed_after_its_member_has_ended_between_two_renewals(tmp_path: Path) -> None:
+async def test_lease_renewal_succeeds_after_etcd_restart(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path) as etcd:
         client = EtcdClient(etcd.config(), deadline=20)
         lease = await client.grant(60)
         await client.renew(lease.id)
         etcd.kill(0)
-        await asyncio.sleep(0.3)  # gRPC learns that the stream has ended
+        # Give gRPC time to notice that the stream has closed.
+        await asyncio.sleep(0.3)
         etcd.start(0)
         assert await client.renew(lease.id) > 0
         await client.close()
 
 
-async def test_a_watch_goes_on_when_its_connection_is_given_up(client: EtcdClient) -> None:
-    """As it is some seconds after the endpoints or the certificates have changed."""
+async def test_watch_resumes_after_its_channel_is_closed(client: EtcdClient) -> None:
+    """The client closes old channels a few seconds after the endpoints or certificates change."""
     revision = await client.put(b"w", b"1")
     async with aclosing(watch(client, b"w", start_revision=revision)) as changes:
         await anext(changes)
@@ -115,7 +116,7 @@ async def test_a_watch_goes_on_when_its_connection_is_given_up(client: EtcdClien
         assert (await asyncio.wait_for(waiting, 20))[0].kv.value == b"2"
 
 
-async def test_nobody_there() -> None:
+async def test_unreachable_etcd_raises_unavailable() -> None:
     client = EtcdClient(EtcdConfig(endpoints=[f"127.0.0.1:{free_ports(1)[0]}"]), deadline=0.5)
     with pytest.raises(Unavailable, match="etcd did not answer within") as caught:
         await client.get(b"a")
@@ -123,7 +124,7 @@ async def test_nobody_there() -> None:
     await client.close()
 
 
-async def test_bad_endpoint() -> None:
+async def test_invalid_endpoint_is_rejected() -> None:
     with pytest.raises(InvalidArgument, match="not an etcd endpoint"):
         EtcdClient(EtcdConfig(endpoints=["ftp://x:1"]))
 
@@ -132,7 +133,7 @@ def candidate(client: EtcdClient, name: str, ttl: float = 20) -> Election:
     return Election(client, b"leader", name, f"{name}:6700", ttl, SystemClock())
 
 
-async def test_election_in_turn(client: EtcdClient) -> None:
+async def test_candidates_become_leader_in_campaign_order(client: EtcdClient) -> None:
     one, two = candidate(client, "one"), candidate(client, "two")
     await one.campaign()
     assert one.is_leader() and one.term > 0
@@ -156,8 +157,7 @@ async def test_election_in_turn(client: EtcdClient) -> None:
     assert await two.candidates() == []
 
 
-async def test_candidates_come_and_go(client: EtcdClient) -> None:
-    """Also for one who does not take part."""
+async def test_non_candidate_observes_candidates_joining_and_leaving(client: EtcdClient) -> None:
     one, onlooker = candidate(client, "one"), candidate(client, "onlooker")
 
     async def until(names: list[str]) -> None:
@@ -175,7 +175,8 @@ async def test_candidates_come_and_go(client: EtcdClient) -> None:
 async def test_a_follower_leads_as_soon_as_the_leader_resigns(
     client: EtcdClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(candidates, "PATIENCE", 1000.0)  # and renewals read every 100 seconds: only the watch is left
+    # Renewals read only every 100 seconds here, so with this timeout only the watch can wake the follower.
+    monkeypatch.setattr(candidates, "PATIENCE", 1000.0)
     one, two = candidate(client, "one", ttl=300), candidate(client, "two", ttl=300)
     await one.campaign()
     waiting = asyncio.create_task(two.campaign())
@@ -208,7 +209,8 @@ async def test_winner_whose_lease_is_gone_campaigns_again(client: EtcdClient) ->
         while len(await two.candidates()) < 2:
             await asyncio.sleep(0.05)
     stale = two.key
-    for lease in (two.lease_id, one.lease_id):  # both leases end: the watch fires although nothing was won
+    # Revoke both leases, so that the watch fires although the second candidate has not won.
+    for lease in (two.lease_id, one.lease_id):
         await client.revoke(lease)
     async with asyncio.timeout(60):
         await waiting
@@ -219,7 +221,7 @@ async def test_winner_whose_lease_is_gone_campaigns_again(client: EtcdClient) ->
         await election.resign()
 
 
-async def test_guarded_commits(client: EtcdClient) -> None:
+async def test_guarded_commits_succeed_only_while_leader(client: EtcdClient) -> None:
     one = candidate(client, "one")
     store = GuardedStore(client, one)
     with pytest.raises(NotLeader):
@@ -265,7 +267,8 @@ async def test_commit_sent_twice_takes_effect_once(client: EtcdClient, monkeypat
     monkeypatch.undo()
     kept = await client.get(b"k")
     assert kept is not None and kept.value == b"1" and kept.mod_revision == revision
-    for _ in range(70):  # every slot is used again
+    # Commit often enough to reuse every deduplication slot.
+    for _ in range(70):
         await store.commit({b"k": b"2"})
     args, kwargs = delayed[0]
     assert not (await client.submit(*args, **kwargs)).succeeded  # type: ignore[arg-type]
@@ -274,7 +277,7 @@ async def test_commit_sent_twice_takes_effect_once(client: EtcdClient, monkeypat
     await one.resign()
 
 
-async def test_none_of_several_commits_at_a_time_gets_into_an_etcd_that_was_set_back(client: EtcdClient) -> None:
+async def test_concurrent_commits_are_all_rejected_after_etcd_is_rolled_back(client: EtcdClient) -> None:
     one = candidate(client, "one")
     store = GuardedStore(client, one)
     await one.campaign()
@@ -289,7 +292,7 @@ async def test_none_of_several_commits_at_a_time_gets_into_an_etcd_that_was_set_
     await one.resign()
 
 
-async def test_the_first_commit_gets_into_no_other_data_than_those_that_were_read(client: EtcdClient) -> None:
+async def test_first_commit_is_rejected_if_etcd_data_was_replaced_after_load(client: EtcdClient) -> None:
     one = candidate(client, "one")
     store = EtcdStore(client, GuardedStore(client, one))
     await one.campaign()

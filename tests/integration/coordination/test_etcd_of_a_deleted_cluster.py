@@ -1,4 +1,4 @@
-"""A cluster was deleted with its data while a node was off, and made again: etcd with the flags of the operator."""
+"""Test etcd, with the operator's flags, when data of a deleted Curve cluster remains on a node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def settings(namespace: str, name: str, uid: str = "u") -> Settings:
 
 
 def flags(uid: str) -> tuple[str, ...]:
-    """Of the resource with this uid, those that every machine can take."""
+    """Return the operator's etcd flags for the cluster with this UID, limited to those that work locally."""
     command = etcd_command(settings("curve", "demo", uid), "demo-etcd-a")
     return tuple(flag for flag in command if flag.startswith("--initial-cluster-token="))
 
@@ -37,7 +37,7 @@ def ask(cluster: EtcdCluster, member: int) -> EtcdClient:
     return EtcdClient(EtcdConfig(endpoints=[cluster.endpoints[member]]), deadline=3)
 
 
-async def test_a_node_that_comes_back_does_not_bring_the_old_metadata(tmp_path: Path) -> None:
+async def test_etcd_member_of_deleted_cluster_cannot_join_recreated_cluster(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 3, extra=flags("first")) as cluster:
         first = ask(cluster, 0)
         for _ in range(40):
@@ -74,10 +74,10 @@ async def test_a_node_that_comes_back_does_not_bring_the_old_metadata(tmp_path: 
             await client.close()
 
 
-def test_a_wipe_leaves_the_metadata_of_a_cluster_with_the_same_folder(
+def test_wipe_keeps_etcd_data_of_other_cluster_with_same_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """That was deleted without its data, which shall be there when it is made again."""
+    """The other cluster was deleted with its data retained, and needs that data when it is recreated."""
     one, other = settings("team-a", "db"), settings("team", "a-db")
     assert directory(one, one.etcd_member(0)) == directory(other, other.etcd_member(0))
     url = f"http://{one.etcd_host(one.etcd_member(0))}:2380"

@@ -1,4 +1,4 @@
-"""What is read from a snapshot of a real etcd is what that etcd answers."""
+"""Test that the etcd snapshot reader returns the same values as the etcd that wrote the snapshot."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.support.etcd_cluster import EtcdCluster
 pytestmark = pytest.mark.etcd
 
 
-async def test_a_snapshot_has_the_last_values(tmp_path: Path) -> None:
-    """Enough for a tree of three levels, and values of several pages."""
+async def test_etcd_snapshot_reader_returns_latest_values(tmp_path: Path) -> None:
+    """The data is large enough for a three-level B+tree and includes values that span several pages."""
     rng = random.Random(1)
     with EtcdCluster(tmp_path) as etcd:
         async with aclosing(snapshot.take(client := EtcdClient(etcd.config(), deadline=20, attempt=10))) as pieces:

@@ -1,4 +1,4 @@
-"""The node service's work on real block devices that fail: reads refused, power cut while a file system is made."""
+"""Test how the CSI node service formats block devices under read errors, write errors and power loss."""
 
 from __future__ import annotations
 
@@ -30,9 +30,14 @@ STATES = int(os.environ.get("MKFS_STATES", "10"))
 
 
 class Faulty(FileDevice):
-    """refused: how many more reads of the first 4 KiB fail. room: how many more writes succeed; after that all fail
-    until something is read, and the next read of the first 4 KiB fails, too. writes: (offset, data) in the order in
-    which they came."""
+    """A file-backed device that injects I/O errors and records writes.
+
+    Attributes:
+        refused: Number of further reads of the first 4 KiB that fail.
+        room: Number of further writes that succeed. After that, writes fail until
+            the next read, and the next read of the first 4 KiB fails too.
+        writes: The (offset, data) pairs in order of arrival.
+    """
 
     refused = 0
     room: int | None = None
@@ -61,7 +66,7 @@ class Faulty(FileDevice):
 
 @asynccontextmanager
 async def attached(folder: Path) -> AsyncIterator[tuple[Faulty, str]]:
-    """A device over a loop device over FUSE, as a volume is, and its path."""
+    """Attach a faulty device like a volume, as a loop device over FUSE. Yield it with the loop device's path."""
     backing, point = folder / "backing", folder / "fuse"
     point.mkdir(exist_ok=True)
     with backing.open("ab") as file:
@@ -82,7 +87,7 @@ async def attached(folder: Path) -> AsyncIterator[tuple[Faulty, str]]:
 
 
 @pytest.mark.parametrize(("kind", "refused"), [("ext4", 2), ("ext4", 100), ("xfs", 2)])
-async def test_a_volume_that_cannot_be_read_is_not_formatted(tmp_path: Path, kind: str, refused: int) -> None:
+async def test_unreadable_volume_is_not_formatted(tmp_path: Path, kind: str, refused: int) -> None:
     folder = str(tmp_path / "files")
     Path(folder).mkdir()
     async with attached(tmp_path) as (device, path):
@@ -105,8 +110,7 @@ async def test_a_volume_that_cannot_be_read_is_not_formatted(tmp_path: Path, kin
 
 
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
-async def test_storage_that_fails_while_the_file_system_is_made(tmp_path: Path, kind: str) -> None:
-    """Once it is well again the next staging makes a sound one."""
+async def test_staging_reformats_volume_after_io_error_during_mkfs(tmp_path: Path, kind: str) -> None:
     async with attached(tmp_path) as (device, path):
         device.room = 10
         with pytest.raises(CurveError, match="Input/output error"):
@@ -120,8 +124,8 @@ async def test_storage_that_fails_while_the_file_system_is_made(tmp_path: Path, 
 
 
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
-async def test_a_power_cut_while_the_file_system_is_made(tmp_path: Path, kind: str) -> None:
-    """After any number of the writes that reached the volume, staging it again gives a sound file system."""
+async def test_staging_yields_consistent_file_system_after_power_loss_during_mkfs(tmp_path: Path, kind: str) -> None:
+    """Replays prefixes of the writes that mkfs made, and stages each resulting image again."""
     async with attached(tmp_path) as (device, path):
         await filesystem.prepare(path, kind, "", read_only=False)
         writes = list(device.writes)

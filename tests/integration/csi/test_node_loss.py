@@ -1,5 +1,8 @@
-"""Recovery with the chart's own rights, between a real API server, its controllers and the real attacher on one side,
-and a playground on the other. Kubelets and scheduler are pretended; all times are shorter than in a cluster."""
+"""Test node-loss recovery with a real API server, its controllers, the CSI attacher and a playground.
+
+Recovery runs with the RBAC permissions of the chart. The kubelets and the scheduler are simulated, and all timeouts are
+shorter than in production.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +88,7 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
 
 @pytest.fixture(scope="module")
 def installed(plane: ControlPlane) -> tuple[list[str], Path]:
-    """The controller's arguments as the chart has them, and a kubeconfig of its service account."""
+    """Install the chart's RBAC objects. Return the controller's arguments and a kubeconfig for its service account."""
     text = subprocess.check_output([program("helm"), "template", "r", CHART, "--namespace=default"], text=True)
     documents = [each for each in yaml.safe_load_all(text) if each]
     plane.make(
@@ -119,8 +122,13 @@ async def until(what: str, found: Callable[[], Awaitable[Any]], patience: float 
 
 
 class World:
-    """running: nodes whose kubelet renews its Lease. before_delete: called before recovery deletes a pod.
-    asked: how often it has read each node, as it does to judge a silent one."""
+    """Simulated kubelets and scheduler, with helpers to create and inspect workloads.
+
+    Attributes:
+        running: Nodes whose kubelet renews its Lease.
+        before_delete: Hook that is called before recovery deletes a pod.
+        asked: How often recovery has read each Node, which it does when the node misses heartbeats.
+    """
 
     def __init__(self, plane: ControlPlane, api: Api, cluster: Cluster, stack: AsyncExitStack) -> None:
         self.plane, self.api, self.cluster, self.stack = plane, api, cluster, stack
@@ -154,7 +162,7 @@ class World:
         return made.id, handle
 
     async def workload(self, name: str, *claims: str, owner: bool = True) -> None:
-        """Its pod is NAME-0."""
+        """Create a StatefulSet, or a bare pod if `owner` is false. The pod is named NAME-0."""
         volumes = [{"name": each, "persistentVolumeClaim": {"claimName": each}} for each in claims]
         mounts = [{"name": each, "mountPath": f"/{each}"} for each in claims]
         spec = {"containers": [{"name": "main", "image": "none", "volumeMounts": mounts}], "volumes": volumes}
@@ -173,7 +181,7 @@ class World:
         return next((each for each in found if each["spec"] == wanted), None)
 
     async def start(self, name: str, node: str, volume: tuple[int, str]) -> BlockVolume:
-        """As scheduler and kubelet do it, once there is a pod that waits."""
+        """Wait for the pending pod, then bind and start it as the scheduler and the kubelet would."""
 
         async def waiting() -> bool:
             pod = await self.pod(name)
@@ -212,7 +220,7 @@ async def world(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[World]:
-    """With two replicas of recovery."""
+    """Run the CSI controller, the attacher, the simulated kubelets and two replicas of recovery."""
     arguments, own = installed
     socket = tmp_path / "csi.sock"
     given = [f"--endpoint=unix://{socket}", f"--client={layout.client_file}", *(f"--node={each}" for each in NODES)]
@@ -255,7 +263,7 @@ async def world(
 
 
 def cut_off(volume: BlockVolume) -> None:
-    """The MDS hears no more of it, and it knows nothing of what happens."""
+    """Stop renewing the volume's session, as if its client were partitioned from the MDS."""
     assert volume._session._renewal is not None
     volume._session._renewal.cancel()
 
@@ -275,7 +283,7 @@ async def mount(world: World, name: str, node: str) -> Partitions:
     return partitions
 
 
-async def test_a_lost_node_is_fenced_before_its_pods_go(world: World) -> None:
+async def test_lost_node_is_fenced_before_its_pods_are_deleted(world: World) -> None:
     volumes = {name: await world.volume(name) for name in ("db", "bare", "busy")}
     shared = await mount(world, "shared", "n1")
     await world.workload("db", "db", "shared")
@@ -306,7 +314,8 @@ async def test_a_lost_node_is_fenced_before_its_pods_go(world: World) -> None:
 
     await until("the silent node to be judged again and again", judged)
     assert not late, "a node whose kubelet runs was taken for lost"
-    world.running -= {"n1", "n2"}  # of n2 only the kubelet
+    # On n2 only the kubelet stops; its volume session stays alive.
+    world.running -= {"n1", "n2"}
     stopped = time.monotonic()
     await until("the event", lambda: world.told("db-0", "CurveNodeFenced"))
     assert late and all(isinstance(each, Fenced) for each in late), f"a late write was accepted: {late}"
@@ -330,21 +339,21 @@ async def test_a_lost_node_is_fenced_before_its_pods_go(world: World) -> None:
     assert not await world.taints("n2")
 
 
-async def test_attachments_that_were_removed_by_hand(world: World) -> None:
+async def test_recovery_handles_manually_deleted_volume_attachments(world: World) -> None:
     volumes = {name: await world.volume(name) for name in ("fenced", "forgotten", "manual")}
     request = mds.AttachVolumeRequest(volume=mds.VolumeRef(id=volumes["manual"][0]), node="n4")
     await world.cluster.mds.namespace.AttachVolume(request)
     for name in ("fenced", "forgotten"):
         await world.workload(name, name, owner=name == "fenced")
         await world.start(name, "n4", volumes[name])
-    # Past the attacher, and with a pod that is gone: nobody tells the MDS.
+    # Delete the pod and bypass the attacher, so that the MDS is never told to detach the volume.
     await world.api.delete(f"{PODS}/forgotten-0", (await world.pod("forgotten"))["metadata"]["uid"], force=True)
     metadata = (await world.attachment("forgotten", "n4"))["metadata"]
     await world.merge(f"{ATTACHMENTS}/{metadata['name']}", {"metadata": {"finalizers": None}})
     await world.api.delete(f"{ATTACHMENTS}/{metadata['name']}", metadata["uid"])
     await until("the release", lambda: world.told("n4", "CurveVolumeReleased"))
     assert [await world.holder(number) for number, _ in volumes.values()] == ["n4", "", "n4"]
-    # In the usual way: Kubernetes attaches it again, which fences the running pod.
+    # After a normal deletion Kubernetes attaches the volume again, which fences the running pod.
     assert "deletionTimestamp" not in (await world.pod("fenced"))["metadata"]
     metadata = (await world.attachment("fenced", "n4"))["metadata"]
     await world.api.delete(f"{ATTACHMENTS}/{metadata['name']}", metadata["uid"])
@@ -352,7 +361,7 @@ async def test_attachments_that_were_removed_by_hand(world: World) -> None:
     assert (await world.pod("fenced"))["metadata"]["deletionGracePeriodSeconds"] > 0
 
 
-async def test_a_job_can_ignore_the_loss_of_a_node(world: World) -> None:
+async def test_job_pod_failure_policy_can_ignore_node_loss(world: World) -> None:
     await world.volume("batch")
     volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": "batch"}}]
     pod = {"containers": [{"name": "main", "image": "none"}], "volumes": volumes, "restartPolicy": "Never"}

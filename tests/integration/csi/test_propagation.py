@@ -1,4 +1,4 @@
-"""What the kubelet sees of mounts that the node service makes in the mount namespace of its pod."""
+"""Test how mounts made in the node service's mount namespace propagate to the kubelet."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ assert len(mountinfo.mounts()) == before + 3
 """
 
 
-def test_a_read_only_bind_is_read_only_for_the_kubelet(tmp_path: Path) -> None:
+def test_read_only_bind_mount_is_read_only_in_kubelet_namespace(tmp_path: Path) -> None:
     command = ["unshare", "--mount", "sh", "-ec", NODE, "node", sys.executable, PLUGIN]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr

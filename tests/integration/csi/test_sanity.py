@@ -1,4 +1,4 @@
-"""csi-sanity against the driver on a playground: every test of an advertised capability, mount and block."""
+"""Run csi-sanity against the driver on a playground, for both the mount and block access types."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Layout]:
 
 @pytest.fixture(scope="module")
 def driver(layout: Layout, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The CSI socket of a driver with both services."""
+    """Start a driver with the controller and node services, and yield the path of its socket."""
     folder = tmp_path_factory.mktemp("drv")
     sock = folder / "csi.sock"
     with (folder / "driver.log").open("wb") as log:
@@ -79,7 +79,7 @@ def driver(layout: Layout, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 @pytest.mark.turns(2)
 @pytest.mark.parametrize("access", ["mount", "block"])
-def test_sanity(driver: Path, layout: Layout, access: str) -> None:
+def test_csi_sanity_suite_passes(driver: Path, layout: Layout, access: str) -> None:
     base = driver.parent / access
     base.mkdir()
     parameters = base / "parameters.yaml"
@@ -98,7 +98,7 @@ def test_sanity(driver: Path, layout: Layout, access: str) -> None:
     assert summary is not None and done.returncode == 0, "csi-sanity reports failures, see its output above"
     passed, failed = int(summary.group(1)), int(summary.group(2))
     print(f"csi-sanity {access}: {passed} passed")
-    # Skipped are the tests of snapshots, clones, groups and volume attributes, which are not advertised.
+    # csi-sanity skips snapshots, clones, groups and volume attributes, because the driver does not advertise them.
     assert failed == 0 and passed >= 45
     left = [mount.target for mount in mountinfo.mounts() if mount.target.is_relative_to(base)]
     assert not left

@@ -1,4 +1,4 @@
-"""A playground with file systems, as tests use it."""
+"""Harness for running file system tests on a playground."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def until_data(condition: Callable[[], Any], seconds: float = PATIENCE) -> Any:
 
 @dataclass(frozen=True)
 class Mounted:
-    """one, other: two mounts of it, each with a data process of its own."""
+    """A file system with two mounts, `one` and `other`, each served by its own data process."""
 
     name: str
     one: Path
@@ -56,6 +56,8 @@ class Mounted:
 
 
 class Files:
+    """A running playground with helpers to create and mount file systems and to kill processes."""
+
     def __init__(self, playground: Playground, folder: Path) -> None:
         self.playground = playground
         self.folder = folder
@@ -96,20 +98,21 @@ class Files:
         return next((one for one in self.host("ListMounts", pb.ListRequest()).mounts if one.path == str(path)), None)
 
     def data_process(self, path: Path) -> int:
-        """Its pid, when one serves."""
+        """Wait until the mount is healthy and return the PID of its data process."""
         return int(until(lambda: (one := self.mount_at(path)) and one.health == pb.HEALTH_HEALTHY and one.pid))
 
     def kill(self, *victims: str | int) -> None:
-        """kill -9 of processes of the playground, and of pids."""
+        """Send SIGKILL to playground processes, given by name or PID."""
         found = [self.playground.identity(one) if isinstance(one, str) else identity(one) for one in victims]
         kill([one for one in found if one is not None])
 
     def heal(self) -> None:
+        """Restart every playground process that is not running."""
         asyncio.run(self.playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT))
 
     @contextmanager
     def configured(self, **file_cache: bool | float | str) -> Iterator[None]:
-        """The volume host."""
+        """Run the volume host with the given file cache settings for the duration of the context."""
 
         def restart(settings: Mapping[str, bool | float | str]) -> None:
             self.kill("volumehost")
@@ -123,7 +126,11 @@ class Files:
             restart(before)
 
     def make_lead(self, name: str, change: Callable[[], Any]) -> None:
-        """Of the two metaservers that run in the end, this one alone has the newest entry. change: makes one."""
+        """Make the named metaserver the Raft leader.
+
+        Two metaservers are left running, and only the named one has the latest log entry. `change` must append an
+        entry.
+        """
         behind, last = (each for each in METASERVERS if each != name)
         self.kill(behind)
         change()
@@ -133,6 +140,7 @@ class Files:
 
     @contextmanager
     def made(self, name: str, store: str = "", options: Mapping[str, str] = {}) -> Iterator[Mounted]:
+        """Create a file system, mount it twice and unmount it on exit."""
         keep = lifecycle.LEAST_KEEP
         made = self.on_cluster(lambda c: lifecycle.create(c, name, store=store, options=options, keep=keep))
         paths = [self.folder / f"{name}-{number}" for number in (1, 2)]

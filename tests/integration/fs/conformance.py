@@ -1,4 +1,4 @@
-"""Suites of others in a mount: pjdfstest and fsx, from crates.io. `make conformance` builds them and runs this file."""
+"""Run the third-party suites pjdfstest and fsx on a mount. `make conformance` builds them and runs this file."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ def run(*command: object) -> str:
 def test_pjdfstest(here: Path, tmp_path: Path) -> None:
     (tmp_path / "settings").write_text(PJDFSTEST)
     told = run("pjdfstest", "-c", tmp_path / "settings", "-p", here)
-    print("\n".join(line for line in told.splitlines() if not line.endswith(" ok")))  # what it has skipped, and why
+    # Show which tests were skipped and why.
+    print("\n".join(line for line in told.splitlines() if not line.endswith(" ok")))
     (summary,) = re.findall(r"Summary: (0 failed, .* [1-9]\d* passed.*)", told)
     print(f"pjdfstest: {summary}")
 
@@ -45,5 +46,6 @@ def test_pjdfstest(here: Path, tmp_path: Path) -> None:
 def test_fsx(here: Path, tmp_path: Path, size: int) -> None:
     weights = "\n".join(f"{name} = {weight}" for name, weight in WEIGHTS.items())
     (tmp_path / "settings").write_text(f"flen = {size}\n[opsize]\nmax = {size // 16}\n[weights]\n{weights}\n")
-    (here / "a" / "b" / "c").mkdir(parents=True)  # it begins under a lease
+    # Nest the file so that it is created under a lease.
+    (here / "a" / "b" / "c").mkdir(parents=True)
     print(run("fsx", "-f", tmp_path / "settings", "-N", 5000, "-P", tmp_path, here / "a" / "b" / "c" / "file").strip())

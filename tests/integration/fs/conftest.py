@@ -1,4 +1,4 @@
-"""One playground with metaservers for all tests here, and for each test a file system of its own, mounted twice."""
+"""Fixtures that provide a shared playground with metaservers, and file systems that are mounted twice."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _numbers = itertools.count(1)
 
 @cache
 def _own_mounts() -> None:
-    """Once: from a second namespace, what a playground that runs already mounts would not be seen."""
+    """Enter a private mount namespace, once only: a second one would hide new mounts of a running playground."""
     libc = ctypes.CDLL(None, use_errno=True)
     new_namespace, recursive, private = 0x20000, 0x4000, 0x40000
     if libc.unshare(new_namespace) or libc.mount(b"none", b"/", None, recursive | private, None):
@@ -42,7 +42,8 @@ def _running() -> Iterator[Files]:
         pytest.skip("mounting needs root")
     _own_mounts()
     folder = Path(tempfile.mkdtemp(prefix="cf"))
-    folder.chmod(0o755)  # other users work in the mounts
+    # Some tests access the mounts as other users.
+    folder.chmod(0o755)
     playground = Playground(folder / "pg")
     try:
         options = PlaygroundOptions(pool_size=GiB, log_size=LOG_SIZE, files=True)
@@ -65,7 +66,7 @@ def files() -> Iterator[Files]:
 
 @pytest.fixture(scope="module")
 def own_files(request: pytest.FixtureRequest) -> Iterator[Files]:
-    """A playground for this module alone; its `MDS` has further settings of the MDS."""
+    """Run a separate playground for one module. The module's `MDS` dictionary overrides MDS settings."""
     usual = Layout._mds
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Layout, "_mds", lambda layout, n: usual(layout, n) | request.module.MDS)
@@ -87,7 +88,7 @@ def _shared(files: Files) -> Iterator[Mounted]:
 
 @pytest.fixture
 def here(_shared: Mounted) -> Path:
-    """A new directory in a file system that the module's tests share."""
+    """Return a new directory in the file system that the module's tests share."""
     folder = _shared.one / f"test{next(_numbers)}"
     folder.mkdir()
     folder.chmod(0o777)
@@ -96,13 +97,13 @@ def here(_shared: Mounted) -> Path:
 
 @pytest.fixture
 def there(_shared: Mounted, here: Path) -> Path:
-    """The same in another mount."""
+    """Return the `here` directory as seen through the second mount."""
     return _shared.other / here.name
 
 
 @pytest.fixture
 def s3(tmp_path: Path) -> Iterator[str]:
-    """The endpoint of a server with the bucket `bucket`, which is the directory of that name."""
+    """Run an S3 server and yield its endpoint. The bucket `bucket` is stored in `tmp_path / "bucket"`."""
     (tmp_path / "bucket").mkdir()
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]

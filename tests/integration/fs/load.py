@@ -1,8 +1,10 @@
-"""Random calls on a mount, each made on a local directory too: results, errors and trees must be the same.
+"""Run random system calls on a mount and on a local directory, and compare results, errors and trees.
 
-`python files_load.py SEED MOUNT OTHER_MOUNT LOCAL` works until its standard input ends, and prints "." for every call.
-Whenever no file is open it goes on in the other mount: there everything must be as it was left. Last comes a line with
-the number of calls and the seconds of the longest.
+Usage: load.py SEED MOUNT OTHER_MOUNT LOCAL
+
+The program runs until its standard input is closed and prints "." for every call. It periodically switches to the other
+mount while no file is open, and checks that the tree there is identical. The last line gives the number of calls and
+the duration of the slowest in seconds.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ def fallocate(file: int, mode: int, offset: int, length: int) -> None:
 
 
 def content(path: Path) -> str:
-    """Of all that calls can have written."""
+    """Return a hash of all regions of the file that the random calls can write."""
     with path.open("rb") as file:
         parts = [os.pread(file.fileno(), 1 << 20, start) for start in (0, BLOCK - (1 << 19), CHUNK - (1 << 19))]
     return hashlib.sha1(b"".join(parts)).hexdigest()
@@ -64,7 +66,10 @@ def tree(root: Path) -> dict[str, Any]:
 
 
 def tree_after_others(root: Path) -> dict[str, Any]:
-    """The kernel cannot follow a directory that another mount has moved while any rename is under way in this one."""
+    """Read the tree, retrying on ESTALE.
+
+    While any rename is in progress on this mount, the kernel cannot follow a directory that another mount has moved.
+    """
     deadline = time.monotonic() + 60
     while True:
         try:
@@ -118,7 +123,7 @@ def on_contents(rng: random.Random, count: int) -> tuple[str, Call]:
 
 
 def draw(rng: random.Random, count: int) -> tuple[str, Call]:
-    """count: of open files."""
+    """Return a random call and its description, given that `count` files are open."""
     chance = rng.random()
     if chance < 0.1 and count < 3:
         name, more = rng.choice(NAMES), rng.choice((0, 0, 0, os.O_TRUNC, os.O_APPEND, os.O_DSYNC))
@@ -154,7 +159,8 @@ def main() -> None:
         assert got == expected, f"data differ: {got!r}, not {expected!r}, after {done[-15:]}"
         print(".", end="", flush=True)
         if len(done) > stay and not ours:
-            time.sleep(VALID)  # for so long the other kernel believes what it has
+            # Wait until the kernel's cache for the other mount has expired.
+            time.sleep(VALID)
             mount, other, stay = other, mount, len(done) + 300
             assert tree_after_others(mount) == tree(local), f"data differ in the other mount, after {done[-15:]}"
     for file in ours:

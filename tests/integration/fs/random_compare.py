@@ -1,9 +1,9 @@
-"""Runs random operations on a randomly chosen mount and on a local directory, and compares every result.
+"""Run random operations on a randomly chosen mount and on a local directory, and compare every result.
 
-Usage: files_random_compare.py SEED MOUNT MOUNT LOCAL
+Usage: random_compare.py SEED MOUNT MOUNT LOCAL
 
-A mount may cache names and attributes for a second, so operations run under a lock, after which nothing older may
-be used. Operations that only open a file in the top directory also run without the lock (close-to-open consistency).
+A mount may cache names and attributes for a second, so operations run under a file lock, which invalidates older cached
+state. Operations that only open a file in the top directory also run without the lock (close-to-open consistency).
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def describe(path: Path) -> object:
 
 
 def draw(rng: random.Random) -> tuple[str, bool, Operation]:
-    """Returns the description of a random operation, whether it needs the lock, and the operation."""
+    """Return the description of a random operation, whether it needs the lock, and the operation."""
     name, other = rng.sample(FILES, 2)
     directory, other_directory = rng.sample(DIRECTORIES, 2)
     offset, size = rng.choice((0, PAGE, rng.randrange(200_000))), rng.choice(SIZES)

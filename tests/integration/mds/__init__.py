@@ -1,0 +1,1 @@
+"""Integration tests of the metadata service (MDS) with a real etcd."""

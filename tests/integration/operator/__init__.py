@@ -1,0 +1,1 @@
+"""Integration tests of the operator against a real Kubernetes API server."""

@@ -1,0 +1,1 @@
+"""Integration tests of the playground, a local cluster of real processes."""

@@ -1,0 +1,1 @@
+"""Integration tests of clusters that mix the current and the previous release."""

@@ -1,0 +1,1 @@
+"""Integration tests of the volume host with real mounts and loop devices."""

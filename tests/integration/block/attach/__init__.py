@@ -1,0 +1,1 @@
+"""Integration tests of attaching block volumes over NBD."""

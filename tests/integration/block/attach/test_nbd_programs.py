@@ -1,4 +1,4 @@
-"""The NBD server against the programs people use: nbdinfo, nbdcopy, qemu-img, qemu-io, fio."""
+"""Test the NBD server with standard clients: nbdinfo, nbdcopy, qemu-img, qemu-io and fio."""
 
 from __future__ import annotations
 
@@ -24,6 +24,8 @@ pytestmark = [pytest.mark.timeout(180)]
 
 
 class Server:
+    """A volume process that exports a local file over NBD on a Unix socket."""
+
     def __init__(self, folder: Path, *options: str, delay: float) -> None:
         self.file = folder / "1"
         self.socket = folder / "nbd.sock"
@@ -69,7 +71,7 @@ def command(*parts: str | Path, ok: bool = True) -> str:
     return done.stdout + done.stderr
 
 
-def test_nbdinfo(serve: Callable[..., Server]) -> None:
+def test_nbdinfo_reports_export_size_and_capabilities(serve: Callable[..., Server]) -> None:
     server = serve()
     (export,) = json.loads(command("nbdinfo", "--json", server.uri))["exports"]
     assert export["export-size"] == SIZE and export["description"] == "Curve volume 1"
@@ -84,7 +86,7 @@ def test_nbdinfo(serve: Callable[..., Server]) -> None:
     command("nbdinfo", f"nbd+unix:///absent?socket={server.socket}", ok=False)
 
 
-def test_nbdcopy_there_and_back(serve: Callable[..., Server], tmp_path: Path) -> None:
+def test_nbdcopy_round_trip_preserves_data(serve: Callable[..., Server], tmp_path: Path) -> None:
     server = serve()
     source, back = tmp_path / "source", tmp_path / "back"
     source.write_bytes(os.urandom(SIZE - 8 * MiB) + bytes(8 * MiB))
@@ -94,7 +96,7 @@ def test_nbdcopy_there_and_back(serve: Callable[..., Server], tmp_path: Path) ->
     assert back.read_bytes() == source.read_bytes()
 
 
-def test_qemu_img_and_qemu_io(serve: Callable[..., Server], tmp_path: Path) -> None:
+def test_qemu_img_and_qemu_io_write_zero_and_discard_correctly(serve: Callable[..., Server], tmp_path: Path) -> None:
     server = serve()
     source = tmp_path / "source"
     source.write_bytes(os.urandom(SIZE))
@@ -114,7 +116,7 @@ def test_qemu_img_and_qemu_io(serve: Callable[..., Server], tmp_path: Path) -> N
     assert server.file.stat().st_blocks * 512 <= SIZE - 7 * MiB, "the discard freed nothing"
 
 
-def test_fio_verifies(serve: Callable[..., Server]) -> None:
+def test_fio_random_writes_pass_verification(serve: Callable[..., Server]) -> None:
     if "nbd" not in command("fio", "--enghelp"):
         pytest.skip("this fio was built without its nbd engine")
     server = serve(delay=0.001)
@@ -127,15 +129,15 @@ def test_fio_verifies(serve: Callable[..., Server]) -> None:
     assert job["error"] == 0 and job["read"]["total_ios"] > 0
 
 
-def test_read_only_export(serve: Callable[..., Server]) -> None:
+def test_read_only_export_is_advertised_and_readable(serve: Callable[..., Server]) -> None:
     server = serve("--read-only")
     (export,) = json.loads(command("nbdinfo", "--json", server.uri))["exports"]
     assert export["is_read_only"] is True and export["can_trim"] is False
     command("nbdcopy", server.uri, "null:")
 
 
-def test_refusals_keep_the_connection(serve: Callable[..., Server]) -> None:
-    """Beyond the end, unknown commands and too long reads are answered with errors; what follows works."""
+def test_invalid_nbd_requests_return_errors_and_keep_connection_open(serve: Callable[..., Server]) -> None:
+    """Covers out-of-range requests, unknown commands and oversized reads."""
     server = serve()
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(30)
@@ -180,7 +182,8 @@ def test_many_requests_in_flight_from_many_connections(serve: Callable[..., Serv
         stream.read(10)
         connections.append((connection, stream))
     for number, (connection, _) in enumerate(connections):
-        for block in range(600):  # more than one connection may have in hand
+        # This exceeds the limit of in-flight requests per connection.
+        for block in range(600):
             offset = (number * 600 + block) * 4096
             payload = struct.pack("<Q", offset) * 512
             connection.sendall(request.pack(0x25609513, 0, 1, block, offset, 4096) + payload)

@@ -1,0 +1,1 @@
+"""Integration tests of chunkserver processes and their disks."""

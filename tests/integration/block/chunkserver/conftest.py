@@ -1,4 +1,4 @@
-"""Chunkserver processes with their real log, data port and consensus, under an MDS that does what the test says."""
+"""Fixtures that run real chunkserver processes under a fake MDS that the test controls."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ DEADLINE = 60.0
 
 
 class ScriptedMds(mds_pb2_grpc.TopologyServicer, mds_pb2_grpc.HeartbeatServicer):
-    """Registers disks, keeps the last reports, and repeats `orders` in every reply until their effect shows."""
+    """A fake MDS that registers chunkservers and records their latest heartbeats.
+
+    Every heartbeat reply repeats `orders`, and orders the creation of the copysets in `wanted` until they are reported.
+    """
 
     def __init__(self) -> None:
         self.cluster_id = "cluster-one"
@@ -47,8 +50,10 @@ class ScriptedMds(mds_pb2_grpc.TopologyServicer, mds_pb2_grpc.HeartbeatServicer)
         self.reports: dict[int, dict[int, Any]] = {}
         self.beats: dict[int, Any] = {}
         self.sizes: list[int] = []
-        self.wanted: dict[int, tuple[int, ...]] = {}  # copyset → members
-        self.orders: list[tuple[int, Any]] = []  # (chunkserver, order)
+        # Maps a copyset ID to its members.
+        self.wanted: dict[int, tuple[int, ...]] = {}
+        # Pairs of chunkserver ID and order.
+        self.orders: list[tuple[int, Any]] = []
         self.address = ""
 
     async def start(self) -> None:
@@ -101,7 +106,7 @@ class ScriptedMds(mds_pb2_grpc.TopologyServicer, mds_pb2_grpc.HeartbeatServicer)
 
 
 class Process:
-    """One chunkserver process; restarted on the same directory with another port."""
+    """A chunkserver process. A restart keeps the data directory but listens on a new port."""
 
     def __init__(self, root: Path, name: str, mds: str, keyring: Path, **config: Any) -> None:
         self.root = root
@@ -137,7 +142,7 @@ class Process:
             )
 
     def kill(self, number: int = signal.SIGKILL) -> int:
-        """Ends it; its exit status."""
+        """Send the signal, wait for the process to exit and return its exit status."""
         process, self.process = self.process, None
         if process is None:
             return 0
@@ -150,7 +155,7 @@ class Process:
                 process.wait()
 
     async def wait(self) -> int:
-        """Its exit status; the MDS of the test goes on meanwhile."""
+        """Return the exit status without blocking the event loop, on which the fake MDS runs."""
         assert self.process is not None
         status = await asyncio.to_thread(self.process.wait, DEADLINE)
         self.process = None
@@ -161,6 +166,8 @@ class Process:
 
 
 class Cluster:
+    """A fake MDS with its chunkserver processes."""
+
     def __init__(self, root: Path) -> None:
         self.root = root
         self.mds = ScriptedMds()
@@ -174,7 +181,7 @@ class Cluster:
         await self.mds.start()
         for number in range(count):
             self.add(f"cs{number + 1}", **config).start()
-            # One after the other, so that process n is chunkserver n.
+            # Start them one at a time, so that process n is assigned chunkserver ID n.
             await self.until(lambda number=number: len(self.mds.beats) == number + 1, "registration")
 
     def add(self, name: str, root: Path | None = None, **config: Any) -> Process:
@@ -204,7 +211,7 @@ class Cluster:
             await asyncio.sleep(0.02)
 
     async def copyset(self, number: int, members: Iterable[int]) -> int:
-        """Creates it and waits for a leader; its group id."""
+        """Create a copyset, wait until it has a leader and return its Raft group ID."""
         members = tuple(members)
         self.mds.wanted[number] = members
         await self.until(
@@ -220,7 +227,7 @@ class Cluster:
 
 
 class Client:
-    """A writer of one volume in one copyset: exactly once, retried until the deadline."""
+    """A client for one volume in one copyset. It retries until the deadline, with exactly-once writes."""
 
     def __init__(self, cluster: Cluster, group: int, *, volume: int = VOLUME, epoch: int = 1, generation: int = 1):
         self.cluster = cluster
@@ -291,7 +298,7 @@ class Client:
         return bytes(reply.payload)
 
     async def verify(self) -> None:
-        """Everything acknowledged is there."""
+        """Assert that every acknowledged write can be read back."""
         for (chunk, block), data in self.shadow.items():
             assert await self.read(chunk, block) == data, f"chunk {chunk} block {block}"
 
@@ -316,7 +323,7 @@ def http(port: int, path: str) -> tuple[int, str]:
 def _surroundings(tmp_path: Path) -> Iterator[None]:
     logs.configure("warning")
     yield
-    # Chunk files are really allocated: what a test leaves would fill the disk of the machine.
+    # Chunk files are fully allocated, so leftovers would fill the machine's disk.
     shutil.rmtree(tmp_path, ignore_errors=True)
 
 

@@ -1,4 +1,4 @@
-"""A disk that is really full: a small file system of its own, until nothing fits any more, and back."""
+"""Test how a chunkserver behaves when its disk fills up, and that it recovers when space is freed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Block = Callable[[int], bytes]
 
 @pytest.fixture
 def small_disk(tmp_path: Path, real: SimpleNamespace) -> Iterator[Path]:
-    """An ext4 of 256 MiB on a loop device."""
+    """Mount a 256 MiB ext4 file system on a loop device."""
     if not real.root:
         pytest.fail("this test mounts a file system: run it as root", pytrace=False)
     image, mount = tmp_path / "disk.img", tmp_path / "disk"
@@ -39,7 +39,7 @@ def small_disk(tmp_path: Path, real: SimpleNamespace) -> Iterator[Path]:
 
 @pytest.fixture
 async def full_cluster(small_disk: Path, cluster: Any) -> Any:
-    """Depends on the disk, so that its process ends before the disk is unmounted."""
+    """Start one chunkserver on the small disk. The argument order stops it before the disk is unmounted."""
     await cluster.mds.start()
     process = cluster.add(
         "cs1",
@@ -56,7 +56,7 @@ def disk_state(cluster: Any) -> int:
     return int(cluster.mds.beats[1].disk)
 
 
-async def test_a_used_up_pool_refuses_new_chunks_until_some_return(full_cluster: Any, block: Block) -> None:
+async def test_exhausted_chunk_pool_rejects_new_chunks_until_one_is_deleted(full_cluster: Any, block: Block) -> None:
     cluster = full_cluster
     client = cluster.client(await cluster.copyset(1, [1]))
     await cluster.until(lambda: disk_state(cluster) == mds_pb2.DISK_STATE_NORMAL, "formatted pool")
@@ -72,13 +72,14 @@ async def test_a_used_up_pool_refuses_new_chunks_until_some_return(full_cluster:
     await client.verify()
     waiting = asyncio.create_task(client.write(9, 0, block(9)))
     await client.delete(2)
-    await waiting  # by itself, once the chunk has returned
+    # The client's retry succeeds once the deleted chunk is back in the pool.
+    await waiting
     await client.delete(1)
     await cluster.until(lambda: disk_state(cluster) == mds_pb2.DISK_STATE_NORMAL, "report of a normal disk")
     await client.verify()
 
 
-async def test_a_full_file_system_makes_the_store_read_only_until_there_is_space(
+async def test_full_file_system_makes_chunk_store_read_only_until_space_is_freed(
     full_cluster: Any, small_disk: Path, block: Block
 ) -> None:
     cluster = full_cluster
@@ -93,7 +94,7 @@ async def test_a_full_file_system_makes_the_store_read_only_until_there_is_space
                     file.write(bytes(size))
             except OSError:
                 pass
-    # Whatever the log needs checkpoints for: they cannot be written.
+    # Checkpoints cannot be written now, so the log fills up and writes are rejected.
     refused: list[CurveError] = []
     data = os.urandom(MiB)
     for number in range(800):
@@ -112,7 +113,8 @@ async def test_a_full_file_system_makes_the_store_read_only_until_there_is_space
     process = cluster.processes[0]
     process.kill(signal.SIGKILL)
     process.start()
-    await client.verify()  # a restart needs no space, and reads go on
+    # A restart needs no free space, and reads still work.
+    await client.verify()
     waiting = asyncio.create_task(client.write(1, 2000, block(2000)))
     filler.unlink()
     await waiting

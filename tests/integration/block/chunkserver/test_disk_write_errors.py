@@ -1,5 +1,4 @@
-"""A real file system on a disk that fails a write: whoever syncs must hear of it, and nobody may go by what only the
-page cache holds."""
+"""Test write errors on a real file system: syncs must report them, and cached data must not be trusted."""
 
 from __future__ import annotations
 
@@ -48,14 +47,14 @@ def failing(tmp_path: Path, real: SimpleNamespace) -> Iterator[Disk]:
     try:
         yield disk
     finally:
-        gc.collect()  # descriptors are closed with their last reference
+        # File descriptors are closed only when their last reference is dropped.
+        gc.collect()
         problems = disk.remove()
     assert problems == []
 
 
-async def test_a_checkpoint_tells_of_a_write_that_failed(failing: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One, and everything after it succeeds. Else the log would go, and with it the only copy here of what was
-    acknowledged."""
+async def test_checkpoint_fails_after_transient_write_error(failing: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the log would be truncated, losing this replica's only copy of acknowledged data."""
     failures: list[CurveError] = []
     root = failing.data / "cs"
     pool = ChunkPool(root / "pool", PoolConfig(size=3 * 17 * MiB, first_batch=3, ready=1), failures.append)
@@ -88,8 +87,8 @@ async def test_a_checkpoint_tells_of_a_write_that_failed(failing: Disk, monkeypa
         copyset.chunks.close_all()
 
 
-def test_a_log_that_failed_to_sync_is_read_from_the_disk(failing: Disk) -> None:
-    """The process ends and starts in place: the entry is in the page cache, but a vote for it would be a lie."""
+def test_log_reopened_after_failed_sync_ignores_page_cache(failing: Disk) -> None:
+    """After a restart the entry is still in the page cache, but it is not durable and must not be acknowledged."""
     config = LogConfig(segment_size=4 * MiB, max_size=16 * MiB)
 
     closing = contextlib.ExitStack()
@@ -127,12 +126,13 @@ def test_a_log_that_failed_to_sync_is_read_from_the_disk(failing: Disk) -> None:
         assert third.groups[GROUP].last_index == 2 and not third.damage
 
 
-async def test_a_chunkserver_says_that_its_disk_has_failed(failing: Disk, cluster: Any, block: Any) -> None:
-    """To the MDS, before it ends; else it would be started, trusted and ended again for ever."""
+async def test_chunkserver_reports_disk_failure_to_mds_before_exiting(failing: Disk, cluster: Any, block: Any) -> None:
+    """Otherwise it would be restarted, treated as healthy and fail again in an endless loop."""
     await cluster.mds.start()
     process = cluster.add("cs1", data=str(failing.data / "cs"))
     heard: list[Any] = []
-    for _ in range(3):  # half a second may be too short on a busy machine
+    # Retry, because the half second allowed for the report may be too short on a busy machine.
+    for _ in range(3):
         process.start()
         group = await cluster.copyset(1, [1])
         client = cluster.client(group)
@@ -148,5 +148,6 @@ async def test_a_chunkserver_says_that_its_disk_has_failed(failing: Disk, cluste
             break
         cluster.mds.reports.clear()
     assert heard[-1].disk == mds_pb2.DISK_STATE_ERROR, heard
-    said = heard[-1].failure  # EIO, or EROFS when the file system's journal met the error first
+    # The error is EIO, or EROFS if the file system's journal hit the failure first.
+    said = heard[-1].failure
     assert said.at_ms and said.message and f"curve-chunkserver: {said.message}" in process.text()

@@ -1,4 +1,4 @@
-"""Chunkserver processes: replicated I/O, crashes, rot, membership, identity."""
+"""Test chunkserver processes: replicated I/O, crashes, corruption, membership changes and disk identity."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ def chunk_path(cluster: Any, node: int, group: int, chunk: int) -> Path:
 
 
 def rot(path: Path, number: int) -> None:
+    """Flip one bit in the given block of a chunk file."""
     with open(path, "r+b") as file:
         file.seek(DATA_START + number * BLOCK_SIZE + 77)
         old = file.read(1)
@@ -39,7 +40,7 @@ def rot(path: Path, number: int) -> None:
         file.write(bytes([old[0] ^ 0x10]))
 
 
-async def test_one_chunkserver_alone(cluster: Any, block: Block) -> None:
+async def test_single_chunkserver_keeps_data_across_restarts_and_detects_corruption(cluster: Any, block: Block) -> None:
     await cluster.start(1)
     group = await cluster.copyset(1, [1])
     client = cluster.client(group)
@@ -61,7 +62,7 @@ async def test_one_chunkserver_alone(cluster: Any, block: Block) -> None:
         await client.read(1, 1)
 
 
-async def test_three_replicas_are_equal_and_a_flipped_bit_heals(cluster: Any, block: Block) -> None:
+async def test_replicas_are_identical_and_flipped_bit_is_repaired_on_read(cluster: Any, block: Block) -> None:
     await cluster.start(3)
     group = await cluster.copyset(1, [1, 2, 3])
     client = cluster.client(group)
@@ -101,7 +102,7 @@ async def test_three_replicas_are_equal_and_a_flipped_bit_heals(cluster: Any, bl
 
 
 @pytest.mark.timeout(240)
-async def test_kill_9_of_any_process_at_any_time_loses_nothing_acknowledged(cluster: Any, block: Block) -> None:
+async def test_random_sigkills_lose_no_acknowledged_writes(cluster: Any, block: Block) -> None:
     seed = random.randrange(1 << 30)
     print("seed", seed)
     rng = random.Random(seed)
@@ -144,7 +145,7 @@ async def test_kill_9_of_any_process_at_any_time_loses_nothing_acknowledged(clus
         await client.verify()
 
 
-async def test_fencing_through_the_log(cluster: Any, block: Block) -> None:
+async def test_fence_rejects_old_epoch_even_after_leader_change(cluster: Any, block: Block) -> None:
     await cluster.start(3)
     group = await cluster.copyset(1, [1, 2, 3])
     old = cluster.client(group)
@@ -172,7 +173,7 @@ async def test_fencing_through_the_log(cluster: Any, block: Block) -> None:
     assert await new.read(1, 0, 2) == block(3) + block(11), "also after a change of leader"
 
 
-async def test_membership_follows_the_orders(cluster: Any, block: Block) -> None:
+async def test_chunkservers_execute_membership_change_and_leader_transfer_orders(cluster: Any, block: Block) -> None:
     await cluster.start(4)
     group = await cluster.copyset(1, [1, 2, 3])
     client = cluster.client(group)
@@ -181,7 +182,7 @@ async def test_membership_follows_the_orders(cluster: Any, block: Block) -> None
     order = mds_pb2.CopysetOrder
     mds = cluster.mds
     gone = next(node for node in (1, 2, 3) if node != mds.leader(1))
-    # As the MDS does it: the new member first gets a replica that waits, then the leader changes the membership.
+    # Follow the MDS's order: create an empty replica on the new member, then have the leader change the membership.
     joining = order(kind=order.CREATE, pool_id=1, copyset_id=1, epoch=1, members=[1, 2, 3])
     mds.orders.append((4, joining))
     await cluster.until(lambda: 1 in mds.reports.get(4, {}), "waiting replica")
@@ -206,12 +207,12 @@ async def test_membership_follows_the_orders(cluster: Any, block: Block) -> None
     mds.orders = [(leader, transfer)]
     await cluster.until(lambda: mds.leader(1) == target, "transfer of leadership")
     mds.orders = []
-    # With the new member and one old one only: the moved replica is complete.
+    # Leave only the new member and one old member running, to show that the moved replica is complete.
     cluster.processes[next(node for node in (1, 2, 3) if node not in (gone,)) - 1].kill()
     await client.verify()
 
 
-async def test_a_damaged_replica_stays_out_and_is_rebuilt(cluster: Any, block: Block) -> None:
+async def test_replica_with_corrupt_metadata_is_reported_and_rebuilt(cluster: Any, block: Block) -> None:
     await cluster.start(3)
     group = await cluster.copyset(1, [1, 2, 3])
     client = cluster.client(group)
@@ -249,7 +250,7 @@ async def test_a_damaged_replica_stays_out_and_is_rebuilt(cluster: Any, block: B
     await client.verify()
 
 
-async def test_reports_are_sent_on_change_and_in_full_now_and_then(cluster: Any) -> None:
+async def test_heartbeats_omit_unchanged_copysets_except_in_periodic_full_reports(cluster: Any) -> None:
     await cluster.start(1, full_report_every=5)
     for number in range(1, 9):
         await cluster.copyset(number, [1])
@@ -257,10 +258,13 @@ async def test_reports_are_sent_on_change_and_in_full_now_and_then(cluster: Any)
     await cluster.until(lambda: len(cluster.mds.sizes) >= seen + 12, "heartbeats")
     sizes = cluster.mds.sizes[seen + 1 : seen + 12]
     assert set(sizes) == {0, 8}
-    assert sizes.count(8) in (2, 3, 4)  # of those with nothing new, two of three are left out
+    # Two of every three heartbeats that have nothing new are skipped.
+    assert sizes.count(8) in (2, 3, 4)
 
 
-async def test_identity(cluster: Any, real: SimpleNamespace, tmp_path: Path) -> None:
+async def test_chunkserver_refuses_to_start_with_foreign_or_locked_directory_or_bad_config(
+    cluster: Any, real: SimpleNamespace, tmp_path: Path
+) -> None:
     await cluster.start(1)
     process = cluster.processes[0]
     process.kill(signal.SIGTERM)
@@ -291,7 +295,9 @@ async def test_identity(cluster: Any, real: SimpleNamespace, tmp_path: Path) -> 
     assert "colour" in wrong.text()
 
 
-async def test_probes_metrics_and_the_end(cluster: Any, real: SimpleNamespace, block: Block) -> None:
+async def test_chunkserver_serves_probes_and_metrics_and_exits_cleanly_on_sigterm(
+    cluster: Any, real: SimpleNamespace, block: Block
+) -> None:
     (port,) = free_ports(1)
     await cluster.start(1, http=f"127.0.0.1:{port}")
     await cluster.until(lambda: real.http(port, "/readyz")[0] == 200, "readiness")
@@ -316,7 +322,7 @@ async def test_probes_metrics_and_the_end(cluster: Any, real: SimpleNamespace, b
     assert cluster.processes[0].kill(signal.SIGTERM) == 0
 
 
-async def test_a_stopping_chunkserver_hands_its_leaderships_over(cluster: Any, block: Block) -> None:
+async def test_chunkserver_transfers_leadership_on_graceful_shutdown(cluster: Any, block: Block) -> None:
     await cluster.start(3)
     group = await cluster.copyset(1, [1, 2, 3])
     client = cluster.client(group)
