@@ -1,0 +1,1 @@
+"""Unit tests for exposing volumes through NBD, FUSE and loop devices."""

@@ -44,7 +44,7 @@ def negotiation() -> nbd.Negotiation:
     return machine
 
 
-def test_go_with_information() -> None:
+def test_go_option_returns_requested_export_info() -> None:
     machine = negotiation()
     request = option(nbd.Option.GO, info(b"demo", nbd.Info.NAME, nbd.Info.DESCRIPTION, nbd.Info.BLOCK_SIZE))
     used, out = machine.feed(memoryview(request))
@@ -56,14 +56,14 @@ def test_go_with_information() -> None:
     assert Struct(">HIII").unpack(found[3][2]) == (nbd.Info.BLOCK_SIZE, 1, 4096, 32 << 20)
 
 
-def test_transmission_begins_where_negotiation_ends() -> None:
+def test_negotiation_does_not_consume_bytes_after_go() -> None:
     machine = negotiation()
     request = option(nbd.Option.GO, info(b""))
     used, _ = machine.feed(memoryview(request + b"a request follows"))
     assert used == len(request)
 
 
-def test_export_name_of_old_clients() -> None:
+def test_legacy_export_name_option_selects_export() -> None:
     machine = nbd.Negotiation([EXPORT])
     machine.feed(memoryview((1).to_bytes(4, "big")))  # without NO_ZEROES
     _, out = machine.feed(memoryview(option(nbd.Option.EXPORT_NAME, b"demo")))
@@ -87,7 +87,7 @@ def test_list_abort_structured_and_unknown_options() -> None:
     assert machine.closed and machine.transmission is None
 
 
-def test_read_only_export_offers_no_changes() -> None:
+def test_read_only_export_advertises_no_write_commands() -> None:
     flags = nbd.Export("", "", 1, read_only=True).flags
     assert flags & nbd.Transmission.READ_ONLY
     assert not flags & (nbd.Transmission.SEND_TRIM | nbd.Transmission.SEND_WRITE_ZEROES | nbd.Transmission.SEND_FUA)
@@ -95,7 +95,7 @@ def test_read_only_export_offers_no_changes() -> None:
 
 @settings(max_examples=300)
 @given(st.binary(max_size=200), st.integers(1, 40))
-def test_garbage_never_crashes_and_is_refused_or_waited_for(data: bytes, step: int) -> None:
+def test_garbage_input_is_rejected_or_buffered_without_crash(data: bytes, step: int) -> None:
     machine = negotiation()
     pending = b""
     try:
@@ -109,7 +109,7 @@ def test_garbage_never_crashes_and_is_refused_or_waited_for(data: bytes, step: i
 
 
 @given(st.integers(1, 60))
-def test_any_fragmentation_gives_the_same_answer(step: int) -> None:
+def test_fragmented_input_produces_same_reply(step: int) -> None:
     request = FLAGS + option(nbd.Option.LIST) + option(nbd.Option.GO, info(b"demo", nbd.Info.BLOCK_SIZE))
     whole = nbd.Negotiation([EXPORT]).feed(memoryview(request))[1]
     machine, pending, out = nbd.Negotiation([EXPORT]), b"", b""
@@ -127,5 +127,5 @@ def test_any_fragmentation_gives_the_same_answer(step: int) -> None:
         (OSError(5, "x"), 5), (ValueError("x"), 5),
     ],
 )  # fmt: skip
-def test_error_numbers_are_the_protocols(error: CurveError, number: int) -> None:
+def test_errors_map_to_nbd_error_numbers(error: CurveError, number: int) -> None:
     assert error_number(error) == number

@@ -1,4 +1,4 @@
-"""The one-file file system over a device in memory."""
+"""Tests for the FUSE file system that exposes a volume as a single file, using an in-memory device."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_lookup_and_attributes() -> None:
     assert [entry.name for entry in await file.readdir(ROOT, abi.ROOT_INODE, 1)] == [b"..", b"volume"]
 
 
-async def test_reads_end_at_the_end_and_writes_do_not_pass_it() -> None:
+async def test_read_is_truncated_and_write_fails_at_end_of_volume() -> None:
     device = MemoryDevice()
     file = VolumeFile(device)
     assert await file.read(ROOT, FILE_INODE, 0, SIZE - 10, 100) == bytes(device.data[-10:])
@@ -81,7 +81,7 @@ async def test_reads_end_at_the_end_and_writes_do_not_pass_it() -> None:
     assert raised.value.errno == errno.ENOSPC
 
 
-async def test_the_kernel_is_told_to_send_no_flushes_only_where_writes_are_durable() -> None:
+async def test_fsync_returns_enosys_only_if_device_writes_are_durable() -> None:
     device = MemoryDevice()
     await VolumeFile(device).fsync(ROOT, FILE_INODE, 0, True)
     assert device.flushes == 1
@@ -91,7 +91,7 @@ async def test_the_kernel_is_told_to_send_no_flushes_only_where_writes_are_durab
     assert raised.value.errno == errno.ENOSYS
 
 
-async def test_growing_needs_the_word() -> None:
+async def test_file_size_changes_only_after_resize_notification() -> None:
     device = MemoryDevice()
     file = VolumeFile(device)
     device.data += bytes(SIZE)
@@ -153,7 +153,7 @@ async def test_file_device(tmp_path: Path) -> None:
     await device.close()
 
 
-def test_loop_layouts_have_the_kernels_sizes() -> None:
+def test_loop_structs_match_kernel_sizes() -> None:
     assert loop._INFO.size == 232 and loop._CONFIG.size == 304
 
 

@@ -1,4 +1,4 @@
-"""Parts of a chunkserver without its process: pool without a thread, inline executor, a host of one member."""
+"""In-process chunkserver components: a chunk pool without its thread, an inline executor and a fake Raft host."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class InlineExecutor(Executor):
 
 
 class FakeHost:
-    """consensus.api.ConsensusHost of one member that commits at once; `leading` can be switched off."""
+    """A single-member `ConsensusHost` that commits immediately. Clear `leading` to make it a follower."""
 
     def __init__(self, node_id: int = 1) -> None:
         self.node_id = node_id
@@ -141,14 +141,14 @@ class FakeHost:
 
 
 class Disk:
-    """One data directory and what belongs to it, up to the copysets."""
+    """A data directory with its chunk pool, disk monitor and copysets."""
 
     def __init__(self, root: Path, files: int = 8, reserve: int = 0, open_limit: int = 64) -> None:
         self.root = root
         self.failures: list[Exception] = []
         self.open_limit = open_limit
         self.file_system_full = False
-        """No chunk file can be made beyond the pool's."""
+        """If true, allocating a chunk file outside the pool fails with ENOSPC."""
         self.config = PoolConfig(size=files * 17 * MiB, first_batch=files, ready=2, reserve=reserve)
         self.open()
 
@@ -212,14 +212,14 @@ def delete_command(chunk: int, seq: int, **keys: int) -> tuple[bytes, bytes]:
 
 @pytest.fixture(autouse=True)
 def _no_leftovers(tmp_path: Path) -> Iterator[None]:
-    """Chunk files are really allocated: what a test leaves would fill the disk of the machine."""
+    """Delete the test's files, because preallocated chunk files would otherwise fill the disk."""
     yield
     shutil.rmtree(tmp_path, ignore_errors=True)
 
 
 @pytest.fixture
 def parts() -> SimpleNamespace:
-    """The names above, for test modules (they are not importable from here)."""
+    """Expose this module's helpers to test modules, which cannot import conftest."""
     return SimpleNamespace(
         GROUP=GROUP,
         Disk=Disk,

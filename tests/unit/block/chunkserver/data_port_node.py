@@ -30,7 +30,7 @@ def block(number: int) -> bytes:
 
 
 class Node:
-    """A chunkserver's data port over a host that commits at once."""
+    """A chunkserver data port backed by a fake Raft host that commits immediately."""
 
     def __init__(self, root: Path, parts: SimpleNamespace, node: int, keyring: Keyring, files: int = 8) -> None:
         self.parts = parts
@@ -110,7 +110,7 @@ async def read(node: Node, channel: Channel, chunk: int, offset: int, length: in
 def vector(
     node: Node, extents: list[tuple[int, int, int]], *, low: int = 1, reading: bool = False, **keys: int
 ) -> bytes:
-    """extents: chunk, offset, length."""
+    """Pack the header of a vectored request. Each extent is (chunk, offset, length)."""
     fields = {"epoch": 1, "generation": 1, **keys}
     head = VECTOR.pack(node.parts.GROUP, VOLUME, fields["epoch"], fields["generation"], 0, 0 if reading else low)
     body = b""

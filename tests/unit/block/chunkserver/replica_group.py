@@ -1,4 +1,4 @@
-"""Three replicas of one copyset in this process, of which the first one is looked at."""
+"""Three in-process replicas of one copyset. Replica 1 is the one under test."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def block(number: int) -> bytes:
 
 
 class LocalReplicas:
-    """The other members are machines in this process; the answers are those the data port would give."""
+    """Serves block fetches from in-process replicas, with the same replies as the data port."""
 
     def __init__(self) -> None:
         self.machines: dict[int, Copyset] = {}
@@ -97,6 +97,7 @@ class Group:
         return command
 
     def rot(self, chunk: int, number: int, node: int = 1) -> None:
+        """Flip one bit of a block on a replica's disk."""
         opened = self.machines[node].chunks.get(chunk)
         assert opened is not None
         position = DATA_START + number * BLOCK_SIZE + 1000
@@ -104,7 +105,7 @@ class Group:
         os.pwrite(opened.fd, bytes([old ^ 4]), position)
 
     def use_up(self, node: int) -> None:
-        """Another copyset takes all that this disk has."""
+        """Exhaust the chunk pool and the file system of a replica's disk."""
         disk = self.disks[node]
         disk.file_system_full = True
         disk.settle()
@@ -113,7 +114,7 @@ class Group:
                 disk.pool.take(disk.root / f"taken_{number}")
 
     async def run_out_of_space(self) -> None:
-        """Chunks 1, 2, 3 are written; replica 1 has no file for the last one, and leaves it to the others."""
+        """Write chunks 1 to 3. Replica 1 has no space for chunk 3 and relies on its peers for that data."""
         self.disks[1].file_system_full = True
         for chunk in (1, 2, 3):
             self.write(chunk, 0, chunk, chunk + 10)

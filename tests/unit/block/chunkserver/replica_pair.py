@@ -1,4 +1,4 @@
-"""Two replicas: commands for both, and a copy from one to the other."""
+"""Helpers that apply commands to two replicas and transfer a Raft snapshot between them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.unit.block.chunkserver.single_replica import Replica
 
 
 async def copied(source: Replica, target: Replica) -> list[Piece]:
-    """The receiver's machine is asked what it has; returns what was sent."""
+    """Transfer a snapshot, omitting what the target already has, and return the pieces that were sent."""
     taken = await source.machine.snapshot()
     sink = await target.machine.restore()
     taken.leave_out(sink.held)

@@ -1,4 +1,4 @@
-"""A copyset's replica by itself: commands are applied as they are made."""
+"""A standalone copyset replica that applies commands directly, without Raft."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bad blocks: fetched from a replica that is recent enough, verified, put back; and what happens when there is none."""
+"""Tests for repairing corrupt blocks from an up-to-date replica, on read and during scrub."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def group(tmp_path: Path, parts: SimpleNamespace) -> Group:
     return Group(tmp_path, parts)
 
 
-async def test_a_flipped_bit_is_answered_from_another_replica_and_healed(group: Group) -> None:
+async def test_corrupt_block_is_read_from_peer_and_repaired(group: Group) -> None:
     group.write(1, 0, *range(1, 9))
     group.rot(1, 3)
     group.rot(1, 6)
@@ -36,7 +36,7 @@ async def test_a_flipped_bit_is_answered_from_another_replica_and_healed(group: 
     assert bytes(verified_read.read_now(group.mine, 1, 3 * BLOCK_SIZE, BLOCK_SIZE) or b"") == block(4)
 
 
-async def test_each_block_comes_from_whoever_has_it(group: Group) -> None:
+async def test_each_corrupt_block_is_fetched_from_a_peer_with_a_good_copy(group: Group) -> None:
     group.write(1, 0, *range(1, 9))
     for number in range(8):
         group.rot(1, number)
@@ -44,7 +44,7 @@ async def test_each_block_comes_from_whoever_has_it(group: Group) -> None:
     assert bytes(await group.read(1, 0, 8)) == b"".join(map(block, range(1, 9)))
 
 
-async def test_without_a_good_copy_it_is_corruption_naming_chunk_and_block(group: Group) -> None:
+async def test_read_without_good_copy_raises_corruption_with_chunk_and_block(group: Group) -> None:
     group.write(17, 0, 1, 2, 3)
     for node in (1, 2, 3):
         group.rot(17, 1, node=node)
@@ -55,7 +55,7 @@ async def test_without_a_good_copy_it_is_corruption_naming_chunk_and_block(group
     assert bytes(await group.read(17, 0, 3)) == block(1) + block(22) + block(3), "and writing it anew heals it"
 
 
-async def test_while_others_are_down_it_is_unavailable_not_lost(group: Group) -> None:
+async def test_corrupt_block_is_unavailable_while_good_replica_is_down(group: Group) -> None:
     group.write(1, 0, 1)
     group.rot(1, 0)
     group.rot(1, 0, node=2)
@@ -66,7 +66,7 @@ async def test_while_others_are_down_it_is_unavailable_not_lost(group: Group) ->
     assert bytes(await group.read(1, 0, 1)) == block(1)
 
 
-async def test_an_older_replica_is_not_believed(group: Group) -> None:
+async def test_repair_waits_for_up_to_date_replica(group: Group) -> None:
     group.write(1, 0, 1)
     newer = group.write(1, 0, 2, nodes=(1,))
     group.rot(1, 0)
@@ -95,12 +95,12 @@ async def test_a_write_during_the_repair_wins(group: Group) -> None:
             group.write(1, 0, 2, nodes=(1,))
 
     group.replicas.before = overwrite
-    # The replica asked has applied less than it is asked for only from now on: it answers with the old block.
+    # The peer was up to date when the fetch began, so it replies with the old block.
     assert bytes(await group.read(1, 0, 1)) == block(2)
     assert done
 
 
-async def test_a_hollow_chunk_is_read_from_others_and_filled_when_there_is_space(
+async def test_chunk_without_data_is_read_from_peers_and_filled_when_space_returns(
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
     group = Group(tmp_path, parts, files=2)
@@ -143,7 +143,7 @@ async def test_known_bad_blocks_are_fetched_without_being_read(tmp_path: Path, p
     assert bytes(await group.read(3, 0, 3)) == block(3) + block(77) + bytes(BLOCK_SIZE)
 
 
-async def test_the_scrub_heals_cold_chunks_when_they_are_due(group: Group) -> None:
+async def test_scrub_repairs_cold_chunks_when_due(group: Group) -> None:
     for chunk in (1, 2):
         group.write(chunk, 0, *range(1, 300))
     await group.mine.checkpoint()
@@ -162,8 +162,7 @@ async def test_the_scrub_heals_cold_chunks_when_they_are_due(group: Group) -> No
 
 
 @pytest.mark.parametrize("wrong_at_start", [False, True])
-async def test_the_scrub_goes_on_after_a_clock_that_was_ahead(group: Group, wrong_at_start: bool) -> None:
-    """Within an interval of the right time, not when that has come as far as the wrong one was."""
+async def test_scrub_resumes_within_one_interval_after_clock_is_set_back(group: Group, wrong_at_start: bool) -> None:
     group.write(1, 0, *range(1, 30))
     await group.mine.checkpoint()
 
@@ -188,7 +187,7 @@ async def test_the_scrub_goes_on_after_a_clock_that_was_ahead(group: Group, wron
     assert [offset // BLOCK_SIZE for _, offset, _ in group.replicas.asked] == [7]
 
 
-async def test_the_scrub_finds_rot_in_header_table_and_meta_of_what_nobody_opens(group: Group) -> None:
+async def test_scrub_repairs_header_checksum_table_and_meta_file(group: Group) -> None:
     group.write(1, 0, *range(1, 30))
     await group.mine.checkpoint()
     chunk = group.mine.chunks.get(1)
@@ -211,7 +210,7 @@ async def test_the_scrub_finds_rot_in_header_table_and_meta_of_what_nobody_opens
     assert group.replicas.asked == [], "what this process knows needs no other replica"
 
 
-async def test_every_chunk_has_its_moment_whatever_is_restarted(group: Group) -> None:
+async def test_scrub_covers_every_chunk_despite_frequent_restarts(group: Group) -> None:
     for chunk in (1, 2, 3):
         group.write(chunk, 0, 5)
     await group.mine.checkpoint()
@@ -219,7 +218,8 @@ async def test_every_chunk_has_its_moment_whatever_is_restarted(group: Group) ->
     healed: list[float] = []
     for chunk in (1, 2, 3):
         group.rot(chunk, 0)
-    for _ in range(40):  # a process that never lives for a whole interval
+    # Each scrubber simulates a process that runs for less than one interval.
+    for _ in range(40):
         scrubber = group.scrubber(clock, interval=1000.0)
         for _ in range(3):
             asked = len(group.replicas.asked)
@@ -229,7 +229,7 @@ async def test_every_chunk_has_its_moment_whatever_is_restarted(group: Group) ->
     assert len(healed) == 3
 
 
-async def test_reading_what_was_never_written(group: Group) -> None:
+async def test_read_of_unwritten_chunk_raises_chunk_not_exist(group: Group) -> None:
     with pytest.raises(ChunkNotExist):
         await group.read(5, 0, 1)
     with pytest.raises(ChunkNotExist):
@@ -243,7 +243,7 @@ def test_runs_cover_exactly_the_blocks(blocks: list[int]) -> None:
     assert all(0 < count <= 256 for _, count in found)
 
 
-def test_a_copy_damaged_on_the_way_is_refused() -> None:
+def test_block_corrupted_in_transit_is_rejected() -> None:
     with pytest.raises(Corruption):
         verified(b"\x01\0\0\0", block(1), 1, "here")
     with pytest.raises(Corruption):
@@ -251,10 +251,10 @@ def test_a_copy_damaged_on_the_way_is_refused() -> None:
     assert verified(bytes(4), b"", 1, "here")[1] == bytes(BLOCK_SIZE)
 
 
-async def test_a_repair_that_a_copy_of_the_replica_has_overtaken_brings_back_no_older_block(
+async def test_repair_overtaken_by_snapshot_does_not_restore_old_block(
     group: Group,
 ) -> None:
-    """The newer block has rotted at the copy's sender; who was asked for the older one has not heard of it yet."""
+    """The newer block is corrupt at the snapshot sender, and the repair source has not applied that write yet."""
     group.write(1, 0, 10, 20)
     later = group.write(1, 0, 11, nodes=(2,))
     for node in (1, 2):
@@ -277,7 +277,7 @@ async def test_a_repair_that_a_copy_of_the_replica_has_overtaken_brings_back_no_
     assert await group.read(1, 0, 2) == block(11) + block(20)
 
 
-async def test_a_chunk_that_came_ahead_of_its_copy_is_not_repaired_with_older_blocks(group: Group) -> None:
+async def test_chunk_installed_early_from_snapshot_is_not_repaired_with_old_blocks(group: Group) -> None:
     group.write(1, 0, 10, 20)
     later = group.write(1, 0, 11, nodes=(2,))
     group.rot(1, 0, node=2)

@@ -1,4 +1,4 @@
-"""One flipped bit in what a checkpoint says of a replica."""
+"""Tests for detecting corruption in a replica's checkpoint file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Format of a chunk file: what is read back, and that no single fault turns data into zeros."""
+"""Tests for the chunk file format. No single fault may silently turn data into zeros."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ZEROS = bytes(BLOCK_SIZE)
 
 
 def fresh(path: Path, old: bytes = b"") -> ChunkFile:
-    """A blank file as the pool hands it out, with a former owner's data behind the blank table."""
+    """Create a blank chunk file whose data area still contains `old`, like a file recycled by the pool."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
     os.ftruncate(descriptor, FILE_SIZE)
     if old:
@@ -59,7 +59,7 @@ def test_reopened_file_reads_the_same(tmp_path: Path) -> None:
     assert content(again, CHUNK_SIZE - BLOCK_SIZE, BLOCK_SIZE) == (block(5), [])
 
 
-def test_former_content_is_never_shown(tmp_path: Path) -> None:
+def test_recycled_file_never_exposes_previous_data(tmp_path: Path) -> None:
     chunk = fresh(tmp_path / "chunk", old=b"secret" * 4096)
     assert content(chunk, 0, 4 * BLOCK_SIZE) == (ZEROS * 4, [])
     chunk.write(BLOCK_SIZE, block(7))
@@ -69,7 +69,7 @@ def test_former_content_is_never_shown(tmp_path: Path) -> None:
     assert chunk.blank
 
 
-def test_a_flipped_bit_is_found_in_a_long_read_and_named(tmp_path: Path) -> None:
+def test_large_read_reports_block_with_flipped_bit(tmp_path: Path) -> None:
     chunk = fresh(tmp_path / "chunk")
     data = bytearray(os.urandom(64 * BLOCK_SIZE))
     chunk.write(3 * BLOCK_SIZE, data)
@@ -98,7 +98,7 @@ def test_joined_checksums() -> None:
         max_size=25,
     )
 )
-def test_any_mixture_equals_the_model(tmp_path_factory: pytest.TempPathFactory, operations: list) -> None:
+def test_random_writes_and_discards_match_model(tmp_path_factory: pytest.TempPathFactory, operations: list) -> None:
     path = tmp_path_factory.mktemp("model") / "chunk"
     chunk = fresh(path, old=b"x" * (120 * BLOCK_SIZE))
     model: dict[int, bytes] = {}
@@ -170,7 +170,7 @@ def test_a_flipped_bit_of_data_is_found_and_a_good_copy_heals_it(tmp_path: Path)
     assert content(chunk, 70 * BLOCK_SIZE, BLOCK_SIZE) == (block(70), [])
 
 
-def test_a_file_to_be_fetched_is_bad_throughout_also_after_reopening(tmp_path: Path) -> None:
+def test_all_blocks_marked_bad_stay_bad_after_reopen(tmp_path: Path) -> None:
     path = tmp_path / "chunk"
     chunk = fresh(path)
     chunk.mark_all_bad()
@@ -185,7 +185,7 @@ def test_a_file_to_be_fetched_is_bad_throughout_also_after_reopening(tmp_path: P
     assert not again.blank
 
 
-def test_a_file_to_be_fetched_does_not_become_zeros_when_its_header_rots(tmp_path: Path) -> None:
+def test_blocks_marked_bad_do_not_read_as_zeros_after_header_corruption(tmp_path: Path) -> None:
     path = tmp_path / "chunk"
     chunk = fresh(path)
     chunk.mark_all_bad()
@@ -207,7 +207,7 @@ def test_a_blank_header_with_a_flipped_bit_is_still_blank(tmp_path: Path) -> Non
         spoil(path, flipped, b"\0")
 
 
-def test_what_rotted_in_the_pool_is_not_in_the_chunk(tmp_path: Path) -> None:
+def test_corruption_in_free_pool_file_does_not_affect_new_chunk(tmp_path: Path) -> None:
     path = tmp_path / "chunk"
     fresh(path)
     for flipped in (3, 100, HEADER_SIZE + 9, DATA_START - 1, DATA_START + 5 * BLOCK_SIZE):
@@ -219,14 +219,14 @@ def test_what_rotted_in_the_pool_is_not_in_the_chunk(tmp_path: Path) -> None:
         assert content(found, 0, CHUNK_SIZE) == (block(7) + bytes(CHUNK_SIZE - BLOCK_SIZE), [])
 
 
-def test_a_file_of_another_chunk_is_not_believed(tmp_path: Path) -> None:
+def test_file_with_wrong_chunk_id_is_treated_as_corrupt(tmp_path: Path) -> None:
     path = tmp_path / "chunk"
     flushed(path)
     stranger = ChunkFile.open(path, 1, 99)
     assert stranger.bad >= set(range(2048, BLOCKS))
 
 
-async def test_a_chunk_that_takes_the_disk_to_open_is_not_opened_on_the_event_loop(
+async def test_uncached_chunk_is_not_opened_on_event_loop(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = parts.Disk(tmp_path, files=2)

@@ -1,4 +1,4 @@
-"""The pool: progress, what a crash leaves, running out and filling up again."""
+"""Tests for the pool of preallocated chunk files: formatting, crash recovery and exhaustion."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_taken_files_are_blank_and_come_back_blank(tmp_path: Path) -> None:
     assert pool.status().free == 2
 
 
-def test_an_empty_pool_says_so_and_recovers(tmp_path: Path) -> None:
+def test_exhausted_pool_raises_no_space_and_recovers(tmp_path: Path) -> None:
     pool = make(tmp_path / "pool", 3)
     settle(pool)
     for number in range(3):
@@ -82,7 +82,7 @@ def test_an_empty_pool_says_so_and_recovers(tmp_path: Path) -> None:
     pool.take(tmp_path / "again")
 
 
-def test_the_reserve_is_for_what_is_committed(tmp_path: Path) -> None:
+def test_reserve_is_available_only_to_committed_writes(tmp_path: Path) -> None:
     pool = make(tmp_path / "pool", 4, reserve=2)
     settle(pool)
     pool.take(tmp_path / "a")
@@ -109,7 +109,7 @@ def test_after_a_crash_staged_files_are_cleaned_again(tmp_path: Path) -> None:
             assert file.read(DATA_START) == bytes(DATA_START)
 
 
-def test_half_formatted_files_are_made_anew(tmp_path: Path) -> None:
+def test_half_formatted_files_are_recreated(tmp_path: Path) -> None:
     pool = make(tmp_path / "pool", 3)
     settle(pool)
     (tmp_path / "pool" / "new" / "00000099").write_bytes(b"short")
@@ -145,7 +145,7 @@ def test_a_full_file_system_stops_formatting_with_a_reason(tmp_path: Path, monke
     assert pool.status().message == ""
 
 
-def test_sizes(tmp_path: Path) -> None:
+def test_pool_size_setting_is_parsed_and_validated(tmp_path: Path) -> None:
     stat = os.statvfs(tmp_path)
     total = stat.f_blocks * stat.f_frsize
     for size, share in (("10%", 0.1), ("auto", 0.8)):
@@ -192,7 +192,7 @@ def test_a_disk_error_in_the_worker_is_reported(tmp_path: Path, monkeypatch: pyt
     assert failures[0].code == "disk_failed"
 
 
-def test_a_file_that_cannot_even_be_renamed_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_released_file_is_deleted_if_rename_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pool = make(tmp_path / "pool", 3)
     settle(pool)
     pool.take(tmp_path / "chunk")
@@ -209,7 +209,7 @@ def test_a_file_that_cannot_even_be_renamed_is_given_up(tmp_path: Path, monkeypa
     assert pool.status().free == 3, "and made again when there is space"
 
 
-def test_files_made_on_the_spot_leave_the_log_its_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_on_demand_allocation_leaves_space_for_raft_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = PoolConfig(size=2 * FILE_SIZE, first_batch=2, ready=2, reserve=0)
     pool = ChunkPool(tmp_path / "pool", config, lambda error: None, log_size=64 * MiB)
     pool.scan(0)
@@ -232,10 +232,10 @@ def refuse(*_: object) -> None:
 
 
 @pytest.mark.parametrize("staged", [True, False])
-def test_a_full_file_system_costs_the_pool_no_files(
+def test_pool_loses_no_files_when_rename_fails_with_enospc(
     staged: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There is no room for one more name: neither where the chunk goes, nor among the staged files."""
+    """No directory entry can be created, either for the chunk or among the staged files."""
     pool = make(tmp_path / "pool", 6, ready=6)
     while pool.step() if staged else pool._format_some():
         pass
@@ -254,7 +254,7 @@ def test_a_full_file_system_costs_the_pool_no_files(
 def test_files_that_cannot_be_cleaned_are_tried_again(
     refused: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Meanwhile nobody waits for them: this is asked for in the event loop."""
+    """Until then `take` must fail rather than wait, because it runs on the event loop."""
     pool = make(tmp_path / "pool", 3)
     settle(pool)
     for number in range(3):

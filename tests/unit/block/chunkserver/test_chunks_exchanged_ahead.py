@@ -1,4 +1,4 @@
-"""On a full disk chunks of a copy take the place of the old ones before the rest has come."""
+"""Tests for replacing chunks early, before a Raft snapshot is complete, when the disk is full."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from tests.unit.block.chunkserver.replica_pair import copied, written
 from tests.unit.block.chunkserver.single_replica import Replica, block
 
 
-async def test_the_event_loop_does_not_sync_for_chunks_that_are_exchanged(
+async def test_early_chunk_replacement_does_not_fsync_on_event_loop(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There may be thousands, and all copysets of the process wait for it."""
+    """A snapshot can contain thousands of chunks, and a blocked event loop stalls every copyset."""
     source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
     for chunk in range(1, 7):
         written(source, target, chunk, 0, chunk)
@@ -46,10 +46,10 @@ async def test_the_event_loop_does_not_sync_for_chunks_that_are_exchanged(
     assert [target.content(chunk, 2) for chunk in range(1, 7)] == [block(chunk) * 2 for chunk in range(1, 7)]
 
 
-async def test_older_writes_applied_during_a_copy_do_not_get_into_what_has_arrived(
+async def test_old_writes_applied_during_snapshot_do_not_corrupt_received_chunks(
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
-    """A full disk holds its log's commands back, and the leader's log has gone on without it meanwhile."""
+    """A full disk delays applying log entries while the leader's log moves on."""
     source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
     for chunk in range(1, 7):
         written(source, target, chunk, 0, chunk)
@@ -78,10 +78,10 @@ async def test_older_writes_applied_during_a_copy_do_not_get_into_what_has_arriv
         assert target.content(chunk, 2) == source.content(chunk, 2) == block(chunk) + block(100 * chunk)
 
 
-async def test_a_copy_that_was_given_up_while_it_waited_for_space_leaves_the_next_one_alone(
+async def test_snapshot_aborted_while_waiting_for_space_does_not_affect_next_snapshot(
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
-    """Another leader sends one, into the same directory."""
+    """A new leader sends the next snapshot into the same directory."""
     source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
     for chunk in range(1, 7):
         written(source, target, chunk, 0, chunk)
@@ -111,11 +111,8 @@ async def test_a_copy_that_was_given_up_while_it_waited_for_space_leaves_the_nex
     assert target.content(3, 2) == source.content(3, 2) == block(3) + block(33)
 
 
-async def test_a_copy_that_the_log_has_overtaken_does_not_set_chunks_back(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
-    """The leader hands over during the copy, and the next one's log still has what the receiver lacks. A full disk
-    exchanges chunks ahead, and compares blocks that are to stay."""
+async def test_snapshot_overtaken_by_log_does_not_roll_back_chunks(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """Leadership changes during the transfer, and the new leader catches the receiver up from its log."""
     source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
     for chunk in range(1, 7):
         written(source, target, chunk, 0, chunk)

@@ -1,4 +1,7 @@
-"""Chunks that have found no space here: left to other replicas, filled later, never spread as they are."""
+"""Tests for chunks whose data a full replica dropped because its peers have it.
+
+Such chunks are refilled later and must never overwrite a complete copy.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,8 @@ from curve_storage.units import BLOCK_SIZE, MiB
 from tests.unit.block.chunkserver.replica_group import CRC_BYTES, Group, block
 
 
-async def test_writes_to_a_chunk_without_content_wait_for_every_replica(tmp_path: Path, parts: SimpleNamespace) -> None:
-    """A replica that was away may be the only one left afterwards; it gets its own copy back in a snapshot."""
+async def test_deferred_writes_are_kept_until_every_peer_has_them(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """A lagging replica may end up as the only peer left, and then receives its own copy back in a snapshot."""
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
     mine, third = group.mine, group.machines[3]
@@ -48,13 +51,14 @@ async def test_writes_to_a_chunk_without_content_wait_for_every_replica(tmp_path
     assert bytes(await verified_read.read(third, 3, 0, 3 * BLOCK_SIZE, group.repairer)) == wanted
 
 
-async def test_a_chunk_is_left_to_others_only_with_all_its_changes(tmp_path: Path, parts: SimpleNamespace) -> None:
+async def test_chunk_data_is_dropped_only_if_peers_have_all_changes(tmp_path: Path, parts: SimpleNamespace) -> None:
     group = Group(tmp_path, parts, files=2)
     group.disks[1].file_system_full = True
     for chunk in (1, 2, 3):
         group.write(chunk, 0, chunk)
     changes, shown = group.mine.deferred.of(3), group.mine.applied
-    group.write(3, 1, 99)  # while the others are asked
+    # This write arrives while the peers are being queried.
+    group.write(3, 1, 99)
     group.mine.forgo(3, changes, shown)
     assert bytes(await group.read(3, 0, 2)) == block(3) + block(99)
     await group.relief().copyset(group.mine)
@@ -63,9 +67,8 @@ async def test_a_chunk_is_left_to_others_only_with_all_its_changes(tmp_path: Pat
     assert bytes(await group.read(3, 0, 3)) == block(3) + block(55) + bytes(BLOCK_SIZE)
 
 
-async def test_what_a_new_member_has_left_to_others_is_kept_by_them(tmp_path: Path, parts: SimpleNamespace) -> None:
-    """Replica 3 is about to take the place of 2. It had no space for a chunk that both voters had; then 1 is started
-    again, makes its chunks anew from the log, and finds no space any more."""
+async def test_voters_keep_data_that_a_learner_has_dropped(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """Learner 3 drops a chunk for lack of space. Voter 1 then restarts, replays its log and also runs out of space."""
     group = Group(tmp_path, parts)
     for machine in group.machines.values():
         machine.on_membership(Membership(voters=(1, 2), learners=(3,)))
@@ -84,7 +87,7 @@ async def test_what_a_new_member_has_left_to_others_is_kept_by_them(tmp_path: Pa
     assert bytes(await group.read(3, 0, 1)) == block(7)
 
 
-async def test_a_new_member_that_is_still_being_filled_holds_up_nobody(tmp_path: Path, parts: SimpleNamespace) -> None:
+async def test_lagging_learner_does_not_block_dropping_chunk_data(tmp_path: Path, parts: SimpleNamespace) -> None:
     group = Group(tmp_path, parts)
     group.mine.on_membership(Membership(voters=(1, 2), learners=(3,)))
     group.use_up(1)
@@ -94,7 +97,7 @@ async def test_a_new_member_that_is_still_being_filled_holds_up_nobody(tmp_path:
 
 
 async def half_filled(tmp_path: Path, parts: SimpleNamespace) -> Group:
-    """Replica 1 had no space for chunk 3, then made a file for it, of which block 1 alone has been written."""
+    """Return a group in which replica 1 dropped chunk 3 and has since stored only block 1 of it."""
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
     group.seq += 1
@@ -117,7 +120,7 @@ def restart(group: Group) -> None:
 async def test_a_half_filled_chunk_never_replaces_a_good_copy(
     restarted: bool, tmp_path: Path, parts: SimpleNamespace
 ) -> None:
-    """Nor is it forgotten what it lacks when its file is closed."""
+    """The list of missing blocks must also survive closing the file."""
     group = await half_filled(tmp_path, parts)
     third = group.machines[3]
     if restarted:
@@ -151,7 +154,7 @@ async def test_a_half_filled_chunk_is_filled_after_a_restart(tmp_path: Path, par
 async def test_damage_in_a_half_filled_chunk_is_not_healed_from_an_older_replica(
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
-    """Replica 3 has what is missing, but not what was written since."""
+    """Replica 3 has the missing blocks, but not the later write."""
     group = await half_filled(tmp_path, parts)
     chunk = group.mine.chunks.get(3)
     assert chunk is not None
@@ -165,8 +168,8 @@ async def test_damage_in_a_half_filled_chunk_is_not_healed_from_an_older_replica
     assert bytes(await group.read(3, 0, 2)) == block(3) + block(77)
 
 
-async def test_fetched_data_that_a_loss_of_power_took_are_fetched_again(tmp_path: Path, parts: SimpleNamespace) -> None:
-    """The checkpoint was cut short: the checksum is on the disk, the data are not."""
+async def test_fetched_blocks_lost_in_power_failure_are_fetched_again(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """The checkpoint was interrupted after the checksum reached the disk but before the data did."""
     group = await half_filled(tmp_path, parts)
     await group.repairer.repair(group.mine, 3, [0])
     chunk = group.mine.chunks.get(3)
@@ -179,10 +182,10 @@ async def test_fetched_data_that_a_loss_of_power_took_are_fetched_again(tmp_path
 
 
 @pytest.mark.parametrize("others_answer", [True, False])
-async def test_a_full_disk_that_catches_up_keeps_little_in_memory(
+async def test_full_replica_bounds_deferred_writes_while_catching_up(
     others_answer: bool, tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Unless nobody can show what it lacks: it goes on all the same, for what comes later may free space."""
+    """If no peer can confirm the data, the replica exceeds the bound, because later entries may free space."""
     monkeypatch.setattr(relief_module, "STEP", 3 * MiB)
     group = Group(tmp_path, parts, files=2)
     group.disks[1].file_system_full = True
@@ -210,10 +213,9 @@ async def test_a_full_disk_that_catches_up_keeps_little_in_memory(
     assert bytes(await group.read(3, 0, 1)) == bytes([20]) * BLOCK_SIZE
 
 
-async def test_a_full_disk_takes_writes_to_the_chunks_it_has_while_a_third_is_down(
+async def test_full_replica_accepts_overwrites_while_a_peer_is_down(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What it lacks waits for space or for the third; writes to the others need neither."""
     group = Group(tmp_path, parts, files=2)
     group.disks[1].file_system_full = True
     group.replicas.down = {3}
@@ -253,8 +255,8 @@ async def test_a_full_disk_takes_writes_to_the_chunks_it_has_while_a_third_is_do
         await each.stop()
 
 
-async def test_a_chunk_without_content_still_belongs_to_its_volume(tmp_path: Path, parts: SimpleNamespace) -> None:
-    """Through a restart, when it gets a file again, and in a new replica."""
+async def test_chunk_without_data_keeps_its_volume_owner(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """The owner survives a restart, allocation of a new file and a snapshot transfer."""
     group = Group(tmp_path, parts, files=2)
     group.mine.around.others = group.repairer
     await group.run_out_of_space()
@@ -278,11 +280,12 @@ async def test_a_chunk_without_content_still_belongs_to_its_volume(tmp_path: Pat
     assert group.mine.owner(3) == 5
 
 
-async def test_a_full_disk_that_was_away_for_long_comes_back(tmp_path: Path, parts: SimpleNamespace) -> None:
+async def test_full_replica_installs_snapshot_after_long_outage(tmp_path: Path, parts: SimpleNamespace) -> None:
     """Its log is too old, it has no free file, and what it had left to the others may stay there."""
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
-    group.disks[1].file_system_full = False  # but for the room that checkpoints need
+    # Checkpoints still need some space.
+    group.disks[1].file_system_full = False
     for chunk in (1, 2, 3):
         group.write(chunk, 1, 70 + chunk, nodes=(2, 3))
     mine, other = group.mine, group.machines[2]
@@ -298,11 +301,11 @@ async def test_a_full_disk_that_was_away_for_long_comes_back(tmp_path: Path, par
         assert bytes(await group.read(chunk, 0, 2)) == block(chunk) + block(70 + chunk)
 
 
-async def test_what_was_fetched_is_durable_before_another_replica_relies_on_it(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
-    """Replica 1 has room again for what it had left to the others, and fetches it. Replica 2 is started again and finds
-    no space for it any more. Then 1 loses power: the log brings nothing back of what came from elsewhere."""
+async def test_fetched_blocks_are_durable_before_a_peer_relies_on_them(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """Replica 1 refetches a dropped chunk, replica 2 then drops it, and replica 1 loses power.
+
+    Log replay cannot restore blocks that were fetched from a peer.
+    """
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
     await group.mine.checkpoint()
@@ -326,10 +329,10 @@ async def test_what_was_fetched_is_durable_before_another_replica_relies_on_it(
     assert bytes(await group.read(3, 0, 2)) == block(3) + block(13)
 
 
-async def test_a_copy_from_a_full_disk_does_not_set_chunks_back_before_it_is_whole(
+async def test_incomplete_snapshot_from_full_disk_does_not_roll_back_chunks(
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
-    """What waits for space at its sender comes beside the chunks, and the receiver's disk is full, too."""
+    """The sender's deferred writes are sent separately from its chunks, and the receiver's disk is also full."""
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
     later = group.write(3, 0, 33, nodes=(1, 3))
@@ -346,9 +349,8 @@ async def test_a_copy_from_a_full_disk_does_not_set_chunks_back_before_it_is_who
     assert opened.read_blocking(0, 2 * BLOCK_SIZE) == block(33) + block(13)
 
 
-async def test_a_copy_from_a_full_disk_to_another_one_comes_to_an_end(tmp_path: Path, parts: SimpleNamespace) -> None:
-    """The sender waits until the receiver has what it has no space for itself: more chunks than the receiver has files
-    left."""
+async def test_snapshot_between_two_full_disks_completes(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """The sender has deferred writes for more chunks than the receiver has free files."""
     group = Group(tmp_path, parts, files=2)
     group.disks[1].file_system_full = group.disks[2].file_system_full = True
     for chunk in range(1, 6):
@@ -369,7 +371,7 @@ async def test_a_copy_from_a_full_disk_to_another_one_comes_to_an_end(tmp_path: 
         assert bytes(found) == block(chunk + 30) + block(chunk + 10)
 
 
-async def test_what_waited_at_the_sender_of_a_copy_is_read_at_once(tmp_path: Path, parts: SimpleNamespace) -> None:
+async def test_deferred_writes_from_snapshot_are_readable_immediately(tmp_path: Path, parts: SimpleNamespace) -> None:
     """The chunk comes from a replica that is behind: its old block has a good checksum."""
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
@@ -385,8 +387,10 @@ async def test_what_waited_at_the_sender_of_a_copy_is_read_at_once(tmp_path: Pat
     assert not verified_read.read_into(second, 3, 0, target) or target == block(33)
 
 
-async def test_a_copy_from_a_full_disk_waits_once_for_a_silent_member(tmp_path: Path, parts: SimpleNamespace) -> None:
-    """Not for each MiB: nothing is sent of unwritten ones, and the receiver would give the sender up each time."""
+async def test_snapshot_from_full_disk_queries_unreachable_peer_only_once(
+    tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    """Querying it for each MiB would make the receiver time out, because unwritten ranges send nothing."""
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
     group.mine.around.others, group.replicas.down = group.repairer, {2}
@@ -397,10 +401,10 @@ async def test_a_copy_from_a_full_disk_waits_once_for_a_silent_member(tmp_path: 
     assert bytes(await group.read(3, 0, 1)) == block(3)
 
 
-async def test_what_came_with_a_copy_is_not_let_go_by_a_look_from_before_it(
+async def test_deferred_writes_from_snapshot_are_not_dropped_by_earlier_peer_check(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The same write waits at both ends, and the file that comes has the block from before it, with a good checksum."""
+    """Both replicas deferred the same write, and the received file holds the older block with a valid checksum."""
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
     group.mine.around.others, second = group.repairer, group.machines[2]

@@ -1,4 +1,4 @@
-"""The data port over real connections: rights, leadership, fencing, limits, reads that must wait."""
+"""Tests for the data port over real connections: authorization, leadership, fencing and limits."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def test_write_read_discard_delete(node: Node) -> None:
     assert (node.statistics.writes, node.statistics.reads) == (3, 4)
 
 
-async def test_many_at_once_arrive_in_order(node: Node) -> None:
+async def test_concurrent_writes_are_applied_in_order(node: Node) -> None:
     channel = node.client()
     async with asyncio.TaskGroup() as group:
         for number in range(300):
@@ -86,7 +86,7 @@ async def test_many_at_once_arrive_in_order(node: Node) -> None:
 @pytest.mark.parametrize(
     ("offset", "length"), [(1, 4096), (0, 100), (0, 0), (CHUNK_SIZE, 4096), (CHUNK_SIZE - 4096, 8192), (512, 4096)]
 )
-async def test_ranges_that_cannot_be(node: Node, offset: int, length: int) -> None:
+async def test_unaligned_or_out_of_bounds_ranges_are_rejected(node: Node, offset: int, length: int) -> None:
     channel = node.client()
     with pytest.raises(InvalidArgument):
         await call(channel, MessageType.CHUNK_WRITE, node.meta(1, offset, length), bytes(length))
@@ -98,8 +98,8 @@ async def test_ranges_that_cannot_be(node: Node, offset: int, length: int) -> No
 
 
 @pytest.mark.parametrize("reopened", [False, True])
-async def test_a_chunk_is_only_for_the_volume_that_wrote_it(node: Node, reopened: bool) -> None:
-    """Whatever the token is good for: it says nothing about chunks."""
+async def test_chunk_is_accessible_only_to_its_volume(node: Node, reopened: bool) -> None:
+    """Tokens name a volume but no chunks, so the chunkserver must check ownership itself."""
     group, owner, other = node.parts.GROUP, node.client(), node.client(volume_scope(6))
     await write(node, owner, 1, 0, block(1))
     vector = VECTOR.pack(group, 6, 1, 1, 0, 1) + EXTENT.pack(1, 1, 0, BLOCK_SIZE)
@@ -121,7 +121,7 @@ async def test_a_chunk_is_only_for_the_volume_that_wrote_it(node: Node, reopened
 
 
 @pytest.mark.parametrize("kind", [MessageType.CHUNK_READ, MessageType.CHUNK_READV, MessageType.CHUNK_DISCARD])
-async def test_whose_a_chunk_is_does_not_take_the_disk_on_the_event_loop(
+async def test_chunk_owner_check_does_not_block_event_loop_on_disk(
     node: Node, monkeypatch: pytest.MonkeyPatch, kind: MessageType
 ) -> None:
     channel = node.client()
@@ -154,8 +154,8 @@ async def test_whose_a_chunk_is_does_not_take_the_disk_on_the_event_loop(
     assert heads == 2, "a thread brings it into the cache first"
 
 
-async def test_what_waits_for_space_is_shown_to_those_who_read_it(node: Node) -> None:
-    """And to nobody who would let its own copy go for it."""
+async def test_deferred_writes_are_served_to_peers_but_do_not_count_as_stored(node: Node) -> None:
+    """A peer must not drop its own copy because of data that is only deferred here."""
     node.disk.file_system_full = True
     machine, seq = node.machine, 100
     for chunk in range(1, 10):  # there are eight files
@@ -231,7 +231,7 @@ async def test_a_fence_refuses_the_old_epoch_reads_too(node: Node) -> None:
     assert node.machine.chunks.ids() == []
 
 
-async def test_only_the_leader_answers(node: Node) -> None:
+async def test_follower_rejects_io_with_leader_hint(node: Node) -> None:
     channel = node.client()
     await write(node, channel, 1, 0, block(1))
     node.host.leading, node.host.leader_elsewhere = False, 3
@@ -283,7 +283,7 @@ async def test_a_full_pool_refuses_new_chunks_only_and_recovers(tmp_path: Path, 
 
 
 async def test_new_chunks_are_admitted_only_while_each_has_a_file(tmp_path: Path, parts: SimpleNamespace) -> None:
-    """However many arrive before the first is applied, alone and as vectors; what fails gives its file back."""
+    """This also holds for concurrent and vectored writes. A failed write releases its reservation."""
     node = Node(tmp_path / "data", parts, 1, Keyring.generate(), files=5)
     node.disk.file_system_full = True
     await node.start()
@@ -352,7 +352,7 @@ async def test_a_bad_block_is_repaired_over_the_wire(tmp_path: Path, parts: Simp
             await node.stop()
 
 
-async def test_a_disk_that_fails_to_read_is_reported_and_given_up(
+async def test_read_error_marks_disk_as_failed(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Node(tmp_path / "data", parts, 1, Keyring.generate())

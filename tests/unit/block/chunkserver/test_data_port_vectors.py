@@ -1,4 +1,4 @@
-"""Several writes or reads in one request."""
+"""Tests for vectored requests, which carry several reads or writes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def test_vectors_are_applied_write_by_write_and_read_into_one_reply(node: 
     assert found == block(9) + bytes(2 * BLOCK_SIZE) + block(2) + block(3), "unwritten chunks and blocks are zeros"
 
 
-async def test_vectors_wait_for_what_is_not_at_hand(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_vectored_read_succeeds_without_page_cache_or_lease(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     channel = node.client()
     for number in range(8):
         await write(node, channel, 1, number * BLOCK_SIZE, block(number + 1))

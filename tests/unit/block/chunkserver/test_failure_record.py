@@ -1,4 +1,4 @@
-"""What a chunkserver whose disk has failed says before it ends, and what its next life knows of it."""
+"""Tests for reporting a disk failure to the MDS before exit and remembering it across a restart."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ERROR = DiskFailed("the disk failed: Input/output error", where="/data/log/1")
 
 
 class Mds(mds_pb2_grpc.HeartbeatServicer):
-    """On an event loop of its own: that of the caller stands still."""
+    """A fake MDS on its own event loop, because the caller blocks its loop while it reports."""
 
     def __init__(self, *, leads: bool) -> None:
         self.leads = leads
@@ -86,10 +86,11 @@ def daemon(tmp_path: Path, addresses: list[str]) -> Daemon:
     return made
 
 
-def test_the_mds_hears_of_it_and_the_next_life_knows(
+def test_disk_failure_is_reported_to_mds_and_persisted(
     tmp_path: Path, mds: list[Mds], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failure_record, "PATIENCE", 30.0)  # for a busy machine: it ends with the answer
+    # Allow for a busy machine. The wait ends as soon as the MDS replies.
+    monkeypatch.setattr(failure_record, "PATIENCE", 30.0)
     daemon(tmp_path, [each.address for each in mds]).say_last_word(ERROR)
     (request,) = mds[1].heard
     assert (request.chunkserver_id, request.secret, request.address) == (3, "secret", "here:8200")
@@ -99,7 +100,7 @@ def test_the_mds_hears_of_it_and_the_next_life_knows(
 
 
 class Broken:
-    """A file of the log."""
+    """A Raft log file whose writes raise MemoryError."""
 
     def write_synced(self, *_: object) -> None:
         raise MemoryError
@@ -120,12 +121,12 @@ def broken() -> Batch:
         writer._write(broken())[0],
     ],
 )
-def test_what_is_not_the_disks_fault_is_not_said_of_it(tmp_path: Path, error: CurveError) -> None:
+def test_non_disk_errors_are_not_recorded_as_disk_failures(tmp_path: Path, error: CurveError) -> None:
     daemon(tmp_path, ["127.0.0.1:1"]).say_last_word(error)
     assert not (tmp_path / FILE).exists()
 
 
-def test_neither_a_disk_that_hangs_nor_an_mds_that_is_away_holds_it_up(
+def test_failure_report_is_not_blocked_by_hung_disk_or_unreachable_mds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     release = threading.Event()
@@ -136,7 +137,7 @@ def test_neither_a_disk_that_hangs_nor_an_mds_that_is_away_holds_it_up(
     release.set()
 
 
-def test_a_file_that_cannot_be_read_says_nothing(tmp_path: Path) -> None:
+def test_unreadable_failure_record_is_ignored(tmp_path: Path) -> None:
     (tmp_path / FILE).write_bytes(b"{}")
     assert not LastWord(tmp_path / FILE, SystemClock(), None).failure.at_ms
 
@@ -158,7 +159,7 @@ async def test_an_empty_disk_that_failed_once_can_be_used_afterwards(
     assert identity.load(tmp_path).uuid
 
 
-async def test_a_disk_that_takes_no_writes_at_start_is_named_too(
+async def test_read_only_disk_at_startup_is_reported_to_mds(
     tmp_path: Path, mds: list[Mds], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After an error the file system may be read-only: not even the lock can be made."""

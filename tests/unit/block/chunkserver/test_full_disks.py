@@ -1,4 +1,4 @@
-"""Space runs out under a copyset: clients are refused in time, and what was acknowledged all the same is kept."""
+"""Tests for a copyset that runs out of space: new writes are rejected and acknowledged writes are kept."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def apply(machine: Copyset, command: tuple[bytes, bytes]) -> None:
 
 
 class Nobody:
-    """No other replica answers: everything must come from this one."""
+    """A replica source whose peers are all unavailable."""
 
     async def fetch(self, node: int, request: FetchRequest) -> tuple[Buffer, Buffer]:
         raise Unavailable("nobody is there")
@@ -53,7 +53,7 @@ async def instantly(_: float) -> None: ...
 
 
 async def content(machine: Copyset, chunk: int) -> bytes:
-    """Of the first blocks, as a client sees it."""
+    """Return the first blocks of a chunk as a client would read them."""
     target = bytearray(SPAN * BLOCK_SIZE)
     if read_into(machine, chunk, 0, memoryview(target)):
         return bytes(target)
@@ -63,10 +63,10 @@ async def content(machine: Copyset, chunk: int) -> bytes:
         return bytes(len(target))
 
 
-# --- who is let in ---------------------------------------------------------------------------------------------------
+# --- Admission control
 
 
-def test_what_is_admitted_counts_as_taken_until_it_has_ended(tmp_path: Path, parts: SimpleNamespace) -> None:
+def test_admitted_chunks_are_reserved_until_released(tmp_path: Path, parts: SimpleNamespace) -> None:
     disk = parts.Disk(tmp_path, files=6, reserve=2)
     new = NewChunks(disk.pool)
     assert not new.admit(1, range(5), PLENTY) and len(new) == 0, "all or none"
@@ -82,8 +82,8 @@ def test_what_is_admitted_counts_as_taken_until_it_has_ended(tmp_path: Path, par
     assert len(new) == 0
 
 
-def test_a_member_that_is_away_has_no_more_room_than_it_said(tmp_path: Path, parts: SimpleNamespace) -> None:
-    """What is created without it counts, what is deleted too."""
+def test_offline_member_capacity_is_estimated_from_its_last_report(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """Chunks created or deleted during its absence adjust the estimate."""
     disk = parts.Disk(tmp_path, files=8)
     machine = disk.create()
     machine.on_membership(Membership(voters=(1, 2, 3)))
@@ -102,7 +102,8 @@ def test_a_member_that_is_away_has_no_more_room_than_it_said(tmp_path: Path, par
     last.clear()
     assert space.room(machine) == 5
     apply(machine, parts.delete(3, 6))
-    last[3] = 1 + 4  # away for the third time, with the same word as before
+    # The member goes offline a third time, with the same report as before.
+    last[3] = 1 + 4
     assert space.room(machine) == 4
     apply(machine, parts.write(9, 0, block(9), 7))
     assert space.room(machine) == 3
@@ -110,7 +111,7 @@ def test_a_member_that_is_away_has_no_more_room_than_it_said(tmp_path: Path, par
     assert space.room(machine) == 0, "it took no writes at all"
 
 
-def test_a_pool_that_is_still_being_made_is_not_taken_for_a_small_one(tmp_path: Path, parts: SimpleNamespace) -> None:
+def test_pool_still_formatting_is_not_mistaken_for_small_pool(tmp_path: Path, parts: SimpleNamespace) -> None:
     disk = parts.Disk(tmp_path / "data", files=20)
     young = ChunkPool(
         tmp_path / "young", PoolConfig(size=20 * FILE_SIZE, first_batch=3, reserve=0), disk.failures.append
@@ -126,7 +127,7 @@ def test_a_pool_that_is_still_being_made_is_not_taken_for_a_small_one(tmp_path: 
 # --- beyond the pool -------------------------------------------------------------------------------------------------
 
 
-def test_a_committed_chunk_gets_a_file_beyond_the_pool_which_goes_again(tmp_path: Path, parts: SimpleNamespace) -> None:
+def test_committed_chunk_temporarily_grows_exhausted_pool(tmp_path: Path, parts: SimpleNamespace) -> None:
     disk = parts.Disk(tmp_path / "data", files=2)
     machine = disk.create()
     for chunk in (1, 2, 3):
@@ -139,12 +140,12 @@ def test_a_committed_chunk_gets_a_file_beyond_the_pool_which_goes_again(tmp_path
     assert disk.pool.status().total == 2 and disk.pool.free == 0
 
 
-def test_clients_are_promised_what_they_can_fill(tmp_path: Path, parts: SimpleNamespace) -> None:
+def test_usable_capacity_excludes_reserve(tmp_path: Path, parts: SimpleNamespace) -> None:
     assert parts.Disk(tmp_path / "data", files=6, reserve=2).pool.status().usable == 4
     assert PoolStatus(3, 3, 5000, 16, 0, "the file system is full").usable == 0, "less than the reserve"
 
 
-def test_a_file_that_finds_no_name_is_not_left_behind(
+def test_allocated_file_is_removed_if_rename_fails(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = parts.Disk(tmp_path / "data", files=2)
@@ -160,7 +161,7 @@ def test_a_file_that_finds_no_name_is_not_left_behind(
     assert machine.crowded and os.listdir(disk.root / "pool" / "new") == []
 
 
-async def test_a_discard_that_waited_frees_the_chunk(
+async def test_deferred_discard_frees_chunk(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = parts.Disk(tmp_path / "data", files=2)
@@ -178,7 +179,7 @@ async def test_a_discard_that_waited_frees_the_chunk(
 
 
 @pytest.mark.parametrize("checkpointed", [True, False])
-async def test_acknowledged_data_without_space_are_kept_and_find_their_place(
+async def test_acknowledged_writes_are_deferred_until_space_is_available(
     checkpointed: bool, tmp_path: Path, parts: SimpleNamespace
 ) -> None:
     disk = parts.Disk(tmp_path / "data", files=2)
@@ -205,9 +206,8 @@ async def test_acknowledged_data_without_space_are_kept_and_find_their_place(
     assert (await content(machine, 3))[:BLOCK_SIZE] == block(3)
 
 
-async def test_members_without_space_are_spared(tmp_path: Path, parts: SimpleNamespace) -> None:
-    """New chunks while a member has files for them, writes until too much waits or the log cannot be released; what
-    frees space is applied in any case."""
+async def test_leader_rejects_writes_when_a_member_is_out_of_space(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """New chunks need a free file on every member, and writes stop once too much is deferred. Deletes always apply."""
     disk = parts.Disk(tmp_path / "data", files=6, reserve=4)
     disk.file_system_full = True
     machine = disk.create()
@@ -241,11 +241,10 @@ async def test_members_without_space_are_spared(tmp_path: Path, parts: SimpleNam
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_what_is_read_never_depends_on_space(
+async def test_reads_are_correct_under_random_out_of_space_errors(
     seed: int, tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Writes, discards and deletions while chunk files run out and the file system refuses even overwrites, as those
-    that copy on write do."""
+    """Chunk files run out and even overwrites fail, as on a copy-on-write file system."""
     rng = random.Random(seed)
     disk = parts.Disk(tmp_path / "data", files=2)
     disk.file_system_full = True
@@ -296,7 +295,7 @@ async def test_what_is_read_never_depends_on_space(
     assert not disk.failures
 
 
-def test_discards_that_wait_take_memory_too() -> None:
+def test_deferred_discards_count_towards_memory_usage() -> None:
     deferred = Deferred()
     for _ in range(1000):
         deferred.add(7, Change(5, 0, 0, BLOCK_SIZE, None))
@@ -315,10 +314,10 @@ def test_changes_are_dropped_from_the_front() -> None:
     assert 7 not in deferred and deferred.size == 0
 
 
-async def test_the_mds_hears_of_writes_that_wait(
+async def test_deferred_writes_set_disk_state_to_full(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also when chunk files are left: a file system that copies on write refuses overwrites."""
+    """This can happen with free chunk files, because a copy-on-write file system can reject overwrites."""
     disk = parts.Disk(tmp_path / "data", files=4)
     machine = disk.create()
 
@@ -345,9 +344,7 @@ async def test_the_mds_hears_of_writes_that_wait(
     assert disk.monitor.state()[0] == mds_pb2.DISK_STATE_NORMAL and not machine.crowded
 
 
-async def test_a_fuller_disk_leaves_data_only_to_replicas_that_show_them(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
+async def test_full_replica_drops_data_only_after_two_peers_confirm_it(tmp_path: Path, parts: SimpleNamespace) -> None:
     disk = parts.Disk(tmp_path / "data", files=2)
     disk.file_system_full = True
     machine = disk.create()
@@ -380,7 +377,7 @@ async def test_a_fuller_disk_leaves_data_only_to_replicas_that_show_them(
     assert machine.chunks.hollow == {3}
 
 
-async def test_a_replica_that_does_not_answer_keeps_no_group_from_going_on(
+async def test_unresponsive_peer_does_not_keep_copyset_paused(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("curve_storage.block.chunkserver.space.deferred_drain._LONGEST", 0.01)

@@ -1,4 +1,4 @@
-"""Whom leadership goes to when clients do not reach a copyset's leader."""
+"""Tests for transferring leadership when clients cannot reach a copyset's leader."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_leadership_goes_to_a_member_that_the_client_reaches_and_that_lags_least
     assert said(a=(2,)).heir(1, VOTERS, {2: 10, 3: 11}) == 2
 
 
-def test_it_stays_where_all_reach_it() -> None:
+def test_leadership_stays_when_no_member_is_more_reachable() -> None:
     assert said(a=(1, 2), b=(1, 2, 3)).heir(1, VOTERS, {}) == 0
     assert said(a=(), b=()).heir(1, VOTERS, {}) == 0
 
@@ -38,8 +38,8 @@ def test_two_clients_that_reach_different_members_get_one_that_both_reach() -> N
 
 
 @pytest.mark.parametrize("count", [2, 3])
-def test_it_never_goes_back_and_forth(count: int) -> None:
-    """Whatever the clients reach: from any leader it comes to rest after as many handovers as there are members."""
+def test_leadership_transfers_never_oscillate(count: int) -> None:
+    """For any reachability and initial leader, there are fewer transfers than members."""
     subsets = [s for size in range(4) for s in itertools.combinations(VOTERS, size)]
     for reached in itertools.product(subsets, repeat=count):
         words = said(**{f"client{n}": members for n, members in enumerate(reached)})
@@ -50,7 +50,7 @@ def test_it_never_goes_back_and_forth(count: int) -> None:
                 assert moves < len(VOTERS), (reached, start)
 
 
-def test_a_word_counts_for_a_while_and_the_newest_replaces_it() -> None:
+def test_reachability_report_expires_and_is_replaced_by_newer_one() -> None:
     words = said(a=(2, 3))
     assert words.unreached(VOTERS) == {1}
     words.hear("a", VOTERS, 1.0)
@@ -80,7 +80,7 @@ class _Elsewhere:
         return SimpleNamespace(call=call)
 
 
-async def test_a_member_tells_the_leader_and_the_leader_hands_over_and_reports(parts: SimpleNamespace) -> None:
+async def test_follower_relays_report_and_leader_transfers_leadership(parts: SimpleNamespace) -> None:
     host, others, clock = parts.FakeHost(1), _Elsewhere(), ManualClock()
     host.machines[parts.GROUP], host.memberships[parts.GROUP] = None, Membership(VOTERS)
     host.logs[parts.GROUP] = []

@@ -1,4 +1,4 @@
-"""What a newer version has left on the disk: this one does not take it for damage, and erases none of it."""
+"""Tests that files written by a newer version are neither treated as corrupt nor deleted."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ def test_chunk_file_of_an_unknown_name_stays(disk: Any) -> None:
     disk.create()
     frozen = disk.path() / FROZEN
     disk.pool.take(frozen)
-    stray = disk.path() / "chunk_00000000000000ff"  # of this version, not in the checkpoint: the log makes it again
+    # This name is in the current format but not in the checkpoint, so log replay would recreate the file.
+    stray = disk.path() / "chunk_00000000000000ff"
     disk.pool.take(stray)
     disk.load()
     assert frozen.exists() and not stray.exists()
@@ -82,7 +83,7 @@ async def test_snapshot_with_unknown_content_is_refused_at_its_first_chunk(disk:
     sink.abort()
 
 
-def test_trash_keeps_what_this_version_has_not_put_there(disk: Any) -> None:
+def test_emptying_trash_keeps_unknown_entries(disk: Any) -> None:
     copysets = disk.copysets
     trash = Path(disk.root) / "trash"
     for name in ("0000000100000007.100", "0000000100000007.kept.100", "snapshots"):

@@ -1,4 +1,4 @@
-"""Heartbeats: what is reported when, and what each order does to a node, over a real gRPC connection."""
+"""Tests for heartbeat reports and for executing MDS orders, over a real gRPC connection."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Beating:
         )
 
     async def beat(self, *orders: Any) -> Any:
-        """One beat answered with these orders; the request."""
+        """Send one heartbeat, have the MDS reply with `orders`, and return the request."""
         del self.mds.reply.orders[:]
         self.mds.reply.orders.extend(orders)
         assert await self.heartbeat.beat()
@@ -101,7 +101,7 @@ def order(kind: int, copyset: int = 7, **fields: Any) -> Any:
 GROUP = group_id(1, 7)
 
 
-async def test_the_mark_of_the_metadata_is_kept_and_shown(
+async def test_metadata_version_is_persisted_and_reported(
     node: Beating, tmp_path: Path, parts: SimpleNamespace
 ) -> None:
     mark = mds_pb2.MetadataMark(cluster_id="cluster", term=1 << 62, stamp=9)
@@ -120,7 +120,7 @@ async def test_the_mark_of_the_metadata_is_kept_and_shown(
         assert not MetadataMark(file, parts.InlineExecutor()).shown.term, "a wrong mark would stop the cluster"
 
 
-async def test_a_new_leader_is_told_at_once(node: Beating) -> None:
+async def test_requested_report_is_sent_immediately(node: Beating) -> None:
     node.mds.reply.quiet_ms = 1 << 30
     node.heartbeat._interval = 3600.0
     node.heartbeat._full_every = 1000
@@ -132,9 +132,10 @@ async def test_a_new_leader_is_told_at_once(node: Beating) -> None:
     await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_without_news_beats_are_left_out_as_long_as_the_mds_allows(node: Beating) -> None:
+async def test_idle_heartbeats_are_skipped_within_mds_quiet_period(node: Beating) -> None:
     clock = node.clock
-    node.heartbeat._full_every = 1000  # full reports are news
+    # A full report would count as a change.
+    node.heartbeat._full_every = 1000
     sent = []
     for quiet in (0, 65):
         node.mds.reply.quiet_ms = quiet
@@ -195,7 +196,9 @@ async def test_changes_are_reported_at_once_and_in_full_after_a_failure(node: Be
 
 
 @pytest.mark.parametrize("today", [None, 5.0])
-async def test_removal(node: Beating, monkeypatch: pytest.MonkeyPatch, today: float | None) -> None:
+async def test_removed_replica_goes_to_trash_and_is_purged_later(
+    node: Beating, monkeypatch: pytest.MonkeyPatch, today: float | None
+) -> None:
     if today is not None:  # a clock without a battery begins in 1970
         monkeypatch.setattr(copysets, "time", SimpleNamespace(time=lambda: today))
     await node.beat(order(Order.CREATE, members=[3, 1, 2], epoch=4))
@@ -225,7 +228,7 @@ async def test_removal(node: Beating, monkeypatch: pytest.MonkeyPatch, today: fl
     assert GROUP in node.host.machines
 
 
-async def test_orders_to_the_leader(node: Beating) -> None:
+async def test_only_leader_with_current_epoch_executes_membership_orders(node: Beating) -> None:
     await node.beat(order(Order.CREATE, members=[1, 2, 3], epoch=4))
     await node.beat(
         order(Order.TRANSFER_LEADER, epoch=3, target=1),
@@ -284,7 +287,8 @@ async def test_a_damaged_replica_is_reported_kept_out_and_replaced_only_after_re
         assert [(one.copyset_id, one.corrupt) for one in report.copysets] == [(7, True)]
         assert node.host.machines == {}
         mark = node.disk.path(GROUP) / "damaged"
-        mark.write_bytes(bytes(byte ^ 0x80 for byte in mark.read_bytes()))  # rot in the mark changes nothing
+        # Corruption of the marker file must have no effect.
+        mark.write_bytes(bytes(byte ^ 0x80 for byte in mark.read_bytes()))
     await node.beat(order(Order.REMOVE_REPLICA, epoch=1))
     await node.settled(lambda: not node.copysets.damaged)
     await node.beat(order(Order.CREATE, members=[1, 2], epoch=2))
@@ -292,8 +296,8 @@ async def test_a_damaged_replica_is_reported_kept_out_and_replaced_only_after_re
     assert node.copysets.by_group[GROUP].durable_index() == 0
 
 
-async def test_a_creation_cut_short_leaves_no_damage(node: Beating) -> None:
-    """Killed before the new replica had a checkpoint: nothing was promised, and it can be made again."""
+async def test_interrupted_replica_creation_is_not_reported_as_damage(node: Beating) -> None:
+    """The process was killed before the first checkpoint, so the replica can safely be created again."""
     for names in ((), ("meta.tmp",)):
         node.disk.path(GROUP).mkdir()
         for name in names:
@@ -315,9 +319,9 @@ async def test_the_loop_beats_until_cancelled(node: Beating) -> None:
         await task
 
 
-async def test_heartbeats_between_versions(node: Beating, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An order that only a newer MDS knows is left out, the others are carried out; a replica that waits for a newer
-    version says so."""
+async def test_unknown_orders_are_skipped_and_halted_replicas_are_reported(
+    node: Beating, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node.mds.reply.cluster_level = 2
     request = await node.beat(order(77), order(Order.CREATE, members=[1, 2, 3], epoch=4))
     assert request.level == LEVEL and GROUP in node.copysets.by_group

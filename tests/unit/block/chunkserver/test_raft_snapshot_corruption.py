@@ -1,4 +1,4 @@
-"""A replica with a rotten block is copied: neither the receiver's good block nor the last good one is lost by it."""
+"""Tests that a snapshot from a replica with a corrupt block never destroys a good copy of that block."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def group(tmp_path: Path, parts: SimpleNamespace) -> Group:
     return found
 
 
-async def test_a_rotten_block_does_not_spread_while_disks_are_replaced(
+async def test_corrupt_block_does_not_spread_during_disk_replacement(
     group: Group, tmp_path: Path, parts: SimpleNamespace
 ) -> None:
-    """One after the other, each time from the same leader, on whose disk nobody has read that block for long."""
+    """The disks are replaced one by one from the same leader, whose corrupt block has not been read."""
     group.write(1, 0, *range(1, 9))
     await group.mine.checkpoint()
     group.rot(1, 3)
@@ -49,7 +49,7 @@ async def test_a_rotten_block_does_not_spread_while_disks_are_replaced(
     assert bytes(await group.read(1, 0, 8)) == b"".join(map(block, range(1, 9)))
 
 
-async def test_a_member_that_was_away_keeps_its_good_block_when_the_copy_has_a_rotten_one(group: Group) -> None:
+async def test_receiver_keeps_good_block_when_snapshot_has_corrupt_one(group: Group) -> None:
     group.write(1, 0, *range(1, 9))
     group.write(1, 6, 77, nodes=(1, 3))
     await group.mine.checkpoint()
@@ -59,7 +59,9 @@ async def test_a_member_that_was_away_keeps_its_good_block_when_the_copy_has_a_r
     assert bytes(await group.read(1, 0, 8)) == b"".join(map(block, (1, 2, 3, 4, 5, 6, 77, 8)))
 
 
-async def test_a_copy_does_not_wait_for_who_never_answers(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_snapshot_does_not_wait_for_unresponsive_repair_source(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The receiver may be needed for a majority."""
     for chunk in (1, 2):
         group.write(chunk, 0, *range(1, 9))
@@ -79,10 +81,10 @@ async def test_a_copy_does_not_wait_for_who_never_answers(group: Group, monkeypa
 
 
 @pytest.mark.parametrize("lost", [False, True])
-async def test_a_rotten_block_elsewhere_does_not_end_the_copy_of_what_has_no_file_here(
+async def test_corrupt_block_on_peer_does_not_abort_snapshot_of_dropped_chunk(
     tmp_path: Path, parts: SimpleNamespace, lost: bool
 ) -> None:
-    """One that is lost costs itself, not the new replica."""
+    """A block with no good copy is marked bad, and the new replica is still created."""
     group = Group(tmp_path, parts, files=2)
     group.mine.around.others = group.repairer
     await group.run_out_of_space()
@@ -100,10 +102,10 @@ async def test_a_rotten_block_elsewhere_does_not_end_the_copy_of_what_has_no_fil
 
 
 @pytest.mark.parametrize("has_file", [False, True])
-async def test_a_rotten_block_does_not_keep_a_dead_member_from_being_replaced(
+async def test_corrupt_block_does_not_prevent_replacing_dead_member(
     tmp_path: Path, parts: SimpleNamespace, has_file: bool
 ) -> None:
-    """The dead one is a member until its successor has everything; and the successor is one that is asked, too."""
+    """The dead node stays a member until its replacement has caught up, and the replacement is also queried."""
     group = Group(tmp_path, parts, files=2)
     group.mine.around.others = group.repairer
     await group.run_out_of_space()

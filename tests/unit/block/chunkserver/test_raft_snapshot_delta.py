@@ -1,4 +1,4 @@
-"""A member that lacks log entries keeps what has not changed, and is sent the rest."""
+"""Tests for incremental Raft snapshots, which send a lagging member only the data that changed."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ async def test_a_member_that_is_behind_receives_only_the_chunks_that_changed(
         written(source, target, chunk, chunk, chunk)
     await source.machine.checkpoint()
     await target.machine.checkpoint()
-    written(source, target, 2, 9, 29)  # not in any checkpoint over there
+    # This write is not in any of the target's checkpoints.
+    written(source, target, 2, 9, 29)
     source.write(1, 0, 10)
     source.delete(6)
     source.write(7, 0, 70)
@@ -52,7 +53,7 @@ async def test_a_member_that_is_behind_receives_only_the_chunks_that_changed(
         assert machine.chunks.ids() == [1, 2, 3, 4, 5, 7] and not machine.chunks.hollow
         for chunk in machine.chunks.ids():
             assert target.content(chunk, 16) == source.content(chunk, 16)
-    # It knows the history as well as its sender, also after a restart, and can send a difference in turn.
+    # The receiver inherits the change history, even across a restart, and can send incremental snapshots itself.
     third = Replica(parts, tmp_path / "c", files=8)
     await copied(source, third)
     both(target, third, source.write(3, 1, 31))
@@ -61,7 +62,7 @@ async def test_a_member_that_is_behind_receives_only_the_chunks_that_changed(
     assert sent_chunks(await copied(target, third)) == {4}
 
 
-async def test_what_is_missing_or_bad_at_the_receiver_is_sent_though_it_has_not_changed(
+async def test_unchanged_chunks_are_sent_if_missing_or_corrupt_at_receiver(
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
     source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
@@ -75,7 +76,7 @@ async def test_what_is_missing_or_bad_at_the_receiver_is_sent_though_it_has_not_
     source.write(4, 0, 4)
     assert sent_chunks(await copied(source, target)) == {1, 2, 4}
     assert [target.content(chunk, 1) for chunk in (1, 2, 3, 4)] == [block(value) for value in (1, 2, 3, 4)]
-    # And what goes bad after the receiver has said what it has ends the transfer.
+    # Corruption found after the receiver has listed its chunks aborts the transfer.
     source.write(4, 0, 44)
     taken, sink = await source.machine.snapshot(), await target.machine.restore()
     taken.leave_out(sink.held)
@@ -90,10 +91,8 @@ async def test_what_is_missing_or_bad_at_the_receiver_is_sent_though_it_has_not_
     assert sent_chunks(await copied(source, target)) == {3, 4}
 
 
-async def test_what_changes_while_a_copy_is_made_comes_in_blocks_with_the_next_one(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
-    """Otherwise a member never becomes whole beside writes that touch all its chunks in the time that a copy takes."""
+async def test_next_snapshot_sends_only_changed_blocks(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """Otherwise a member could never catch up with a workload that touches every chunk during one transfer."""
     source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
     for chunk in (1, 2, 3):
         for number in range(20):
@@ -117,7 +116,7 @@ async def test_what_changes_while_a_copy_is_made_comes_in_blocks_with_the_next_o
             assert opened is not None and not opened.bad
 
 
-async def test_a_kept_block_that_has_rotted_ends_the_copy_and_the_next_one_brings_it(
+async def test_corrupt_retained_block_aborts_snapshot_and_is_sent_by_next_one(
     tmp_path: Path, parts: SimpleNamespace
 ) -> None:
     source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
@@ -148,10 +147,10 @@ async def test_a_kept_block_that_has_rotted_ends_the_copy_and_the_next_one_bring
 
 
 @pytest.mark.parametrize("disturbance", ["other copies", "discard"])
-async def test_what_happens_while_a_part_is_sent_costs_no_block(
+async def test_concurrent_snapshots_or_discards_lose_no_blocks(
     tmp_path: Path, parts: SimpleNamespace, disturbance: str
 ) -> None:
-    """Copies for others begin, more than are remembered; or a block goes between the chunk's head and its data."""
+    """Either more snapshots start than are tracked, or a block is discarded between a chunk's header and its data."""
     source, target = Replica(parts, tmp_path / "a", files=6), Replica(parts, tmp_path / "b", files=6)
     for chunk in (1, 2):
         for number in range(12):
@@ -179,9 +178,7 @@ async def test_what_happens_while_a_part_is_sent_costs_no_block(
         assert target.content(chunk, 12) == source.content(chunk, 12)
 
 
-async def test_after_a_while_with_an_earlier_version_the_history_begins_anew(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
+async def test_change_history_is_reset_after_running_older_version(tmp_path: Path, parts: SimpleNamespace) -> None:
     source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
     for chunk in (1, 2, 3):
         written(source, target, chunk, 0, chunk)
@@ -190,7 +187,8 @@ async def test_after_a_while_with_an_earlier_version_the_history_begins_anew(
     before = history.read_bytes()
     source.write(1, 0, 11)
     await source.machine.checkpoint()
-    history.write_bytes(before)  # the earlier version has written `meta`, and left this as it was
+    # An older version updates `meta` but leaves the history file unchanged.
+    history.write_bytes(before)
     source.machine = source.disk.load()
     assert sent_chunks(await copied(source, target)) == {1, 2, 3}
     source.write(2, 0, 22)
@@ -215,7 +213,7 @@ async def test_any_flipped_bit_of_the_history_is_noticed(tmp_path: Path, parts: 
 
 
 @pytest.mark.parametrize("renames", range(7))
-async def test_a_crash_while_a_difference_is_installed_gives_the_old_or_the_new_state(
+async def test_crash_during_incremental_install_leaves_old_or_new_state(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, renames: int
 ) -> None:
     source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
@@ -273,7 +271,7 @@ async def test_a_crash_while_a_difference_is_installed_gives_the_old_or_the_new_
 
 
 @pytest.mark.parametrize("step", ["link", "rename", "give_back", ""])
-def test_a_crash_while_a_chunk_is_exchanged_leaves_one_or_the_other(
+def test_crash_during_chunk_replacement_leaves_old_or_new_chunk(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     target = Replica(parts, tmp_path / "a", files=4)
@@ -315,10 +313,8 @@ def test_a_crash_while_a_chunk_is_exchanged_leaves_one_or_the_other(
     assert target.disk.pool.status().total == 4 and target.disk.pool.free == 3
 
 
-async def test_a_whole_copy_fits_a_disk_that_has_no_room_for_a_second_one(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
-    """As from a sender that knows no history: six chunks are there, and two files are free."""
+async def test_full_snapshot_installs_without_space_for_second_copy(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """The sender transfers all six chunks, and the receiver has two free files."""
     source, target = Replica(parts, tmp_path / "a", files=8), Replica(parts, tmp_path / "b", files=8)
     for chunk in range(1, 7):
         written(source, target, chunk, 0, chunk)
@@ -344,7 +340,7 @@ async def test_a_whole_copy_fits_a_disk_that_has_no_room_for_a_second_one(
 
     sink, _ = await begun(8)
     sink.abort()
-    # Cut short it leaves the old state with later effects, also after a crash, and the log can go on from there.
+    # An interrupted transfer leaves the old state plus some later writes, from which log replay can continue.
     target.disk.open()
     target.disk.copysets.empty_trash(time.time(), urgent=True)
     target.disk.settle()

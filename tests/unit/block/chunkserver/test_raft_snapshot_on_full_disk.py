@@ -1,4 +1,4 @@
-"""A copy that is `ready` counts: the replica cannot go on as the old one, whatever the file system says then."""
+"""Tests for ENOSPC during snapshot installation. Once a snapshot is `ready`, the old state must not be used."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FULL = (errno.ENOSPC, "No space left on device")
 
 
 async def received(group: Group) -> SnapshotSink:
-    """Chunk 1 stays, chunk 2 has come."""
+    """Receive a snapshot that keeps chunk 1 and replaces chunk 2, without committing it."""
     group.write(1, 0, 1)
     group.write(2, 0, 2)
     group.write(2, 0, 22, nodes=(2, 3))
@@ -30,7 +30,7 @@ async def received(group: Group) -> SnapshotSink:
 
 
 def refuse_once(monkeypatch: pytest.MonkeyPatch, pattern: str) -> list[Path]:
-    """A new name needs space when its directory has to grow."""
+    """Fail the first rename to `pattern` with ENOSPC, as when a directory cannot grow."""
     real, refused = os.rename, list[Path]()
 
     def rename(source: Path, target: Path) -> None:
@@ -44,7 +44,7 @@ def refuse_once(monkeypatch: pytest.MonkeyPatch, pattern: str) -> list[Path]:
 
 
 @pytest.mark.parametrize("name", ["*.ready/chunk_*", "*.old", "?" * 16, "trash/*"])
-async def test_a_copy_that_counts_waits_for_space(
+async def test_ready_snapshot_waits_for_space_to_finish_install(
     name: str, tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = Group(tmp_path, parts)
@@ -58,7 +58,7 @@ async def test_a_copy_that_counts_waits_for_space(
     assert [bytes(await group.read(chunk, 0, 1)) for chunk in (1, 2)] == [block(1), block(22)]
 
 
-async def test_before_it_counts_the_old_replica_goes_on(
+async def test_enospc_before_snapshot_is_ready_keeps_old_state(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = Group(tmp_path, parts)
@@ -70,7 +70,7 @@ async def test_before_it_counts_the_old_replica_goes_on(
     assert bytes(await group.read(2, 0, 1)) == block(2)
 
 
-async def test_what_cannot_be_repeated_is_left_to_the_next_start(
+async def test_failed_fsync_of_ready_snapshot_is_a_disk_failure(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fsync(descriptor: int) -> None:
@@ -84,10 +84,10 @@ async def test_what_cannot_be_repeated_is_left_to_the_next_start(
         await sink.commit(3)
 
 
-async def test_a_chunk_whose_sync_found_no_space_never_takes_the_place_of_the_old_one(
+async def test_chunk_whose_fsync_failed_never_replaces_old_chunk(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The kernel has dropped its pages, and tells so once."""
+    """The kernel drops the dirty pages and reports the error only once."""
 
     def drop_pages(descriptor: int) -> None:
         if "/chunk_" in os.readlink(f"/proc/self/fd/{descriptor}"):

@@ -1,4 +1,4 @@
-"""Moving a replica while it is written to; installing is atomic at every step."""
+"""Tests for transferring a Raft snapshot under concurrent writes and installing it atomically."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.unit.block.chunkserver.single_replica import Replica, block
 ZEROS = bytes(BLOCK_SIZE)
 
 
-async def test_a_replica_moves_while_it_is_written_to(tmp_path: Path, parts: SimpleNamespace) -> None:
+async def test_snapshot_transfer_tolerates_concurrent_writes(tmp_path: Path, parts: SimpleNamespace) -> None:
     source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
     for number in range(600):
         source.write(1, number, number + 1)
@@ -69,9 +69,7 @@ async def test_a_replica_moves_while_it_is_written_to(tmp_path: Path, parts: Sim
     assert target.disk.load().durable_index() == taken.index
 
 
-async def test_what_is_emptied_before_its_turn_is_no_riddle_to_the_receiver(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
+async def test_chunk_freed_before_it_is_sent_does_not_break_snapshot(tmp_path: Path, parts: SimpleNamespace) -> None:
     source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
     for chunk in (1, 2, 3):
         source.write(chunk, 7, chunk)
@@ -98,13 +96,12 @@ async def pieces_of(replica: Replica) -> tuple[int, list[Piece]]:
     return taken.index, [Piece(p.name, p.offset, bytes(p.data)) async for p in taken.pieces()]
 
 
-async def test_files_that_were_to_go_are_not_looked_for_in_the_new_replica(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
+async def test_pending_file_releases_do_not_affect_installed_snapshot(tmp_path: Path, parts: SimpleNamespace) -> None:
     source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
     source.write(1, 0, 1)
     target.write(1, 0, 99)
-    target.delete(1)  # its file leaves by and by
+    # The file is released in the background.
+    target.delete(1)
     index, pieces = await pieces_of(source)
     sink = await target.machine.restore()
     for piece in pieces:
@@ -193,7 +190,7 @@ async def test_a_crash_while_installing_gives_the_old_or_the_new_state(
     assert target.disk.pool.free == 11
 
 
-async def test_impossible_pieces_are_refused(tmp_path: Path, parts: SimpleNamespace) -> None:
+async def test_invalid_snapshot_pieces_are_rejected(tmp_path: Path, parts: SimpleNamespace) -> None:
     source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b", files=2)
     for chunk in range(1, 4):
         source.write(chunk, 0, 1)
@@ -218,9 +215,7 @@ async def test_impossible_pieces_are_refused(tmp_path: Path, parts: SimpleNamesp
     sink.abort()
 
 
-async def test_a_block_rotten_at_the_source_is_known_as_bad_at_the_receiver(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
+async def test_corrupt_source_block_is_detected_at_receiver(tmp_path: Path, parts: SimpleNamespace) -> None:
     source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
     source.write(1, 0, 1)
     source.write(1, 1, 2)
@@ -237,10 +232,10 @@ async def test_a_block_rotten_at_the_source_is_known_as_bad_at_the_receiver(
     assert received.check(0, received.read_blocking(0, 2 * BLOCK_SIZE)) == [1]
 
 
-async def test_a_received_copy_goes_to_the_disk_as_it_comes(
+async def test_snapshot_pieces_are_written_back_as_they_arrive(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Not all at once at its end, when every write of this disk would wait for it."""
+    """Flushing everything at the end would stall all other writes to the disk."""
     started: list[tuple[int, int]] = []
     advise = lambda _, offset, length, __: started.append((offset, length))  # noqa: E731
     monkeypatch.setattr(os, "posix_fadvise", advise)
@@ -269,9 +264,7 @@ async def test_a_replica_removed_while_it_is_being_installed_is_no_failure_of_th
     assert not os.listdir(copysets.root)
 
 
-async def test_replicas_that_arrive_together_do_not_share_out_too_little_space(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
+async def test_failed_concurrent_snapshot_frees_space_for_the_other(tmp_path: Path, parts: SimpleNamespace) -> None:
     """There is room for one replica of three chunks, or for two halves."""
     disk = parts.Disk(tmp_path, files=4)
     machines = {group: disk.create(group) for group in (1, 2)}
@@ -298,9 +291,7 @@ async def test_replicas_that_arrive_together_do_not_share_out_too_little_space(
     assert not disk.failures
 
 
-async def test_a_copy_that_is_not_installed_in_the_end_gives_its_files_back(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
+async def test_rejected_snapshot_returns_its_files_to_pool(tmp_path: Path, parts: SimpleNamespace) -> None:
     disk = parts.Disk(tmp_path, files=4)
     machine = disk.create()
     group = SimpleNamespace(machine=machine, installing=False, checkpointing=False, raft=None)
@@ -347,9 +338,7 @@ def receiving_with(machine: Copyset) -> SnapshotReceiver:
     return SnapshotReceiver(host)
 
 
-async def test_a_transfer_whose_first_answer_was_lost_still_sends_only_the_difference(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
+async def test_retried_snapshot_begin_returns_same_chunk_list(tmp_path: Path, parts: SimpleNamespace) -> None:
     receiver = receiving(tmp_path, parts)
     begin = Begin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2))))
     lost = await receiver._begin(begin)
@@ -357,9 +346,7 @@ async def test_a_transfer_whose_first_answer_was_lost_still_sends_only_the_diffe
     assert await receiver._begin(begin) == lost
 
 
-async def test_the_end_of_a_transfer_repeated_after_its_replica_was_removed_says_nothing_of_the_next(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
+async def test_retried_commit_after_replica_removal_raises_not_found(tmp_path: Path, parts: SimpleNamespace) -> None:
     """Else the leader would count entries that an empty replica does not have."""
     receiver = receiving(tmp_path, parts)
     engine: Any = receiver._host.engine
@@ -373,9 +360,7 @@ async def test_the_end_of_a_transfer_repeated_after_its_replica_was_removed_says
         await receiver._commit(commit)
 
 
-async def test_a_transfer_whose_replica_was_removed_during_its_end_is_not_remembered(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
+async def test_commit_is_not_cached_if_replica_is_removed_meanwhile(tmp_path: Path, parts: SimpleNamespace) -> None:
     receiver = receiving(tmp_path, parts)
     engine: Any = receiver._host.engine
     engine.group(parts.GROUP).raft = SimpleNamespace(durable_commit=9)
@@ -391,8 +376,8 @@ async def test_a_transfer_whose_replica_was_removed_during_its_end_is_not_rememb
         await receiver._commit(Commit(parts.GROUP, 5, 0))
 
 
-async def test_a_copy_is_not_installed_before_a_full_log_has_room(tmp_path: Path, parts: SimpleNamespace) -> None:
-    """The replica has no checkpoints while one is: it may be the one that holds the log back."""
+async def test_snapshot_install_waits_until_full_log_has_space(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """Installation suspends checkpoints, and this replica may be the one that prevents log truncation."""
     receiver = receiving(tmp_path, parts)
     engine: Any = receiver._host.engine
     engine.group(parts.GROUP).raft = SimpleNamespace(durable_commit=9)
@@ -407,7 +392,7 @@ async def test_a_copy_is_not_installed_before_a_full_log_has_room(tmp_path: Path
     assert await commit == Committed(9) and begun
 
 
-async def test_the_late_end_of_a_transfer_does_not_end_the_next_one(tmp_path: Path, parts: SimpleNamespace) -> None:
+async def test_late_commit_does_not_abort_next_transfer(tmp_path: Path, parts: SimpleNamespace) -> None:
     receiver = receiving(tmp_path, parts)
     members = pack_membership(Membership(voters=(1, 2)))
     await receiver._begin(Begin(parts.GROUP, 2, 1, 5, 9, 1, members))
@@ -420,10 +405,8 @@ async def test_the_late_end_of_a_transfer_does_not_end_the_next_one(tmp_path: Pa
     await receiver._piece(PieceHead(parts.GROUP, 6, 1, f"chunk_{1:016x}", 0), memoryview(ZEROS))
 
 
-async def test_a_receiver_that_restarts_after_it_said_what_it_has_is_asked_again(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
-    """It begins with its last checkpoint, and learns from nobody which later entries of its log are committed."""
+async def test_receiver_restart_aborts_incremental_transfer(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """The receiver restarts from its last checkpoint, so the chunk list that it sent is out of date."""
     source, target = Replica(parts, tmp_path / "a"), Replica(parts, tmp_path / "b")
     for chunk in (1, 2):
         target.apply(source.write(chunk, 0, chunk))

@@ -1,4 +1,4 @@
-"""What deletions leave behind: the event loop notes it, the pool's worker moves it, and nothing is lost in between."""
+"""Tests that the files of deleted chunks are recycled by the pool's worker, off the event loop."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MANY = 400
 
 
 class Counted:
-    """The module `os`, which counts changes of names and syncs."""
+    """A proxy for `os` that counts renames, unlinks, syncs and directory listings."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -41,7 +41,7 @@ def counted(monkeypatch: pytest.MonkeyPatch) -> Counted:
 
 
 def with_chunks(disk: Any, group: int, count: int) -> Copyset:
-    """A replica with so many chunk files, which are empty."""
+    """Create a replica with `count` empty chunk files."""
     disk.create(group)
     for chunk in range(1, count + 1):
         (disk.path(group) / chunk_file_name(chunk)).touch()
@@ -52,7 +52,7 @@ def with_chunks(disk: Any, group: int, count: int) -> Copyset:
 
 
 def steps(disk: Any, counted: Counted) -> list[int]:
-    """What each step of the worker does to the disk, until all is done."""
+    """Run the pool's worker until it is idle and return the number of system calls in each step."""
     found = []
     before = counted.calls
     while disk.pool.step():
@@ -61,7 +61,7 @@ def steps(disk: Any, counted: Counted) -> list[int]:
     return found
 
 
-def test_deleting_a_volume_costs_the_event_loop_nothing_per_chunk(disk: Any, parts: Any, counted: Counted) -> None:
+def test_volume_deletion_does_no_file_io_on_event_loop(disk: Any, parts: Any, counted: Counted) -> None:
     machine = with_chunks(disk, parts.GROUP, MANY)
     header, payload = commands.delete_volume(5, range(1, MANY + 1))
     assert machine.apply(2, 1, header, memoryview(payload)) is None
@@ -70,7 +70,7 @@ def test_deleting_a_volume_costs_the_event_loop_nothing_per_chunk(disk: Any, par
     assert os.listdir(disk.path()) == ["meta"]
 
 
-async def test_a_replaced_replica_leaves_in_small_steps(disk: Any, parts: Any, counted: Counted) -> None:
+async def test_replaced_replica_is_cleaned_up_in_small_steps(disk: Any, parts: Any, counted: Counted) -> None:
     machine = with_chunks(disk, parts.GROUP, MANY)
     sink = await machine.restore()
     await sink.piece(Piece("meta", 0, checkpoint.encode(CopysetMeta(parts.GROUP, 9, 1))))
@@ -90,8 +90,10 @@ def test_a_removed_replica_leaves_the_trash_in_small_steps(disk: Any, parts: Any
     assert not os.listdir(disk.root / "trash")
 
 
-def test_a_new_chunk_waits_for_nobody(disk: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All free files are with the worker: one is made on the spot, and the pool has its size again afterwards."""
+def test_chunk_allocation_does_not_wait_for_pool_worker(
+    disk: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While all free files await cleaning, a file is allocated on demand. The pool later returns to its size."""
     total = disk.pool.status().total
     for number in range(total):
         disk.pool.take(tmp_path / f"chunk{number}")

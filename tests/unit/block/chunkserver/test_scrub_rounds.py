@@ -1,4 +1,4 @@
-"""What a round of the scrub costs a chunkserver at rest."""
+"""Tests for the cost of a scrub round on an idle chunkserver."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COPYSETS = 50
 
 
 class Chunks:
-    """Counts how often it is asked for all its chunks, of which a large disk has very many."""
+    """A fake chunk directory that counts full listings, which are expensive on a large disk."""
 
     def __init__(self) -> None:
         self.hollow: set[int] = set()
@@ -56,14 +56,14 @@ async def rounds(copysets: dict[int, Any], count: int, after: Callable[[scrub.Sc
         await scrubber.run()
 
 
-async def test_chunks_are_asked_for_once_per_moment() -> None:
-    """Not in every round: a moment of the interval lasts minutes, a round a second."""
+async def test_chunks_are_listed_once_per_time_slot() -> None:
+    """A time slot of the scrub interval lasts minutes, whereas a round runs every second."""
     copysets = {number: SimpleNamespace(group=number, chunks=Chunks()) for number in range(1, COPYSETS + 1)}
     await rounds(copysets, 5, lambda _scrubber, _done: None)
     assert {copyset.chunks.asked for copyset in copysets.values()} == {1}
 
 
-async def test_what_was_removed_is_forgotten() -> None:
+async def test_scrubber_drops_state_of_removed_copysets() -> None:
     copysets = {number: SimpleNamespace(group=number, chunks=Chunks()) for number in range(1, 3001)}
     known: list[int] = []
 
@@ -77,10 +77,10 @@ async def test_what_was_removed_is_forgotten() -> None:
 
 
 @pytest.mark.parametrize("made_anew", [False, True])
-async def test_a_replica_removed_under_the_scrub_is_no_failure_of_the_disk(
+async def test_replica_removal_during_scrub_is_not_a_disk_failure(
     disk: Any, parts: SimpleNamespace, made_anew: bool
 ) -> None:
-    """Whoever still holds the old one leaves the path alone: another replica may live there."""
+    """The removed replica must not touch its directory, which a new replica may now use."""
     host, voters, clock = parts.FakeHost(), Membership(voters=(1,)), ManualClock()
     disk.copysets.create(parts.GROUP, voters, host)
     copyset = disk.copysets.by_group[parts.GROUP]

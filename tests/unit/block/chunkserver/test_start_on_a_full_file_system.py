@@ -1,5 +1,4 @@
-"""A chunkserver starts where not a block is left: ext4 and xfs then refuse small files, and names in a directory that
-has to grow."""
+"""Tests for starting on a completely full file system, where even small files and renames fail."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from tests.unit.block.chunkserver.single_replica import Replica, block
 
 
 def fill(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until a chunk file is deleted."""
+    """Make renames fail with ENOSPC until a chunk file is deleted."""
     real = os.unlink
 
     def rename(source: Path, target: Path) -> None:
@@ -34,21 +33,23 @@ def fill(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "unlink", unlink)
 
 
-def test_with_staged_files_in_the_pool(disk: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_starts_on_full_disk_with_staged_pool_files(disk: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     fill(monkeypatch)
     disk.file_system_full = True
     disk.open()
     assert disk.pool.free == disk.pool.status().total == 7
 
 
-def test_with_a_rotten_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_starts_on_full_disk_with_corrupt_identity_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = identity.load(tmp_path)
     (tmp_path / identity.FILE).write_bytes(b"rotten")
     fill(monkeypatch)
     assert identity.load(tmp_path) == first
 
 
-async def test_with_a_damaged_replica(disk: Any, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_starts_on_full_disk_with_damaged_replica(
+    disk: Any, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
     host = parts.FakeHost()
     for group in (1, 2):
         host.add_group(group, disk.create(group))
@@ -59,7 +60,7 @@ async def test_with_a_damaged_replica(disk: Any, parts: SimpleNamespace, monkeyp
     assert disk.pool.free == disk.pool.status().total == 7
 
 
-async def test_with_a_damaged_replica_and_no_file_to_give_up(
+async def test_starts_on_full_disk_with_damaged_replica_and_empty_pool(
     disk: Any, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = parts.FakeHost()
@@ -73,7 +74,9 @@ async def test_with_a_damaged_replica_and_no_file_to_give_up(
     assert list(disk.copysets.by_group) == [2] and list(disk.copysets.damaged) == [1]
 
 
-async def test_with_a_copy_that_counts(tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_starts_on_full_disk_with_ready_snapshot(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
     replica, host = Replica(parts, tmp_path, files=3), parts.FakeHost()
     host.add_group(parts.GROUP, replica.machine)
     replica.write(1, 0, 11)

@@ -42,7 +42,7 @@ def content(machine: Copyset, chunk_id: int, offset: int, length: int) -> bytes 
     return bytes(data)
 
 
-def test_commands(disk: Any, parts: SimpleNamespace) -> None:
+def test_write_discard_and_delete_commands_are_applied(disk: Any, parts: SimpleNamespace) -> None:
     machine = disk.create()
     assert apply(machine, parts.write(1, 0, block(1) + block(2), 1)) is None
     assert apply(machine, parts.write(1, BLOCK_SIZE, block(3), 2)) is None
@@ -62,7 +62,7 @@ def test_commands(disk: Any, parts: SimpleNamespace) -> None:
     assert machine.chunks.ids() == []
 
 
-def test_data_that_was_put_off_is_there_for_the_next_command(disk: Any, parts: SimpleNamespace) -> None:
+def test_buffered_write_is_visible_to_next_command(disk: Any, parts: SimpleNamespace) -> None:
     machine = disk.create()
     for header, payload in (parts.write(1, 0, block(1) + block(2), 1), parts.discard(1, 0, BLOCK_SIZE, 2)):
         assert machine.apply(machine.applied + 1, 1, header, memoryview(payload)) is None
@@ -96,7 +96,7 @@ def test_fencing_and_deletion_of_a_volume(disk: Any, parts: SimpleNamespace) -> 
     assert isinstance(apply(machine, parts.write(1, 0, block(3), 9, epoch=99)), Fenced)
 
 
-def test_an_unknown_command_is_one_of_a_newer_version_and_changes_nothing(disk: Any) -> None:
+def test_unknown_command_raises_newer_version_and_changes_nothing(disk: Any) -> None:
     machine = disk.create()
     for header in (b"\x01\x09" + bytes(72), b"\x63\x01", b"\x01"):
         with pytest.raises(NewerVersion, match=r"command \d+ of format \d is not known"):
@@ -120,9 +120,7 @@ async def test_checkpoint_and_restart(disk: Any, parts: SimpleNamespace) -> None
     assert content(again, 1, 0, BLOCK_SIZE) == ZEROS, "the writer's table survived: number 19 is known"
 
 
-async def test_what_others_have_makes_chunks_hollow_and_they_fill_up_later(
-    tmp_path: Path, parts: SimpleNamespace
-) -> None:
+async def test_dropped_chunk_survives_restart_and_is_refilled(tmp_path: Path, parts: SimpleNamespace) -> None:
     disk = parts.Disk(tmp_path / "data", files=2)
     disk.file_system_full = True
     machine = disk.create()
@@ -222,9 +220,10 @@ class Crash(BaseException):
 
 
 class LyingDisk:
-    """Stands in for `os` in the modules that write: remembers what is not synced, and loses parts of it at a crash.
+    """A proxy for `os` that tracks unsynced changes and loses some of them in a simulated power failure.
 
-    Lost are single pages of data (whole, or only their first half written), and the newest renames."""
+    It loses or tears individual pages and undoes the most recent renames.
+    """
 
     SECTOR = 512
 

@@ -1,4 +1,4 @@
-"""Changed pages go to the disk before the sync, in parts, and a slow disk is not made slower by it."""
+"""Tests for paced writeback of dirty pages before fsync."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
 
 
 class Disk:
-    """Answers for the system call and the clock: each part takes `seconds`."""
+    """Fakes `sync_file_range` and the clock. Each call takes `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
@@ -37,7 +37,7 @@ class Disk:
 
 
 @pytest.mark.parametrize(("seconds", "parts", "rested"), [(0.001, 65, 0.065), (0.0001, 65, 0.0), (0.5, 1, 0.0)])
-def test_it_rests_as_long_as_it_works(
+def test_writeback_is_paced_by_disk_speed(
     seconds: float, parts: int, rested: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = Disk(seconds)
@@ -49,7 +49,7 @@ def test_it_rests_as_long_as_it_works(
 
 
 @pytest.mark.parametrize(("code", "told"), [(errno.EIO, True), (errno.ENOSPC, True), (errno.ENOSYS, False)])
-def test_a_failed_write_is_told_here_since_the_sync_does_not_hear_of_it(
+def test_writeback_error_is_raised_because_fsync_would_miss_it(
     code: int, told: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def failing(*_: int) -> int:
@@ -61,7 +61,7 @@ def test_a_failed_write_is_told_here_since_the_sync_does_not_hear_of_it(
         writeback.write_back(3)
 
 
-def test_the_real_call_is_accepted(tmp_path: Path) -> None:
+def test_kernel_accepts_sync_file_range_call(tmp_path: Path) -> None:
     path = tmp_path / "chunk"
     path.write_bytes(b"x" * (1 << 20))
     descriptor = os.open(path, os.O_RDWR)

@@ -1,4 +1,4 @@
-"""Exactly once and fencing: the table's decisions against a model that remembers everything."""
+"""Tests for write deduplication and fencing, including a comparison with a reference model."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from curve_storage.block.chunkserver.copyset.writer_table import DELETED, REMEMB
 APPLY, AGAIN, FENCED, STALE = Verdict.APPLY, Verdict.ALREADY_APPLIED, Verdict.FENCED, Verdict.STALE
 
 
-def test_a_repeated_number_is_applied_once() -> None:
+def test_repeated_sequence_number_is_applied_once() -> None:
     table = WriterTable()
     assert table.admit(1, 1, 1, 1, 1) is APPLY
     assert table.admit(1, 1, 1, 3, 1) is APPLY
@@ -53,8 +53,8 @@ def test_a_deleted_volume_stays_deleted_also_after_restoring() -> None:
     assert again.admit(1, 1 << 60, 1, 1, 1) is FENCED
 
 
-def test_only_the_last_deleted_volumes_are_remembered_and_all_that_live() -> None:
-    """A replica that ran an older version knows another order of deletion, and decides alike."""
+def test_table_keeps_all_live_volumes_and_only_recently_deleted_ones() -> None:
+    """A replica that ran an older version may have another deletion order, but must reach the same result."""
     table, other = WriterTable(), WriterTable()
     living = range(1_000_000, 1_000_010)
     for volume in living:
@@ -118,7 +118,7 @@ def test_decisions_equal_the_model(requests: list, random: object) -> None:
             table = again
 
 
-def test_the_window_stays_small() -> None:
+def test_deduplication_window_stays_bounded() -> None:
     table = WriterTable()
     for seq in range(1, 20_000):
         assert table.admit(1, 1, 1, seq, max(1, seq - 32)) is APPLY

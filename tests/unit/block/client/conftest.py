@@ -1,4 +1,4 @@
-"""The fake cluster lies beside the tests and is imported by name."""
+"""Provides the fake cluster fixture for block client tests."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A cluster in memory: real data ports of three chunkservers, one replicated state, an MDS as plain coroutines.
+"""An in-memory cluster with real data ports, one shared replicated state and a fake MDS.
 
-Faults are scripted per request: `cluster.script` is called with (node, kind, meta) and returns a Fault or None.
+To inject faults, set `cluster.script`. It is called with (node, kind, meta) and returns a `Fault`, an error or None.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class FakeCluster:
         self.mds_calls: Counter[str] = Counter()
         self.cluster = Cluster(ClientConfig(mds=["fake:1"]), mds=self)  # type: ignore[arg-type]
 
-    # ---- life
+    # ---- Lifecycle
 
     async def start(self) -> None:
         for node in (1, 2, 3, 4):

@@ -1,4 +1,4 @@
-"""BlockVolume against a scripted cluster: what is read is what a shadow copy says, and each mutation counts once."""
+"""Tests for `BlockVolume` against a fake cluster with injected faults."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from curve_storage.wire.messages import ChunkMeta, MessageType
 from tests.unit.block.client.fake_cluster import FakeCluster, Fault, fail_first, once_per_seq, opened, until
 
 
-async def test_data_comes_back_and_requests_stay_inside_chunks(fake: FakeCluster) -> None:
+async def test_written_data_reads_back_and_requests_stay_inside_chunks(fake: FakeCluster) -> None:
     volume = await opened(fake)
     data = random.Random(1).randbytes(3 * MiB + 12 * KiB)
     offset = CHUNK_SIZE - 2 * MiB + 4 * KiB
@@ -98,7 +98,7 @@ async def test_concurrent_partial_writes_of_one_block_lose_nothing(fake: FakeClu
     await volume.close()
 
 
-async def test_whole_block_write_beside_a_partial_one_is_one_before_the_other(fake: FakeCluster) -> None:
+async def test_concurrent_full_and_partial_block_writes_are_serialized(fake: FakeCluster) -> None:
     volume = await opened(fake)
     for n in range(20):
         await volume.write(0, b"o" * 4096)
@@ -134,7 +134,7 @@ async def test_a_late_duplicate_is_stale_after_its_acknowledgement(fake: FakeClu
     await volume.close()
 
 
-async def test_full_disk_waits_and_goes_on(fake: FakeCluster) -> None:
+async def test_write_to_full_disk_waits_and_resumes(fake: FakeCluster) -> None:
     volume = await opened(fake)
     full = [True]
     fake.script = lambda _n, kind, _m: (
@@ -151,10 +151,8 @@ async def test_full_disk_waits_and_goes_on(fake: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("reply_lost", [False, True])
-async def test_who_waits_for_space_does_not_hold_up_the_numbers_of_the_others(
-    fake: FakeCluster, reply_lost: bool
-) -> None:
-    """Copysets remember what was applied above the lowest open number, and refuse what is too far above it."""
+async def test_write_waiting_for_space_does_not_pin_lowest_sequence_number(fake: FakeCluster, reply_lost: bool) -> None:
+    """Copysets reject sequence numbers that are too far above the lowest outstanding one."""
     volume = await opened(fake)
     await volume.write(0, b"x" * 4096)
     start, full = len(fake.seen), [True]
@@ -183,7 +181,7 @@ async def test_who_waits_for_space_does_not_hold_up_the_numbers_of_the_others(
     await volume.close()
 
 
-async def test_patience_ends(fake: FakeCluster) -> None:
+async def test_io_fails_after_configured_timeout(fake: FakeCluster) -> None:
     volume = await opened(fake, patience=0.5)
     await volume.write(0, b"a" * 4096)
     for node in (1, 2, 3):
@@ -246,7 +244,7 @@ async def test_an_expired_token_is_renewed(fake: FakeCluster) -> None:
     await volume.close()
 
 
-async def test_a_forgotten_session_is_opened_anew(fake: FakeCluster) -> None:
+async def test_unknown_session_is_reopened(fake: FakeCluster) -> None:
     fake.session_ttl = 0.3
     volume = await opened(fake)
     await volume.write(0, b"a" * 4096)
@@ -272,8 +270,10 @@ async def test_a_write_waits_while_the_mds_refuses_the_certificate(fake: FakeClu
     await volume.close()
 
 
-async def test_a_refused_renewal_makes_no_new_writer(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may have been superseded meanwhile, and would come back with what it remembers of the segments."""
+async def test_rejected_session_renewal_does_not_start_new_generation(
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The writer may have been superseded, and would otherwise resume with a stale segment cache."""
     fake.session_ttl = 0.03
     volume = await opened(fake)
     refused = []
@@ -289,10 +289,10 @@ async def test_a_refused_renewal_makes_no_new_writer(fake: FakeCluster, monkeypa
 
 
 @pytest.mark.parametrize("last", [True, False])
-async def test_a_writer_claims_its_volume_before_it_gives_up(
+async def test_writer_refreshes_session_before_accepting_fenced_allocation(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, last: bool
 ) -> None:
-    """It was cut off while the metadata were restored, and a write has waited for a segment."""
+    """The writer was disconnected during a metadata restore while a write was waiting for a segment."""
     volume = await opened(fake)
     fake.allocation_error = errors.Fenced("this cluster has not given out that generation")
 
@@ -309,7 +309,7 @@ async def test_a_writer_claims_its_volume_before_it_gives_up(
     await volume.close()
 
 
-async def test_a_session_lost_to_another_epoch_kills_the_volume(fake: FakeCluster) -> None:
+async def test_session_lost_to_newer_epoch_fences_volume(fake: FakeCluster) -> None:
     fake.session_ttl = 0.3
     volume = await opened(fake)
     fake.session, fake.epoch = "taken", 2
@@ -364,7 +364,7 @@ async def test_close_waits_for_what_is_in_flight(fake: FakeCluster) -> None:
     await volume.close()
 
 
-async def test_corruption_is_reported_after_chances_of_repair(fake: FakeCluster) -> None:
+async def test_corruption_is_raised_only_after_retries(fake: FakeCluster) -> None:
     volume = await opened(fake)
     await volume.write(0, b"a" * 4096)
     fake.script = fail_first(2, errors.Corruption("bad block"), MessageType.CHUNK_READ)
@@ -425,7 +425,7 @@ async def test_random_operations_under_random_faults(
     await volume.close()
 
 
-async def test_an_election_does_not_use_up_the_chances_of_repair(fake: FakeCluster) -> None:
+async def test_election_retries_do_not_use_up_corruption_retries(fake: FakeCluster) -> None:
     volume = await opened(fake)
     await volume.write(0, b"a" * 4096)
     answers = iter([*[errors.NotLeader("in an election")] * 4, errors.Corruption("this replica's log has rotted")])

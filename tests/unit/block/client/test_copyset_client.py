@@ -1,4 +1,4 @@
-"""Requests of another service than chunkservers find their leader in the same way."""
+"""Tests for leader routing of requests to services other than chunkservers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Grant:
 
 @pytest.fixture
 async def parts() -> AsyncIterator[SimpleNamespace]:
-    """Two members, of which the second leads; the first request there finds it busy."""
+    """Start two members. The second is the leader and rejects its first request as overloaded."""
     declare(KIND)
     found = SimpleNamespace(heard=[], grant=Grant())
 
@@ -66,12 +66,12 @@ async def parts() -> AsyncIterator[SimpleNamespace]:
         await server.stop()
 
 
-def test_types_of_chunkservers_are_taken() -> None:
+def test_chunkserver_message_types_cannot_be_redeclared() -> None:
     with pytest.raises(InvalidArgument, match="taken"):
         declare(OTHER_SERVICES - 1)
 
 
-async def test_a_request_is_packed_anew_until_the_leader_answers(parts: SimpleNamespace) -> None:
+async def test_request_is_reencoded_for_each_retry(parts: SimpleNamespace) -> None:
     pack = lambda generation, _failed: b"lookup in %d" % generation  # noqa: E731
     reply = await asyncio.wait_for(parts.calls.call(KIND, GROUP, pack, b"", length=ANY_LENGTH), 30)
     assert bytes(reply.meta) == b"answer"
@@ -82,7 +82,7 @@ async def test_a_request_is_packed_anew_until_the_leader_answers(parts: SimpleNa
         await parts.calls.call(KIND, GROUP, pack, b"", length=ANY_LENGTH)
 
 
-async def test_who_is_waited_for_is_called_what_it_is(parts: SimpleNamespace) -> None:
+async def test_stall_reason_names_the_service_type(parts: SimpleNamespace) -> None:
     silent = Server(verifier=None)
     silent.handle(KIND, lambda _request: None, scope="any")
     parts.calls.route(GROUP).members = {1: f"127.0.0.1:{await silent.start('127.0.0.1', 0)}"}

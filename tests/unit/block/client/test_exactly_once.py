@@ -1,7 +1,7 @@
-"""Each mutation is applied once, whatever becomes of its attempts: the client's numbers against the copyset's table.
+"""Stateful test that client sequence numbers and the writer table apply each mutation at most once.
 
-Attempts may arrive late, be refused, be lost by a change of leader, or be committed long after the client has given
-them up and sent the next one. Nothing arrives twice: channels send a request once.
+An attempt can be delayed, rejected, lost in a leader change, or committed after the client has retried. It is never
+duplicated, because a channel sends each request once.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from curve_storage.client.sequence import Attempts, Sequence
 
 SPACE = (errors.NoSpace("the pool is used up"), errors.StoreReadOnly("the file system is full"))
 UNTAKEN = (*SPACE, errors.NotLeader("another leads"), errors.Overloaded("the log is full"))
-"""Answers of a leader that has not proposed the command."""
+"""Errors that guarantee that the command was not proposed."""
 UNKNOWN = (
     errors.DeadlineExceeded("no reply in time"),
     errors.Unavailable("connection lost"),
@@ -26,7 +26,7 @@ UNKNOWN = (
 )
 SPACE_TYPES, UNTAKEN_TYPES = tuple(map(type, SPACE)), tuple(map(type, UNTAKEN))
 MOST = 2
-"""Mutations at a time: few, so that much happens to each."""
+"""Maximum number of concurrent mutations. It is small so that each one sees many events."""
 PICK = st.integers(0, 3)
 
 
@@ -60,7 +60,7 @@ class Copyset(RuleBasedStateMachine):
     @precondition(lambda self: len(self.open) < MOST)
     @rule(count=st.integers(1, 2))
     def start(self, count: int) -> None:
-        """One alone, or a vector."""
+        """Start a single mutation or a vectored request."""
         new = [Mutation(seq, seq) for seq in (self.sequence.begin() for _ in range(count))]
         self.open += new
         self._send(new)
@@ -72,7 +72,7 @@ class Copyset(RuleBasedStateMachine):
         self.arriving.append(message)
 
     def _failed(self, message: Message, error: errors.CurveError) -> None:
-        """Those of a vector go on one by one."""
+        """Retry the mutations of a failed message individually."""
         for each in [each for each, _ in message.extents if each.sent is message]:
             each.refused_only &= isinstance(error, UNTAKEN_TYPES)
             each.attempts = each.attempts or Attempts(self.sequence, each.seq)
@@ -91,7 +91,7 @@ class Copyset(RuleBasedStateMachine):
     @precondition(lambda self: self.open)
     @rule(pick=PICK, error=st.sampled_from(UNKNOWN))
     def give_an_attempt_up(self, pick: int, error: errors.CurveError) -> None:
-        """What was sent stays on its way."""
+        """Abandon an attempt while its message stays in flight."""
         message = self.open[pick % len(self.open)].sent
         assert message is not None
         self._failed(message, error)
@@ -116,7 +116,7 @@ class Copyset(RuleBasedStateMachine):
     @precondition(lambda self: self.proposed)
     @rule(pick=PICK)
     def forget(self, pick: int) -> None:
-        """Another leader's entry takes its place."""
+        """Drop a proposed entry, as when a new leader overwrites it."""
         self._failed(self.proposed.pop(pick % len(self.proposed)), errors.Aborted("another leader's entry"))
 
     @precondition(lambda self: self.proposed)

@@ -1,4 +1,4 @@
-"""BlockVolume finds the leader of a copyset wherever it goes, and waits while there is none."""
+"""Tests for leader discovery and failover in `BlockVolume`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_an_election_is_waited_out(fake: FakeCluster) -> None:
     await volume.close()
 
 
-async def test_a_silent_leader_is_left_when_the_others_have_another(fake: FakeCluster) -> None:
+async def test_client_switches_from_unresponsive_leader_to_new_leader(fake: FakeCluster) -> None:
     volume = await opened(fake)
     await volume.write(0, b"a" * 4096)
     fake.mute.add(1)
@@ -83,7 +83,7 @@ async def test_a_moved_copyset_is_found_through_the_mds(fake: FakeCluster) -> No
     await volume.close()
 
 
-async def test_a_chunkserver_that_comes_back_elsewhere_is_found(fake: FakeCluster) -> None:
+async def test_chunkserver_restarted_at_new_address_is_found(fake: FakeCluster) -> None:
     volume = await opened(fake)
     await volume.write(0, b"a" * 4096)
     await fake.stop_node(1)
@@ -93,7 +93,7 @@ async def test_a_chunkserver_that_comes_back_elsewhere_is_found(fake: FakeCluste
     await volume.close()
 
 
-async def test_no_mds_does_not_disturb_known_segments(fake: FakeCluster) -> None:
+async def test_mds_outage_does_not_affect_cached_segments(fake: FakeCluster) -> None:
     fake.session_ttl = 0.3
     volume = await opened(fake)
     await volume.write(0, b"a" * 4096)
@@ -115,8 +115,8 @@ async def test_no_mds_does_not_disturb_known_segments(fake: FakeCluster) -> None
 
 
 @pytest.mark.parametrize("trouble", ["keyring", "overloaded", "defect"])
-async def test_a_former_leader_that_refuses_everything_is_left(fake: FakeCluster, trouble: str) -> None:
-    """It answers at once, and never gets as far as to say who leads."""
+async def test_client_leaves_former_leader_that_rejects_every_request(fake: FakeCluster, trouble: str) -> None:
+    """The former leader fails each request immediately, before it can send a leader hint."""
     if trouble == "keyring":
         await fake.stop_node(1)
         fake.verifier = TokenVerifier(Keyring.generate())
@@ -135,10 +135,8 @@ async def test_a_former_leader_that_refuses_everything_is_left(fake: FakeCluster
     await volume.close()
 
 
-async def test_a_leader_at_a_new_address_is_not_waited_for_at_its_old_one(
-    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As after a pod was made anew: nothing refuses there, and it leads again before the client has missed it."""
+async def test_client_does_not_wait_at_leaders_old_address(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a pod is recreated, connections to its old address hang while it is already leader again."""
     volume = await opened(fake)
     for chunk in range(2):
         await volume.write(chunk << 24, b"a" * 4096)
@@ -148,7 +146,8 @@ async def test_a_leader_at_a_new_address_is_not_waited_for_at_its_old_one(
     async with await asyncio.start_server(lambda _, writer: callers.append(writer), "127.0.0.1", port):
         await fake.start_node(1)
         await asyncio.sleep(routing.REFRESH_INTERVAL)
-        # No attempt runs out. That to connect not by its constant: compiled code has the value built in.
+        # Disable all attempt timeouts. The connect timeout is patched through `asyncio.timeout`, because compiled code
+        # inlines the constant.
         monkeypatch.setattr(copyset_client, "ATTEMPT_TIMEOUT", 3600.0)
         monkeypatch.setattr(copyset_client, "MAX_ATTEMPT_TIMEOUT", 3600.0)
         timeout = asyncio.timeout
@@ -163,8 +162,8 @@ async def test_a_leader_at_a_new_address_is_not_waited_for_at_its_old_one(
     await volume.close()
 
 
-async def test_an_outdated_address_stays_in_the_copyset_that_was_told_it(fake: FakeCluster) -> None:
-    """As from an MDS whose metadata were just restored, or in an answer that was overtaken."""
+async def test_stale_address_affects_only_the_copyset_that_received_it(fake: FakeCluster) -> None:
+    """A stale address can come from a freshly restored MDS or from a delayed reply."""
     volume = await opened(fake)
     for chunk in range(2):
         await volume.write(chunk << 24, b"a" * 4096)

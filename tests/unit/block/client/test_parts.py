@@ -26,7 +26,7 @@ from curve_storage.units import CHUNK_SIZE, MiB
 
 
 @given(st.lists(st.booleans(), max_size=200), st.randoms())
-def test_low_is_the_lowest_open_number(steps: list[bool], rng: random.Random) -> None:
+def test_low_watermark_is_lowest_outstanding_sequence_number(steps: list[bool], rng: random.Random) -> None:
     sequence, open_numbers, last = Sequence(), dict[int, int](), 0
     for begin in steps:
         if open_numbers and rng.random() < 0.2:
@@ -103,11 +103,12 @@ def test_unlimited_throttle_never_delays() -> None:
     assert not throttle.active and throttle.take(MiB, 1.0) == 0
 
 
-def test_silent_peer_is_shunned_for_a_while() -> None:
+def test_unresponsive_peer_is_avoided_temporarily() -> None:
     clock = ManualClock()
     health = PeerHealth(clock)
     for _ in range(100):
-        health.timed_out("a")  # together they count once
+        # Simultaneous timeouts count as one.
+        health.timed_out("a")
     assert not health.shunned("a")
     for _ in range(TIMEOUTS_TO_SHUN - 1):
         clock.advance(1)
@@ -149,7 +150,7 @@ def test_backoff_grows_to_its_cap_with_jitter() -> None:
         (errors.Fenced("x"), Verdict.FENCED),
     ],
 )
-def test_verdicts(error: errors.CurveError, verdict: Verdict) -> None:
+def test_errors_map_to_retry_decisions(error: errors.CurveError, verdict: Verdict) -> None:
     assert judge(error) is verdict
 
 
@@ -197,7 +198,7 @@ def test_missing_or_wrong_configuration_says_what_to_do(tmp_path: Path) -> None:
 
 
 async def test_every_attempt_to_open_is_numbered() -> None:
-    """By the numbers the MDS refuses a request that arrives after the next one."""
+    """The MDS uses the attempt number to reject a request that arrives after its successor."""
     seen: list[tuple[int, int]] = []
 
     class Mds:

@@ -1,4 +1,4 @@
-"""The table of a volume's segments: packed and unpacked without loss, small for very large volumes."""
+"""Tests that the segment cache packs segments losslessly and stays small for large volumes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def reply(index: int, rng: random.Random, chunks: int = CHUNKS_PER_SEGMENT) -> p
 
 @pytest.mark.parametrize("seed", range(100))
 def test_any_segment_survives_packing(seed: int) -> None:
-    """Also what no MDS makes: several pools, scattered chunk ids, the largest numbers."""
+    """This includes segments that no MDS creates: several pools, scattered chunk IDs and maximum values."""
     rng = random.Random(seed)
     pools, step = rng.choice([[3], [0, (1 << 32) - 1]]), rng.choice([1, 2, 0])
     first = rng.choice([0, 1 << 63, rng.getrandbits(60)])
@@ -37,7 +37,7 @@ def test_an_ordinary_segment_is_small(pool: int, first: int) -> None:
     assert unpack(pack(made)) == made and len(pack(made)) < 300
 
 
-def test_more_segments_than_are_kept_as_lists() -> None:
+def test_segments_evicted_from_unpacked_cache_are_still_readable() -> None:
     segments, rng = SegmentMap(ManualClock(), exclusive=True), random.Random(1)
     count = UNPACKED + 500
     stored = {}
@@ -66,7 +66,7 @@ def test_memory_of_a_large_volume() -> None:
     assert used < 1000 * 600
 
 
-def test_replies_that_are_no_whole_segment_change_nothing() -> None:
+def test_incomplete_or_late_segment_replies_are_ignored() -> None:
     segments, rng = SegmentMap(ManualClock(), exclusive=True), random.Random(1)
     with pytest.raises(CurveError, match="63 chunks"):
         segments.store(1, reply(1, rng, 63))

@@ -1,4 +1,4 @@
-"""Small reads and writes without tasks: they travel together, and what fails together goes on alone."""
+"""Tests for batching small reads and writes, and for retrying them individually when a batch fails."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BLOCK = 4 * KiB
 
 
 class Small:
-    """The callbacks of small requests as futures."""
+    """Wraps the callback API for small requests in futures."""
 
     def __init__(self, volume: BlockVolume) -> None:
         self.volume = volume
@@ -50,7 +50,7 @@ class Small:
 
 
 async def opened(fake: FakeCluster, **options: object) -> BlockVolume:
-    """With its first segment allocated and the leaders known: small requests wait for neither."""
+    """Open a volume with its first segment allocated and its leaders cached."""
     volume = await BlockVolume.open(fake.cluster, path="/v", **options)  # type: ignore[arg-type]
     for chunk in range(4):
         await volume.write(chunk * CHUNK_SIZE, bytes(BLOCK))
@@ -59,13 +59,13 @@ async def opened(fake: FakeCluster, **options: object) -> BlockVolume:
 
 
 async def held(fake: FakeCluster) -> None:
-    """Until a node that answers nothing has a request."""
+    """Wait until an unresponsive node has received a request."""
     async with asyncio.timeout(30):
         while not fake.held:
             await asyncio.sleep(0.001)
 
 
-async def test_requests_of_one_turn_travel_together(fake: FakeCluster) -> None:
+async def test_requests_from_one_loop_iteration_are_batched(fake: FakeCluster) -> None:
     volume = await opened(fake)
     small = Small(volume)
     content = {number * BLOCK: random.Random(number).randbytes(BLOCK) for number in range(64)}
@@ -81,15 +81,16 @@ async def test_requests_of_one_turn_travel_together(fake: FakeCluster) -> None:
     await volume.close()
 
 
-async def test_what_was_started_leaves_when_it_is_pushed(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queued_requests_are_sent_on_push(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "curve_storage.client.copyset_client.WATCH_INTERVAL", 600.0
-    )  # it lets them go when it takes long
+    )  # Keep the watchdog from sending queued requests.
     volume = await opened(fake)
     answers: list[bytes] = []
     for number in range(3):
         assert volume.start_read(number * BLOCK, BLOCK, lambda data, _error: answers.append(bytes(data)))
-    await volume.read(8 * BLOCK, BLOCK)  # on the same connection: what had left before has arrived
+    # This read uses the same connection, so all earlier requests have arrived when it returns.
+    await volume.read(8 * BLOCK, BLOCK)
     assert len(fake.seen) == 1
     fake.seen.clear()
     volume.push()
@@ -101,12 +102,12 @@ async def test_what_was_started_leaves_when_it_is_pushed(fake: FakeCluster, monk
     await volume.close()
 
 
-async def test_writes_wait_for_those_under_way_and_leave_together(
+async def test_writes_are_batched_while_previous_batch_is_in_flight(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         "curve_storage.client.copyset_client.WATCH_INTERVAL", 600.0
-    )  # it lets them go when it takes long
+    )  # Keep the watchdog from sending queued requests.
     volume = await opened(fake)
     small = Small(volume)
     frames = 0
@@ -122,7 +123,8 @@ async def test_writes_wait_for_those_under_way_and_leave_together(
     writes = []
     for number in range(3):
         writes.append(small.write(number * BLOCK, bytes([number + 1]) * BLOCK))
-        await small.read(8 * BLOCK, BLOCK)  # on the same connection: what had left before has arrived
+        # This read uses the same connection, so all earlier requests have arrived when it returns.
+        await small.read(8 * BLOCK, BLOCK)
     assert frames == 1
     fake.held.pop().reply()
     await asyncio.gather(*writes)
@@ -131,7 +133,7 @@ async def test_writes_wait_for_those_under_way_and_leave_together(
     await volume.close()
 
 
-async def test_more_than_fits_goes_in_several(fake: FakeCluster) -> None:
+async def test_oversized_batch_is_split(fake: FakeCluster) -> None:
     volume = await opened(fake)
     small = Small(volume)
     await asyncio.gather(*[small.write(number * BLOCK, bytes([number % 251]) * BLOCK) for number in range(MOST + 9)])
@@ -141,7 +143,7 @@ async def test_more_than_fits_goes_in_several(fake: FakeCluster) -> None:
     await volume.close()
 
 
-async def test_what_needs_more_is_left_to_the_other_way(fake: FakeCluster) -> None:
+async def test_fast_path_declines_unaligned_large_or_unallocated_requests(fake: FakeCluster) -> None:
     volume = await opened(fake)
 
     def never(data: object, error: object) -> None:
@@ -158,7 +160,7 @@ async def test_what_needs_more_is_left_to_the_other_way(fake: FakeCluster) -> No
 
 
 @pytest.mark.parametrize("fault", [Fault.NOT_LEADER, Fault.LOSE_REPLY, Fault.BREAK, errors.Overloaded("busy")])
-async def test_a_failed_vector_goes_on_one_by_one_and_each_write_counts_once(
+async def test_failed_batch_is_retried_individually_exactly_once(
     fake: FakeCluster, fault: Fault | errors.CurveError, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("curve_storage.client.copyset_client.ATTEMPT_TIMEOUT", 0.3)
@@ -180,7 +182,7 @@ async def test_a_failed_vector_goes_on_one_by_one_and_each_write_counts_once(
     await volume.close()
 
 
-async def test_they_follow_the_leader(fake: FakeCluster) -> None:
+async def test_batched_writes_follow_leader_change(fake: FakeCluster) -> None:
     volume = await opened(fake)
     small = Small(volume)
     fake.mute.add(1)
@@ -192,7 +194,7 @@ async def test_they_follow_the_leader(fake: FakeCluster) -> None:
     await volume.close()
 
 
-async def test_a_part_of_a_block_waits_for_small_writes_and_they_for_it(fake: FakeCluster) -> None:
+async def test_partial_block_write_and_batched_writes_are_serialized(fake: FakeCluster) -> None:
     volume = await opened(fake)
     small = Small(volume)
     first = small.write(0, b"a" * BLOCK)
@@ -205,7 +207,7 @@ async def test_a_part_of_a_block_waits_for_small_writes_and_they_for_it(fake: Fa
     await volume.close()
 
 
-async def test_fencing_and_closing_answer_everything(fake: FakeCluster) -> None:
+async def test_fencing_fails_all_pending_requests(fake: FakeCluster) -> None:
     volume = await opened(fake)
     small = Small(volume)
     fake.mute.update((1, 2, 3))
