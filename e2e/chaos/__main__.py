@@ -1,3 +1,5 @@
+"""Entry point of `python -m e2e.chaos`."""
+
 from e2e.chaos.cli import main
 
 main()

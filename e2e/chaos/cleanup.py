@@ -1,6 +1,7 @@
-"""What a run that was killed has left: its processes by their mark, its loop devices by notes.
+"""Remove the processes and loop devices that a killed chaos run left behind.
 
-All mounts and network namespaces of a run are in a mount namespace of its own and go with its last process.
+Processes are found by an environment variable, and loop devices by state files. Mounts and network namespaces need no
+cleanup: they belong to the run's private mount namespace and disappear with its last process.
 """
 
 from __future__ import annotations
@@ -17,17 +18,20 @@ from curve_storage.playground import processes
 from curve_storage.playground.processes import Identity, end
 
 _PATIENCE = 90.0
-MARK = "CHAOS_RUN"  # not CURVE_…: what begins so configures the daemons, and is not handed on to them
+# The name must not start with CURVE_: such variables configure the daemons and are not inherited by them.
+MARK = "CHAOS_RUN"
 
 
 def marked(directory: Path) -> list[Identity]:
-    """Living processes of the run in `directory`, this one excepted."""
+    """Return the running processes of the chaos run in `directory`, excluding this process."""
     return processes.marked(str(directory), variable=MARK)
 
 
 def devices(directory: Path) -> list[loop.LoopDevice]:
-    """Loop devices that the run has noted and that are still bound: outside of its mount namespace their backing files
-    have no telling names."""
+    """Return the loop devices that the run recorded and that are still attached.
+
+    They cannot be recognized by their backing files, whose paths are meaningless outside the run's mount namespace.
+    """
     found = []
     for note in directory.glob("disks/*/device"):
         with contextlib.suppress(ValueError, OSError):
@@ -41,10 +45,14 @@ def devices(directory: Path) -> list[loop.LoopDevice]:
 
 
 def clean(directory: Path, *, delete: bool) -> list[str]:
-    """Ends and removes it all. Returns a sentence for each thing that stays."""
+    """Kill the run's processes, detach its loop devices and, if `delete` is set, remove its data.
+
+    Returns:
+        A message for each process or device that could not be removed.
+    """
     deadline = time.monotonic() + _PATIENCE
     while True:
-        # Whoever waits for I/O can end only when those that owe it the answer have.
+        # Repeat, because a process that is blocked in I/O can exit only after the process that serves the I/O has.
         left = end(marked(directory), patience=3.0)
         for device in devices(directory):
             with contextlib.suppress(CurveError, OSError):
@@ -53,7 +61,7 @@ def clean(directory: Path, *, delete: bool) -> list[str]:
         if not (left or still) or time.monotonic() > deadline:
             break
         time.sleep(0.2)
-    problems = [f"process {known.pid} does not end" for known in left]
+    problems = [f"process {known.pid} did not exit" for known in left]
     problems += [f"{device.path} is still bound to {device.backing}" for device in still]
     if delete and not problems:
         for entry in directory.iterdir() if directory.is_dir() else ():

@@ -1,4 +1,4 @@
-"""`python -m e2e.chaos --minutes 60 [--seed N]`: see docs/development/testing.md, "Chaos"."""
+"""Run the chaos test: `python -m e2e.chaos --minutes 60 [--seed N]`. See docs/development/testing.md."""
 
 from __future__ import annotations
 
@@ -27,20 +27,31 @@ _PROGRAMS = ("fio", "ip", "nft", "tc", "nsenter", "unshare", "mkfs.ext4", "e2fsc
 
 def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m e2e.chaos", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=60.0, help="of faults; start and comparison come on top")
-    parser.add_argument("--seed", type=int, default=None, help="of the schedule and the data; printed when not given")
-    parser.add_argument("--interval", type=float, default=_INTERVAL, help="seconds from one fault to the next")
-    parser.add_argument("--dir", type=Path, default=Path("/var/tmp/curve-chaos"), help="where it lives; emptied")
-    parser.add_argument("--keep", action="store_true", help="keep logs and data of a run that passed too")
-    parser.add_argument("--clean", action="store_true", help="only remove what an earlier run has left")
+    parser.add_argument(
+        "--minutes",
+        type=float,
+        default=60.0,
+        help="minutes of fault injection, excluding startup and final verification",
+    )
+    parser.add_argument(
+        "--seed", type=int, default=None, help="seed for the fault schedule and the data (default: random)"
+    )
+    parser.add_argument("--interval", type=float, default=_INTERVAL, help="average number of seconds between faults")
+    parser.add_argument(
+        "--dir", type=Path, default=Path("/var/tmp/curve-chaos"), help="working directory; its contents are deleted"
+    )
+    parser.add_argument("--keep", action="store_true", help="keep logs and data even if the run passes")
+    parser.add_argument("--clean", action="store_true", help="only clean up after an earlier run")
     return parser
 
 
 def _isolate() -> None:
-    """New mount and network namespaces for this process and all it starts."""
+    """Move this process, and thereby its future children, into new mount and network namespaces."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(_NEW_MOUNTS | _NEW_NETWORK) or libc.mount(b"none", b"/", None, _RECURSIVE | _PRIVATE, None):
-        raise FailedPrecondition(f"no namespaces: {os.strerror(ctypes.get_errno())}", todo="Run as root")
+        raise FailedPrecondition(
+            f"cannot create mount and network namespaces: {os.strerror(ctypes.get_errno())}", todo="Run as root"
+        )
 
 
 def _check() -> None:
@@ -57,7 +68,11 @@ def _exclusive(directory: Path) -> TextIO:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
-        raise InUse("a chaos run is at work", where=str(directory), todo="Wait for its end, or use --dir") from error
+        raise InUse(
+            "another chaos run is using this directory",
+            where=str(directory),
+            todo="Wait for it to finish, or use --dir",
+        ) from error
     return lock
 
 
@@ -68,7 +83,7 @@ async def _run(options: Options, report: Report) -> int:
     interrupted = False
 
     def interrupt() -> None:
-        """Once: the removal that follows is not interrupted again."""
+        """Cancel the run on the first signal only, so that the cleanup is not interrupted."""
         nonlocal interrupted
         if not interrupted:
             interrupted = True
@@ -97,7 +112,7 @@ def _main() -> int:
         for problem in problems:
             print(problem, file=sys.stderr)
         return 1 if problems else 0
-    # Children are known by this in their environment.
+    # Children inherit this variable, which lets `cleanup` find them later.
     os.environ[cleanup.MARK] = str(directory)
     _isolate()
     seed = random.SystemRandom().randrange(2**32) if arguments.seed is None else arguments.seed
@@ -125,7 +140,7 @@ def main() -> None:
         print(f"error: {error}", file=sys.stderr)
         code = 2
     sys.stdout.flush()
-    # Threads whose I/O never ended would be waited for.
+    # A normal exit would wait forever for threads that are stuck in I/O.
     os._exit(code)
 
 

@@ -1,8 +1,9 @@
-"""The process behind one faulty disk: a FUSE file over a backing file, and a socket that takes the mode.
+"""Serve one fault-injecting disk as a FUSE file, controlled through a Unix socket.
 
     python -m e2e.chaos.disk_process --backing FILE --mount DIRECTORY --control SOCKET --seed N
 
-A connection sends one line, a mode as of `faulty_device.Mode.parse` or `failed`, and reads one line of JSON.
+A client sends one line and receives one line of JSON with the counts of failed operations. The request is either a mode
+(see `faulty_device.Mode.parse`) or `failed`, which leaves the mode unchanged.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from e2e.chaos.file_device import FileDevice
 
 
 async def serve(backing: Path, target: Path, control: Path, seed: int) -> None:
-    """Until the kernel ends the connection: unmounted."""
+    """Serve the FUSE file and the control socket until the file system is unmounted."""
     device = FaultyDevice(FileDevice(backing), random.Random(seed))
     ended = asyncio.Event()
     descriptor = mount.open_device()

@@ -1,8 +1,7 @@
-"""The chunkservers' disks: ext4 on a loop device on a FUSE file whose process fails on request.
+"""Fault-injecting chunkserver disks: ext4 on a loop device that is backed by a FUSE file.
 
-What a chunkserver sees is what a real disk gives it: a write that fails behind its back and is reported by the next
-fsync, a journal that gives up, a file system that is full. After errors a disk is made whole as an administrator
-would: unmounted, checked, mounted.
+The chunkserver sees the same failures as with a real disk: a writeback error that the next fsync reports, an aborted
+journal, or a full file system. After errors the disk is repaired as an administrator would do it: unmount, fsck, mount.
 """
 
 from __future__ import annotations
@@ -24,14 +23,16 @@ from curve_storage.fuse import mount
 from curve_storage.units import GiB
 from e2e.testcluster.command import run
 
-SIZE = 20 * GiB  # more than a chunkserver's pool and log; sparse
+# The disk is sparse, and larger than a chunkserver's chunk file pool and WAL together.
+SIZE = 20 * GiB
 _START = 60.0
-_REPAIRED = (0, 1)  # e2fsck: nothing found, errors corrected
+# Exit codes of e2fsck: no errors found, and errors corrected.
+_REPAIRED = (0, 1)
 
 
 @dataclass
 class Disk:
-    """directory: holds everything of it. size in bytes; the backing file is sparse."""
+    """One fault-injecting disk. All its files are in `directory`, and `size` is in bytes."""
 
     name: str
     directory: Path
@@ -46,7 +47,7 @@ class Disk:
 
     @property
     def data(self) -> Path:
-        """For the chunkserver."""
+        """The chunkserver's data directory on this disk."""
         return self.filesystem / "data"
 
     @property
@@ -62,7 +63,7 @@ class Disk:
         return self.filesystem / "ballast"
 
     def create(self) -> None:
-        """From nothing to a mounted, empty file system."""
+        """Create the backing file, start the FUSE process, and format and mount the disk."""
         for part in (self.directory, self._file, self.filesystem):
             part.mkdir(parents=True, exist_ok=True)
         backing = self.directory / "backing"
@@ -79,10 +80,11 @@ class Disk:
         deadline = time.monotonic() + _START
         while not self._control.exists():
             if self.process.poll() is not None or time.monotonic() > deadline:
-                raise Unavailable("the disk's process does not serve", where=str(self.directory / "log"))
+                raise Unavailable("the disk's FUSE process did not start", where=str(self.directory / "log"))
             time.sleep(0.05)
         self.device = loop.attach(self._file / FILE_NAME, block_size=4096)
-        (self.directory / "device").write_text(f"{self.device.number} {self.device.sequence}\n")  # for `leftovers`
+        # Record the device so that `cleanup` can find it if this process is killed.
+        (self.directory / "device").write_text(f"{self.device.number} {self.device.sequence}\n")
         run(
             [
                 "mkfs.ext4", "-q", "-b", "4096", "-m", "0", "-N", "8192", "-J", "size=32",
@@ -98,7 +100,11 @@ class Disk:
         run(["mount", "-t", "ext4", "-o", "noatime,nodiscard", self.device.path, self.filesystem], timeout=120)
 
     def tell(self, mode: str) -> dict[str, int]:
-        """Set the mode; returns how many operations were failed so far, by kind. Raises Unavailable."""
+        """Send a control command, and return the number of injected failures so far for each operation.
+
+        Raises:
+            Unavailable: The disk's process did not respond or rejected the command.
+        """
         try:
             with socket.socket(socket.AF_UNIX) as connection:
                 connection.settimeout(30)
@@ -112,7 +118,7 @@ class Disk:
         return {str(kind): int(count) for kind, count in reply["failed"].items()}
 
     def forget_cache(self) -> None:
-        """So that the next reads come from the device."""
+        """Evict the disk's files from the page cache, so that the next reads reach the device."""
         for path in self.data.rglob("*"):
             with contextlib.suppress(OSError):
                 if path.is_file():
@@ -123,7 +129,7 @@ class Disk:
                         os.close(descriptor)
 
     def fill(self) -> int:
-        """Until nothing is free; returns the bytes taken."""
+        """Allocate a ballast file until the file system is full, and return its size in bytes."""
         taken = 0
         step = GiB
         descriptor = os.open(self._ballast, os.O_RDWR | os.O_CREAT, 0o600)
@@ -142,8 +148,13 @@ class Disk:
         self._ballast.unlink(missing_ok=True)
 
     def repair(self) -> str:
-        """Healthy again after errors: unmounted, checked, mounted. Nothing may have a file on it open. Returns what
-        e2fsck did, one line; raises CommandFailed when the file system is lost."""
+        """Stop injecting faults, run e2fsck, remount the disk, and return a short summary of the result.
+
+        No process may have a file open on the disk.
+
+        Raises:
+            Unavailable: The disk cannot be unmounted, or e2fsck cannot repair it.
+        """
         assert self.device is not None
         self.tell("ok")
         deadline = time.monotonic() + 30
@@ -163,7 +174,10 @@ class Disk:
         return "errors corrected" if checked.returncode else "clean"
 
     def remove(self) -> list[str]:
-        """Everything but the directory. Its users must have ended. Returns a sentence for each thing that stays."""
+        """Unmount and detach the disk, and return a message for each step that failed.
+
+        The processes that use the disk must have exited. The directory is kept.
+        """
         problems = []
         with contextlib.suppress(CurveError):
             self.tell("ok")

@@ -1,4 +1,4 @@
-"""What the run has in its hands: namespaces, disks, the playground, and a supervisor that restarts what ended."""
+"""Manage the system under test: network namespaces, faulty disks, the playground cluster and its supervisor."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ CHUNKSERVERS = ("chunkserver1", "chunkserver2", "chunkserver3")
 METADATA = ("etcd", "mds1", "mds2", "mds3")
 NODE_PROCESSES = ("keeper", "volumehost")
 POOL_SIZE = 16 * GiB
-_RESTART = 0.5  # between looks of the supervisor
+# Seconds between the supervisor's checks for exited processes.
+_RESTART = 0.5
 _UP = 240.0
 _READY = 2.0
 
@@ -43,8 +44,12 @@ Say = Callable[[str], None]
 
 
 class World:
-    """held: names of processes that a fault keeps down for now. unexpected: a sentence for each process that has ended
-    although no fault ended it."""
+    """The cluster of a chaos run, with a supervisor that restarts processes that exit.
+
+    Attributes:
+        held: Names of the processes that a fault currently keeps from being restarted.
+        unexpected: A message for each process that exited without being killed by a fault.
+    """
 
     def __init__(self, directory: Path, seed: int, say: Say) -> None:
         self.directory = directory
@@ -62,10 +67,10 @@ class World:
         self._supervisor: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
 
-    # ---- up and down
+    # Startup and shutdown
 
     async def up(self) -> None:
-        """Healthy when it returns; the process must be in network and mount namespaces of its own."""
+        """Start the cluster and wait until it is healthy. The caller must have private network and mount namespaces."""
         network.create_hub()
         names = [*METADATA, *CHUNKSERVERS, "node"]
         self.seats = network.create_seats(names, self.directory / "net")
@@ -109,10 +114,10 @@ class World:
             await asyncio.gather(self._supervisor, return_exceptions=True)
             self._supervisor = None
 
-    # ---- processes
+    # Processes
 
     async def _supervise(self) -> None:
-        """As systemd or a kubelet would: what has ended is started again, unless a fault holds it down."""
+        """Restart exited processes, as systemd or a kubelet would, unless a fault holds them down."""
         while True:
             await asyncio.sleep(_RESTART)
             try:
@@ -128,12 +133,12 @@ class World:
                 self._expected.discard(name)
             else:
                 lines = last_lines(self.layout.logs / f"{name}.log", 5)
-                self.unexpected.append(f"{name} has ended by itself; the end of its log:\n{lines}")
+                self.unexpected.append(f"{name} exited unexpectedly; last lines of its log:\n{lines}")
                 self.say(self.unexpected[-1])
 
     @contextlib.asynccontextmanager
     async def hold(self, *names: str) -> AsyncIterator[None]:
-        """The supervisor leaves these alone; that they end is expected."""
+        """Keep the supervisor from restarting these processes, and treat their exit as expected."""
         async with self._starting:
             self.held.update(names)
             self._expected.update(names)
@@ -143,10 +148,10 @@ class World:
             self.held.difference_update(names)
 
     def process(self, name: str) -> Identity:
-        """Raises Unavailable when it does not run."""
+        """Return the identity of the named process, or raise Unavailable if it is not running."""
         known = self.layout.state.identity(name)
         if known is None or not alive(known):
-            raise Unavailable("does not run", where=name)
+            raise Unavailable("the process is not running", where=name)
         return known
 
     def signal(self, names: tuple[str, ...], number: int) -> None:
@@ -156,7 +161,7 @@ class World:
                 send(known, number)
 
     async def gone(self, name: str, seconds: float) -> bool:
-        """Whether the process ends within `seconds`."""
+        """Return whether the named process exits within `seconds`."""
         deadline = time.monotonic() + seconds
         while alive(self.layout.state.identity(name)):
             if time.monotonic() > deadline:
@@ -164,10 +169,10 @@ class World:
             await asyncio.sleep(0.05)
         return True
 
-    # ---- health
+    # Health checks
 
     async def until(self, what: str, seconds: float, check: Callable[[], Awaitable[str | None]]) -> None:
-        """Until `check` gives None; Unavailable with the last reason after `seconds`."""
+        """Poll `check` until it returns None, or raise Unavailable with its last result after `seconds`."""
         deadline = time.monotonic() + seconds
         while True:
             try:
@@ -181,7 +186,7 @@ class World:
             await asyncio.sleep(0.1)
 
     async def replicas_ready(self) -> str | None:
-        """None when all chunkservers serve; else which does not, and why."""
+        """Return None if all chunkservers are ready, or else a message about one that is not."""
         for name in CHUNKSERVERS:
             url = f"http://{self.layout.address(f'{name}.http')}/readyz"
             try:
@@ -197,7 +202,11 @@ class World:
         return None if status.health != "unavailable" else "; ".join(reason.message for reason in status.reasons)
 
     async def node_ready(self) -> str | None:
-        """None when the host answers, all volumes have a process, and the keeper the descriptors it must keep."""
+        """Return None if the client node is ready, or else the reason why not.
+
+        The node is ready when the volume host responds, every volume has a data process, and the keeper holds the file
+        descriptor of every loop-backed volume.
+        """
         kept = await asyncio.to_thread(_kept, self.layout.host_root / "keeper.sock")
         if kept is None:
             return "the keeper does not answer"
@@ -205,7 +214,7 @@ class World:
             if not one.pid or one.health in (volumehost_pb2.HEALTH_FAILED, volumehost_pb2.HEALTH_FENCED):
                 return f"{one.path}: {one.message or 'no data process'}"
             if one.backend == volumehost_pb2.BACKEND_LOOP and f"volume-{one.volume_id}" not in kept:
-                return f"{one.path}: the keeper has not got its descriptor"
+                return f"{one.path}: the keeper does not hold the volume's file descriptor"
         return None
 
     async def healthy(self) -> str | None:
@@ -230,10 +239,10 @@ class World:
                     return known
         raise Unavailable("has no data process", where=volume)
 
-    # ---- commands
+    # CLI commands
 
     async def curve(self, *arguments: str, timeout: float = 150.0) -> str:
-        """Standard output of the `curve` command. Raises Unavailable with its error."""
+        """Run the `curve` CLI and return its standard output, or raise Unavailable if it fails."""
         return await asyncio.to_thread(self._curve, arguments, timeout)
 
     def _curve(self, arguments: tuple[str, ...], timeout: float) -> str:

@@ -1,4 +1,4 @@
-"""Each fault of the plan done to the world, held, and cured."""
+"""Inject the planned faults, remove them after their duration, and wait for recovery."""
 
 from __future__ import annotations
 
@@ -14,16 +14,22 @@ from e2e.chaos import network
 from e2e.chaos.environment import CHUNKSERVERS, METADATA, World
 from e2e.chaos.plan import Action, Domain, Fault
 
-# Seconds. Far above what a quiet machine needs: on one that is busy with other things all of it takes its time.
-_GATE = 300.0  # for what an earlier fault left to recover
+# Timeouts in seconds. They are far above what an idle machine needs, because the machine may be busy with other work.
+# Time allowed for recovery from an earlier fault before the next one is skipped.
+_GATE = 300.0
 _RESTORE = 300.0
-_EXIT = 120.0  # for a chunkserver whose disk fails to notice it
+# Time allowed for a chunkserver to notice that its disk has failed.
+_EXIT = 120.0
 _COMMAND = 300.0
 
 
 @dataclass
 class Outcome:
-    """started, cured, restored: monotonic seconds; the last is when the fault's domain was whole again."""
+    """The result of one injected fault.
+
+    `started`, `cured` and `restored` are monotonic times: when the fault was injected, when it was removed, and when
+    its domains were healthy again. `waits` maps each volume to its longest I/O stall in seconds.
+    """
 
     fault: Fault
     started: float = 0.0
@@ -36,7 +42,7 @@ class Outcome:
 
 
 class Faults:
-    """Does faults one after the other in each domain, at the same time in different ones."""
+    """Injects faults, one at a time within a domain and concurrently across domains."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -48,15 +54,17 @@ class Faults:
         }
 
     async def do(self, fault: Fault, deadline: float) -> Outcome:
-        """Never raises CurveError: what went wrong is in the outcome. A fault that had to wait for earlier ones until
-        `deadline` (monotonic) is skipped."""
+        """Inject one fault, wait for recovery, and record any CurveError in the returned outcome.
+
+        The fault is skipped if earlier faults delay it beyond `deadline` (monotonic time).
+        """
         outcome = Outcome(fault)
         held = [self._locks[domain] for domain in Domain if domain in fault.kind.domains]
         for lock in held:
             await lock.acquire()
         try:
             if time.monotonic() > deadline:
-                outcome.skipped = "the run's time is over"
+                outcome.skipped = "the run ended before the fault could start"
                 return outcome
             try:
                 await self._whole(fault, _GATE)
@@ -175,8 +183,11 @@ class Faults:
             network.heal(seat)
 
     async def _eio(self, fault: Fault, outcome: Outcome) -> None:
-        """The disk fails for a while. A chunkserver whose disk has failed it must end; it is started again when the
-        disk has been checked, and must be whole then with what the log and the others have."""
+        """Make a disk return EIO for a while, then repair it and let the chunkserver restart.
+
+        The chunkserver must exit after a failed write or sync. After the restart it must recover from its WAL and the
+        other replicas.
+        """
         world, name = self._world, fault.target
         disk = world.disks[name]
         operation = {Action.DISK_EIO_WRITE: "write", Action.DISK_EIO_SYNC: "sync"}.get(fault.kind.action, "read")
@@ -191,12 +202,12 @@ class Faults:
             hurt = sum(after.values()) - sum(before.values())
             outcome.notes.append(f"{hurt} operations failed")
             if operation != "read" and hurt and not await world.gone(name, _EXIT):
-                outcome.problem = f"{name} goes on after its disk failed to {operation}"
+                outcome.problem = f"{name} kept running after its disk failed to {operation}"
             elif not alive(world.layout.state.identity(name)):
                 outcome.notes.append("the chunkserver ended")
             world.signal((name,), signal.SIGKILL)
             if not await world.gone(name, _EXIT):
-                raise Unavailable("does not end", where=name)
+                raise Unavailable("the chunkserver did not exit after SIGKILL", where=name)
             outcome.notes.append(f"file system {await asyncio.to_thread(disk.repair)}")
 
     async def _extend(self, target: str, outcome: Outcome) -> None:
@@ -212,7 +223,7 @@ class Faults:
         await world.until("the device to grow", _COMMAND, larger)
 
     async def _repeat(self, outcome: Outcome, *arguments: str) -> None:
-        """A command is refused while what it needs is out by another fault: then it is given again."""
+        """Run a CLI command with retries, because a concurrent fault may make it fail temporarily."""
         deadline = time.monotonic() + _COMMAND
         attempts = 0
         while True:

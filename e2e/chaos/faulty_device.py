@@ -1,4 +1,4 @@
-"""A disk that obeys: healthy, slow, or failing a share of its reads, writes or syncs, as it is told at run time."""
+"""A block device wrapper that delays or fails reads, writes and syncs, as configured at run time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,13 @@ OPERATIONS = ("read", "write", "sync")
 
 @dataclass(frozen=True)
 class Mode:
-    """delay: seconds added to each operation in `on`; fraction: share of them that fails with EIO, 0 to 1."""
+    """The faults that a device injects.
+
+    Attributes:
+        delay: Seconds added to each affected operation.
+        fraction: The share of affected operations that fail with EIO, from 0 to 1.
+        on: The affected operations.
+    """
 
     delay: float = 0.0
     fraction: float = 0.0
@@ -26,7 +32,7 @@ class Mode:
 
     @classmethod
     def parse(cls, words: list[str]) -> Mode:
-        """`ok` | `slow <milliseconds>` | `eio <fraction> <operation>[,<operation>…]`. Raises InvalidArgument."""
+        """Parse `ok`, `slow MILLISECONDS` or `eio FRACTION OPERATION[,...]`, or raise InvalidArgument."""
         try:
             match words:
                 case ["ok"]:
@@ -43,7 +49,7 @@ class Mode:
 
 
 class FaultyDevice:
-    """Implements BlockDevice over another one. failed: operations that got EIO, by kind."""
+    """A BlockDevice that injects faults into another one. `failed` counts injected errors by operation."""
 
     fenced = False
     flushed = False
@@ -84,7 +90,7 @@ class FaultyDevice:
         return False
 
     def push(self) -> None:
-        """Nothing was started."""
+        """Do nothing, because `start_read` and `start_write` never queue a request."""
 
     async def discard(self, offset: int, length: int) -> None:
         await self._obey("write")
@@ -104,4 +110,4 @@ class FaultyDevice:
         return None
 
     def on_fenced(self, callback: Callable[[], None]) -> None:
-        """Never happens."""
+        """Ignore the callback, because this device is never fenced."""

@@ -1,4 +1,4 @@
-"""Verified load: threads with a shadow copy on a device, a file or an NBD socket, and fio with verification."""
+"""Load generators that verify their data: worker threads with a shadow copy, and fio in verify mode."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _LONGEST = 64 * BLOCK_SIZE
 
 
 class Access(Protocol):
-    """What a worker reads and writes with; one per worker, blocking. A write is durable when it returns."""
+    """Blocking I/O on the target of one worker thread. A write is durable when it returns."""
 
     def read(self, offset: int, length: int) -> bytes: ...
 
@@ -33,7 +33,7 @@ class Access(Protocol):
 
 
 class DirectFile:
-    """A block device or a file whose blocks exist, without the page cache."""
+    """Direct, synchronous I/O on a block device or a preallocated file."""
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_DIRECT | os.O_DSYNC)
@@ -55,7 +55,7 @@ class DirectFile:
 
 @dataclass
 class Problem:
-    """lost: data, not only an answer."""
+    """A failure that a load observed. `lost` is true for data loss, and false for an I/O error or a timeout."""
 
     what: str
     at: float
@@ -63,14 +63,15 @@ class Problem:
 
 
 class Load:
-    """name: as the report shows it; volume: the path of its volume."""
+    """Base class of load generators. `name` appears in the report, and `volume` is the path of the target volume."""
 
     def __init__(self, name: str, volume: str) -> None:
         self.name = name
         self.volume = volume
         self.waits = Waits()
         self.problems: list[Problem] = []
-        self.verified = 0  # bytes compared
+        # The number of bytes that have been verified.
+        self.verified = 0
         self.stopping = threading.Event()
         self.given_up = threading.Event()
         self.abandoned = False
@@ -81,7 +82,7 @@ class Load:
             thread.start()
 
     def stop(self, seconds: float) -> bool:
-        """Ends what is under way; False when something still waits after `seconds`."""
+        """Stop the workers, and return False if one is still blocked in I/O after `seconds`."""
         self.stopping.set()
         deadline = time.monotonic() + seconds
         for thread in self.threads:
@@ -91,7 +92,7 @@ class Load:
         return done
 
     def abandon(self) -> None:
-        """Ends without waiting for I/O that may never end."""
+        """Stop the workers without waiting for their I/O, which may never complete."""
         self.abandoned = True
         self.stopping.set()
         self.given_up.set()
@@ -100,11 +101,11 @@ class Load:
         self.problems.append(Problem(f"{self.name}: {what}", time.monotonic(), lost))
 
     def verify(self) -> None:
-        """Compare everything; problems are added to `problems`."""
+        """Read back all written data, and add any mismatch to `problems`."""
 
 
 class ShadowLoad(Load):
-    """pace: seconds each worker rests after a request."""
+    """Random I/O that is checked against a shadow copy. Each worker sleeps `pace` seconds between requests."""
 
     def __init__(
         self, name: str, volume: str, open_access: Callable[[threading.Event], Access], shadow: Shadow, *, workers: int,
@@ -160,7 +161,7 @@ class ShadowLoad(Load):
             self.problem(f"cannot be compared: {error}", lost=True)
 
     def _compare(self, span: Span, found: bytes) -> None:
-        """Block by block: each that is wrong is a problem of its own."""
+        """Check the blocks one by one, so that each corrupt block is reported separately."""
         for index, block in enumerate(span.blocks):
             piece = found[index * BLOCK_SIZE : (index + 1) * BLOCK_SIZE]
             try:
@@ -172,8 +173,15 @@ class ShadowLoad(Load):
 
 @dataclass
 class FioJob:
-    """target: options that say where; size in bytes; rate: writes per second, reads come four times as fast;
-    rounds: how many were completed; seed: of the present round."""
+    """The parameters and progress of a fio load.
+
+    Attributes:
+        target: The fio options that select the device or file.
+        size: The size of the test area in bytes.
+        rate: Writes per second. Reads run at four times this rate.
+        rounds: The number of completed write-and-verify passes.
+        seed: The random seed of the current pass.
+    """
 
     target: list[str]
     folder: Path
@@ -184,7 +192,7 @@ class FioJob:
 
 
 class FioLoad(Load):
-    """Rounds of random writes of a whole area, each then read and compared by fio; once more at the end."""
+    """Repeated fio passes that write an area in random order and verify it, with one more check at the end."""
 
     def __init__(self, name: str, volume: str, job: FioJob, environment: dict[str, str]) -> None:
         super().__init__(name, volume)
@@ -233,7 +241,7 @@ class FioLoad(Load):
         return False
 
     def _note_waits(self, log: Path) -> None:
-        """Lines are: completion (ms since the epoch), latency (ns), …"""
+        """Record latencies from fio's logs, whose lines start with the completion time (epoch ms) and latency (ns)."""
         for path in log.parent.glob(f"{log.name}_lat*.log"):
             with path.open() as lines:
                 for line in lines:

@@ -1,6 +1,6 @@
-"""An NBD client that survives its server: a broken connection is made again, and the request repeated.
+"""A blocking NBD client that reconnects and resends its request when the connection breaks.
 
-One request at a time; blocking. What is repeated is the same write of the same bytes, as qemu and the kernel do it.
+It has one request in flight at a time. Like qemu and the kernel's client, it resends a write with identical data.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ _GO_INFO = struct.Struct(">H")
 
 
 class Disconnected(Exception):
-    """The server hung up, or speaks nonsense."""
+    """The server closed the connection or violated the protocol."""
 
 
 class NbdClient:
-    """stop: ends the waiting of a request that nobody answers, which then raises Aborted."""
+    """An NBD connection. Setting `stop` makes a request that is waiting for the server raise Aborted."""
 
     def __init__(self, path: Path, export: str, stop: threading.Event) -> None:
         self.reconnects = -1
@@ -96,7 +96,7 @@ class NbdClient:
         return connection
 
     def _receive(self, connection: socket.socket, length: int) -> bytes:
-        """Waits without end, except for `stop` and a peer that is gone."""
+        """Receive exactly `length` bytes, waiting until `stop` is set or the server disconnects."""
         got = bytearray()
         while len(got) < length:
             try:
@@ -112,4 +112,4 @@ class NbdClient:
 
 
 class NbdError(OSError):
-    """The server answered with an error."""
+    """The NBD server replied with an error code."""

@@ -1,8 +1,8 @@
-"""The run's network: a namespace per process of the cluster, joined by a bridge in the namespace of the run itself.
+"""Build the chaos test's network, one namespace per daemon joined by a bridge, and inject network faults.
 
-The run is in a mount namespace of its own, so the files that name the namespaces end with its last process. A pulled
-cable is the bridge's end set down; what goes one way only, or is lost by chance, is dropped by nftables in the
-namespace; a slow cable is a token bucket (the kernel need not have netem).
+The run has a private mount namespace, so the files that pin the network namespaces disappear with its last process. A
+partition sets the bridge side of a veth pair down. One-way partitions and random packet loss use nftables inside the
+namespace. A slow link is a token bucket filter, because the kernel may lack netem.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _NFT = "nftables is not installed: run `python -m e2e.testcluster packages`"
 
 @dataclass(frozen=True)
 class Seat:
-    """The place of one process, or of one node, in the network. file: names its namespace."""
+    """The network namespace and address of one daemon or node. `file` is the bind mount that pins the namespace."""
 
     name: str
     number: int
@@ -32,7 +32,7 @@ class Seat:
 
     @property
     def cable(self) -> str:
-        """The bridge's end."""
+        """The name of the bridge side of this endpoint's veth pair."""
         return f"cable{self.number}"
 
     def inside(self, *command: str, stdin: str | None = None) -> str:
@@ -40,7 +40,7 @@ class Seat:
 
 
 def create_hub() -> None:
-    """In the namespace of this process, which must be a new one."""
+    """Create the bridge in this process's network namespace, which must be new."""
     _ip(
         "link set lo up",
         f"link add {BRIDGE} type bridge",
@@ -50,7 +50,7 @@ def create_hub() -> None:
 
 
 def create_seats(names: list[str], directory: Path) -> dict[str, Seat]:
-    """A namespace with a cable for each name. directory: for the files that name them."""
+    """Create a network namespace for each name, pin it in `directory`, and connect it to the bridge."""
     directory.mkdir(parents=True, exist_ok=True)
     seats = {}
     for number, name in enumerate(names, 1):
@@ -68,7 +68,7 @@ def create_seats(names: list[str], directory: Path) -> dict[str, Seat]:
 
 
 def remove(seat: Seat) -> None:
-    """The file does not name the namespace any more; it ends with its last process."""
+    """Unpin the endpoint's namespace, so that it disappears when its last process exits."""
     run(["umount", seat.file])
 
 
@@ -85,7 +85,7 @@ def plug(seat: Seat) -> None:
 
 
 def drop(seat: Seat, *, incoming: bool, outgoing: bool, percent: int = 100) -> None:
-    """Silently, `percent` of the packets that come in from the cable or go out to it."""
+    """Silently drop `percent` of the endpoint's packets in the given directions."""
     chance = "" if percent >= 100 else f"numgen random mod 100 < {percent} "
     rules = ["add table inet chaos", "flush table inet chaos"]
     for wanted, hook, direction in ((incoming, "input", "iifname"), (outgoing, "output", "oifname")):
@@ -96,12 +96,12 @@ def drop(seat: Seat, *, incoming: bool, outgoing: bool, percent: int = 100) -> N
 
 
 def slow(seat: Seat, kilobits: int) -> None:
-    """What the seat sends leaves at this rate, and waits up to 400 ms in the queue before it is dropped."""
+    """Limit the endpoint's outgoing rate in kbit/s. Packets that queue for more than 400 ms are dropped."""
     seat.inside(*f"tc qdisc replace dev eth0 root tbf rate {kilobits}kbit burst 16kb latency 400ms".split())
 
 
 def heal(seat: Seat) -> None:
-    """Everything of the above undone; nothing to undo is fine."""
+    """Remove all network faults from the endpoint, if it has any."""
     plug(seat)
     seat.inside("nft", "-f", "-", stdin="add table inet chaos\ndelete table inet chaos\n")
     if " tbf " in seat.inside("tc", "qdisc", "show", "dev", "eth0"):

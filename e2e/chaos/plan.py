@@ -1,9 +1,9 @@
-"""Which fault hits what, when and for how long: everything follows from the seed. No I/O, no clock.
+"""Derive a fault schedule from a seed. This module performs no I/O and reads no clock.
 
-The processes fall into three domains: replicas (chunkservers and their disks), metadata (etcd and MDS), node (volume
-host, keeper, data processes). Faults of different domains overlap; within a domain the next begins when the last is
-healed. So at most one replica of a copyset is out at a time and a majority can serve, except in the total outages,
-during which I/O waits.
+Processes belong to one of three domains: replicas (chunkservers and their disks), metadata (etcd and MDS), and node
+(volume host, keeper and data processes). Faults in different domains may overlap. Within a domain, a fault starts only
+after the previous one has healed. A copyset therefore loses at most one replica at a time and keeps its quorum, except
+during total outages, when I/O waits.
 """
 
 from __future__ import annotations
@@ -15,12 +15,16 @@ from enum import StrEnum
 
 
 class Domain(StrEnum):
+    """A group of processes that suffers at most one fault at a time."""
+
     REPLICAS = "replicas"
     METADATA = "metadata"
     NODE = "node"
 
 
 class Action(StrEnum):
+    """What a fault does to its target."""
+
     KILL = "kill -9"
     STOP = "SIGSTOP"
     CUT = "partition"
@@ -46,8 +50,15 @@ _R, _M, _N = frozenset({Domain.REPLICAS}), frozenset({Domain.METADATA}), frozens
 
 @dataclass(frozen=True)
 class Kind:
-    """targets: name of the group of which one member is hit; shortest, longest: seconds between fault and cure;
-    settle: seconds the plan grants for recovery; share: how many of them a bag of all kinds holds."""
+    """A type of fault that the schedule can draw.
+
+    Attributes:
+        targets: The name of the group from which one target is chosen.
+        shortest: The minimum duration in seconds.
+        longest: The maximum duration in seconds.
+        settle: The seconds that the schedule allows for recovery.
+        share: The relative frequency of this type.
+    """
 
     action: Action
     domains: frozenset[Domain]
@@ -102,8 +113,14 @@ KINDS = (
 
 @dataclass(frozen=True)
 class Fault:
-    """number: from 1; at: seconds after the start of the faults; seconds: until the cure; strength: 0 to 1, what it
-    means depends on the action."""
+    """One scheduled fault.
+
+    Attributes:
+        number: The position in the schedule, starting at 1.
+        at: The start time, in seconds after fault injection begins.
+        seconds: The duration.
+        strength: The severity from 0 to 1. Its meaning depends on the action.
+    """
 
     number: int
     at: float
@@ -120,10 +137,10 @@ class Fault:
 def make(
     seed: int, seconds: float, interval: float, targets: Mapping[str, Sequence[str]], *, extends: int = 10
 ) -> list[Fault]:
-    """A schedule of `seconds`, one fault every `interval` seconds on average; the last is cured within it.
+    """Return a schedule that lasts `seconds`, with one fault every `interval` seconds on average.
 
-    Kinds are drawn from a bag that holds each as often as its share, so every kind comes up before one comes again.
-    extends: at most so many extensions of volumes.
+    Fault types are drawn without replacement from a bag that holds each type `share` times, so that all types occur
+    early. Durations are shortened to fit the schedule. At most `extends` faults extend a volume.
     """
     rng = random.Random(seed)
     free_at = dict.fromkeys(Domain, 0.0)
@@ -133,7 +150,8 @@ def make(
     while at < seconds:
         found = next((kind for kind in bag if all(free_at[domain] <= at for domain in kind.domains)), None)
         if found is None:
-            if min(free_at.values()) <= at:  # what is left hits other domains; it is not dropped
+            # A domain is free, but the bag only has faults for busy domains. Keep those and add a new set.
+            if min(free_at.values()) <= at:
                 more = [kind for kind in KINDS for _ in range(kind.share)]
                 rng.shuffle(more)
                 bag += more
@@ -145,7 +163,7 @@ def make(
             if not extends:
                 continue
             extends -= 1
-        # Short ones are more frequent than long ones.
+        # Squaring makes short faults more frequent than long ones.
         lasting = found.shortest + (found.longest - found.shortest) * rng.random() ** 2
         lasting = round(min(lasting, max(found.shortest, seconds - at)), 1)
         fault = Fault(

@@ -1,4 +1,4 @@
-"""Are all replicas of every chunk the same? Compared by the checksums each keeps of its blocks."""
+"""Check that all replicas of every chunk are identical by comparing their stored block checksums."""
 
 from __future__ import annotations
 
@@ -23,15 +23,18 @@ _CALL = 10.0
 
 @dataclass
 class Comparison:
-    """chunks: compared; different: a sentence for each whose replicas differ."""
+    """The number of chunks compared, and a message for each chunk whose replicas differ."""
 
     chunks: int
     different: list[str]
 
 
 async def compare(mds: MdsClient, keyring: Path, volumes: list[str], *, patience: float) -> Comparison:
-    """All chunks of the volumes, on all chunkservers. Followers apply what the leader did a moment later: a chunk may
-    differ for `patience` seconds. No load may run."""
+    """Compare the replicas of all chunks of the given volumes. No load may be running.
+
+    Followers apply writes slightly later than the leader, so a differing chunk is rechecked until the timeout
+    (seconds).
+    """
     pool = ChannelPool(token=ClusterToken(Keyring.load(keyring), SystemClock()), client="chaos")
     try:
         reply = await mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=_CALL)
@@ -57,7 +60,7 @@ async def compare(mds: MdsClient, keyring: Path, volumes: list[str], *, patience
 
 
 async def chunks_of(mds: MdsClient, path: str) -> list[tuple[int, int]]:
-    """(group, chunk) of everything that is allocated to the volume, in its order."""
+    """Return the (Raft group ID, chunk ID) of each allocated chunk of a volume, in offset order."""
     reference = mds_pb2.VolumeRef(path=path)
     volume = (await mds.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=reference), timeout=_CALL)).volume
     found = []
@@ -72,7 +75,7 @@ async def chunks_of(mds: MdsClient, path: str) -> list[tuple[int, int]]:
 
 
 async def _difference(pool: ChannelPool, addresses: dict[str, str], group: int, chunk: int) -> str:
-    """Empty when all have the same, or all nothing."""
+    """Describe how a chunk's replicas differ, or return "" if they are identical or all absent."""
     tables: dict[str, bytes] = {}
     meta = msgspec.msgpack.encode({"group": group, "chunk": chunk})
     for server, address in addresses.items():

@@ -1,4 +1,4 @@
-"""The log of a run, as JSON lines and as text, and the table at its end."""
+"""Log the events of a chaos run as text and JSON lines, and format its summary table."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from e2e.chaos.faults import Outcome
 
 
 class Report:
-    """file: JSON lines, one per event, flushed at once; text goes to `out`."""
+    """Writes events as JSON lines to `file` and progress messages to `out`, flushing both immediately."""
 
     def __init__(self, file: Path, out: TextIO) -> None:
         self._lines = file.open("a")
@@ -59,7 +59,7 @@ def _span(start: float, end: float) -> float:
 
 
 def table(outcomes: Iterable[Outcome]) -> list[str]:
-    """By kind: how many, longest stall of any volume, longest time until whole again."""
+    """Return one line per fault type with its count, longest I/O stall and longest recovery time."""
     done = [outcome for outcome in outcomes if not outcome.skipped]
     kinds: dict[str, list[Outcome]] = {}
     for outcome in done:

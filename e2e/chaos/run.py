@@ -1,4 +1,4 @@
-"""One run: up, load, faults by the plan, heal, compare everything, report."""
+"""Perform one chaos run: start the cluster and the load, inject faults, recover, and verify all data."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from e2e.chaos.report import Report, table
 from e2e.chaos.workloads import RESILIENT, VOLUMES, Workloads
 
 _HEALTHY = 240.0
-_QUIET = 400.0  # for what is under way when the loads are told to end
+# Seconds to wait for in-flight I/O after the loads are stopped.
+_QUIET = 400.0
 _WARM = 60.0
-_PATIENCE = 60.0  # for followers to apply what they have
+# Seconds to wait for followers to apply their logs before replicas are reported as different.
+_PATIENCE = 60.0
 
 TARGETS = {
     "chunkserver": CHUNKSERVERS,
@@ -37,7 +39,7 @@ TARGETS = {
 
 @dataclass(frozen=True)
 class Options:
-    """minutes: of faults; interval: seconds from one to the next on average."""
+    """Options of a run: `minutes` of fault injection, with `interval` seconds between faults on average."""
 
     directory: Path
     minutes: float
@@ -47,6 +49,8 @@ class Options:
 
 @dataclass
 class Result:
+    """The fault outcomes, problems and verification totals of a run."""
+
     outcomes: list[Outcome] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     verified: int = 0
@@ -56,6 +60,8 @@ class Result:
 
 
 class Run:
+    """One chaos run, from startup to teardown."""
+
     def __init__(self, options: Options, report: Report) -> None:
         self.options = options
         self.report = report
@@ -63,7 +69,7 @@ class Run:
         self.world = World(options.directory, options.seed, report.say)
 
     async def whole(self) -> Result:
-        """Up to and including the removal of everything, whatever happens."""
+        """Perform the run and return its result. The cluster is always torn down."""
         try:
             await self._work()
         except CurveError as error:
@@ -99,7 +105,8 @@ class Run:
             say("healing; waiting for a healthy cluster")
             await self._heal()
         except CurveError as error:
-            self._problem(str(error))  # what was acknowledged is compared all the same
+            # Carry on, so that the acknowledged writes are still verified.
+            self._problem(str(error))
         except BaseException:
             for load in work.loads:
                 load.abandon()
@@ -111,7 +118,7 @@ class Run:
         deadline = time.monotonic() + _WARM
         while any(load.waits.count < 20 for load in shadows):
             if workloads.first_problem(loads) or time.monotonic() > deadline:
-                raise CurveError(workloads.first_problem(loads) or "the loads do not begin to flow")
+                raise CurveError(workloads.first_problem(loads) or "the load generators did not start completing I/O")
             await asyncio.sleep(0.2)
 
     async def _faults(self, faults: list[plan.Fault], loads: list[Load]) -> None:
@@ -122,7 +129,7 @@ class Run:
         for fault in faults:
             await asyncio.sleep(max(0.0, begun + fault.at - time.monotonic()))
             if any(problem.lost for load in loads for problem in load.problems):
-                self.report.say("data were lost: no more faults")
+                self.report.say("data was lost; no further faults will be injected")
                 break
             tasks.append(asyncio.create_task(self._one(doing, fault, loads, deadline)))
         await asyncio.gather(*tasks)
@@ -137,7 +144,7 @@ class Run:
             self.result.problems.append(f"#{fault.number} {fault}: {outcome.problem}")
 
     def _waits(self, outcome: Outcome, loads: list[Load]) -> dict[str, float]:
-        """By volume: the longest wait of I/O from the fault to a second after its cure was complete."""
+        """Return each volume's longest I/O stall between the start of a fault and one second after recovery."""
         if outcome.skipped:
             return {}
         found: dict[str, float] = {}
@@ -158,7 +165,7 @@ class Run:
         stopped = await asyncio.gather(*(asyncio.to_thread(load.stop, _QUIET) for load in work.loads))
         for load, done in zip(work.loads, stopped, strict=True):
             if not done:
-                self._problem(f"{load.name}: I/O does not end")
+                self._problem(f"{load.name}: in-flight I/O did not complete")
         if not all(stopped):
             return
         say("comparing every acknowledged byte")
@@ -181,14 +188,14 @@ class Run:
         result.chunks = found.chunks
         for different in found.different:
             self._problem(f"replicas differ: {different}")
-        # fio's waits are known only now.
+        # Recompute the stalls, because fio reports its latencies only after each pass.
         for outcome in result.outcomes:
             outcome.waits = self._waits(outcome, work.loads)
             self.report.event("stalls", number=outcome.fault.number, longest_stall=outcome.waits)
 
 
 def summary(result: Result, options: Options) -> list[str]:
-    """The table and the verdict, as printed at the end."""
+    """Return the lines of the final report: statistics per fault type, problems, and the overall result."""
     done = [outcome for outcome in result.outcomes if not outcome.skipped]
     skipped = len(result.outcomes) - len(done)
     longest = max((seconds for outcome in done for seconds in outcome.waits.values()), default=0.0)
@@ -202,5 +209,5 @@ def summary(result: Result, options: Options) -> list[str]:
 
 
 def passed(result: Result) -> bool:
-    """At least one fault, no problem, and nothing left behind."""
+    """Return whether the run injected at least one fault, found no problem and cleaned up completely."""
     return not result.problems and result.cleaned and any(not outcome.skipped for outcome in result.outcomes)

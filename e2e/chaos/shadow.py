@@ -1,7 +1,8 @@
-"""The shadow copy of one target: what each 4 KiB block may hold, given what was acknowledged. No I/O.
+"""Track which contents each 4 KiB block may legally have, given the acknowledged writes.
 
-A block's content names target, block and version, so a torn block, one of another place or another time is recognised.
-While a write is under way, the old and the new version are both possible; once one was read, that is the state.
+Each block's content encodes its target, position and version, so torn, misplaced and stale blocks are all detected.
+While a write is in flight, both the old and the new version are legal. Once a version has been read, only that version
+is. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _MASK = 2**64 - 1
 
 
 def content(salt: int, block: int, version: int) -> bytes:
-    """Version 0 is a block never written: zeros."""
+    """Return the data of one version of a block. Version 0 means never written, and is all zeros."""
     if version == 0:
         return bytes(BLOCK_SIZE)
     return _HEAD.pack(salt, block, version, (block * 2654435761 ^ version * 40503 ^ salt) & _MASK) * _REPEAT
@@ -28,7 +29,7 @@ def content(salt: int, block: int, version: int) -> bytes:
 
 @dataclass(frozen=True)
 class Span:
-    """Adjacent blocks, with the version that is written to them, or None for a read."""
+    """A range of adjacent blocks, with the version to write to them, or None for a read."""
 
     first: int
     count: int
@@ -40,13 +41,17 @@ class Span:
 
 
 class Shadow:
-    """areas: (first block, number of blocks) each. Safe to use from several threads; a block is in use by one."""
+    """A thread-safe model of a target's contents, which hands each block to one worker at a time.
+
+    `areas` lists the tested ranges as (first block, number of blocks).
+    """
 
     def __init__(self, areas: list[tuple[int, int]], seed: int, where: str) -> None:
         self.areas = areas
         self.salt = seed & _MASK
         self.where = where
-        self.writes = 0  # acknowledged
+        # The number of acknowledged writes.
+        self.writes = 0
         self._rng = random.Random(seed)
         self._lock = threading.Lock()
         self._acknowledged: dict[int, int] = {}
@@ -55,7 +60,7 @@ class Shadow:
         self._next = 1
 
     def take(self) -> Span:
-        """The next thing to do; its blocks are this caller's until `acknowledge`, or `check` with done."""
+        """Choose a random read or write, and reserve its blocks until `acknowledge` or `check` is called."""
         with self._lock:
             while True:
                 first, count = self._rng.choice(self.areas)
@@ -87,7 +92,7 @@ class Shadow:
             self._busy.difference_update(span.blocks)
 
     def check(self, span: Span, data: bytes | memoryview) -> None:
-        """Raises Corruption naming the block when a block holds what it cannot. Releases the span."""
+        """Verify the data of a read and release its blocks. Raise Corruption if a block has illegal content."""
         with self._lock:
             try:
                 for index, block in enumerate(span.blocks):

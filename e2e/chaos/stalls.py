@@ -1,4 +1,4 @@
-"""How long I/O waited, and during which fault. Times are seconds of one monotonic clock. No I/O."""
+"""Record slow I/O requests so that stalls can be attributed to faults. All times are monotonic seconds."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Wait:
 
 
 class Waits:
-    """Requests of one workload that took `NOTED_FROM` seconds or longer, and those still under way."""
+    """Tracks a workload's in-flight requests, and the completed ones that took at least `MIN_RECORDED_SECONDS`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -37,7 +37,7 @@ class Waits:
             self._note(Wait(self._open.pop(worker), now))
 
     def note(self, start: float, end: float) -> None:
-        """A request of which only the times are known."""
+        """Record a request that has already completed."""
         with self._lock:
             self.count += 1
             self._note(Wait(start, end))
@@ -47,8 +47,10 @@ class Waits:
             self._done.append(wait)
 
     def longest(self, start: float, end: float, now: float) -> float:
-        """Seconds of the longest request that was under way at some time between start and end; waiting before
-        `start` does not count. What is still under way counts until `now`."""
+        """Return the duration of the longest request that was in flight between `start` and `end`.
+
+        Time before `start` is not counted. A request that is still in flight counts until `now`.
+        """
         with self._lock:
             waits = [*self._done, *(Wait(begun, max(now, begun)) for begun in self._open.values())]
         return max(
@@ -56,6 +58,6 @@ class Waits:
         )
 
     def oldest(self, now: float) -> float:
-        """Seconds the oldest request under way has waited."""
+        """Return the age in seconds of the oldest in-flight request."""
         with self._lock:
             return max((now - begun for begun in self._open.values()), default=0.0)

@@ -1,4 +1,4 @@
-"""The volumes of a run and the verified loads on them."""
+"""Create the volumes of a chaos run and the verifying loads that use them."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from e2e.testcluster.command import run
 RAW, FILES, NBD, NBD_FIO = "/raw", "/files", "/nbd", "/nbd-fio"
 VOLUMES = (RAW, FILES, NBD, NBD_FIO)
 RESILIENT = (RAW, FILES, NBD)
-"""Volumes whose data process may be replaced: fio's NBD client takes a closed connection for an I/O error."""
+"""Volumes whose data process may be killed. fio's NBD client is excluded because it does not reconnect."""
 
 _FIO_SIZE = 2 * MiB
 _FIO_RATE = 60
 _WORKERS = 3
 _PACE = 0.05
 _PER_CHUNK = CHUNK_SIZE // BLOCK_SIZE
-# Several chunks, so several copysets; one area crosses from one chunk into the next.
+# The areas span several chunks and thus several copysets. The last one crosses a chunk boundary.
 _AREAS = [(n * _PER_CHUNK + 100, 256) for n in (8, 15, 30, 63)] + [(40 * _PER_CHUNK - 64, 128)]
 _FILE_BLOCKS = 4096
 _WRITE_BACK = 120.0
@@ -34,14 +34,14 @@ _SETUP = 180.0
 
 @dataclass
 class Workloads:
-    """device: of the volume with the file system, mounted at `folder`."""
+    """The loads of a run, and the device and mount point of the volume that has an ext4 file system."""
 
     loads: list[Load]
     device: str
     folder: Path
 
     def finish(self) -> list[str]:
-        """Unmount and check the file system; a sentence for each thing that is wrong."""
+        """Unmount the ext4 file system, run fsck on it, and return a message for each problem."""
         done = subprocess.run(["umount", self.folder], capture_output=True, text=True, timeout=_WRITE_BACK)
         if done.returncode:
             return [f"{self.folder}: {done.stderr.strip()}"]
@@ -54,7 +54,7 @@ class Workloads:
 
 
 async def create(world: World, seed: int) -> Workloads:
-    """Volumes created, attached, and one with a file system; the loads are not started."""
+    """Create and attach the volumes, format one with ext4, and return the loads without starting them."""
     attached = dict(zip(VOLUMES, await asyncio.gather(*(_attach(world, volume) for volume in VOLUMES)), strict=True))
     device = attached[FILES]["device"]
     folder = world.directory / "files"
@@ -93,7 +93,7 @@ async def _attach(world: World, volume: str) -> dict[str, str]:
     answer: dict[str, str] = {}
 
     async def created() -> str | None:
-        """Once more is harmless."""
+        """Create the volume. This is idempotent, so it can be retried."""
         await world.curve("volume", "create", volume, "--size", "1Gi")
         return None
 
@@ -103,7 +103,7 @@ async def _attach(world: World, volume: str) -> dict[str, str]:
         answer = json.loads(await world.curve("volume", "attach", volume, *nbd, "--output", "json"))
         return None
 
-    # On a busy machine an election may be going on: a command says so, and is given again.
+    # Retry the commands, because on a busy machine they may fail during a leader election.
     await world.until(f"{volume} to be created", _SETUP, created)
     await world.until(f"{volume} to be attached", _SETUP, attached)
     return answer

@@ -1,5 +1,6 @@
-"""A year of administration in an hour, on the box: `make year`.
+"""Lifecycle test: perform typical administrative operations on a cluster under load (`make lifecycle`).
 
-`site` is the installation, `events` what is done to it, `settings` what is changed. `program` runs in the pods of
-`loads` and notes what was acknowledged; `ledger` judges those notes, and `run` prints them by event.
+`installation` manages the Curve installation, `scenarios` defines the operations and failures, and `settings` lists the
+configuration changes. `writer` runs in the pods that `workloads` creates and logs every acknowledged write. `write_log`
+finds lost writes and stalls in those logs, and `run` reports them per scenario.
 """

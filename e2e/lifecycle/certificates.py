@@ -1,5 +1,8 @@
-"""The succession of both authorities and of every certificate, in minutes: each step that the operator takes after days
-or months is brought about as soon as the one before has reached the pods."""
+"""Rotate both certificate authorities (CAs) and every certificate within minutes.
+
+The operator normally waits days or months between the steps. Here each step is triggered as soon as the previous one
+has reached the pods.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,14 @@ AUTHORITIES = (f"{CLUSTER}-ca", f"{CLUSTER}-etcd-ca")
 
 
 def _held(site: Site, key: str) -> dict[str, bytes]:
-    """Secret of a daemon or client → what it has under this key."""
+    """Return the value of `key` in each TLS Secret, by Secret name."""
     items: list[dict[str, Any]] = site.box.get("secrets", "-n", NAMESPACE)["items"]
     found = {item["metadata"]["name"]: data(item, key) for item in items}
     return {name: value for name, value in found.items() if value and name.endswith("-tls")}
 
 
 def _in_pods(site: Site) -> set[str]:
-    """SHA-256 of each certificate file that a kubelet gives to a pod."""
+    """Return the SHA-256 digest of every certificate file that a kubelet has mounted into a pod."""
     found: set[str] = set()
     for node in site.box.nodes():
         volumes = f"{node.kubelet_dir}/pods/*/volumes"
@@ -36,7 +39,7 @@ def _in_pods(site: Site) -> set[str]:
 
 
 def _replace(site: Site, what: str, key: str, *commands: tuple[str, ...]) -> None:
-    """commands: of kubectl, after which every Secret gets another value of this key."""
+    """Run kubectl commands, then wait until `key` has changed in every TLS Secret and in the pods."""
     before = _held(site, key)
     old = {hashlib.sha256(value).hexdigest() for value in before.values()}
     assert old & _in_pods(site), f"no pod is seen to have a {key}"
@@ -48,12 +51,12 @@ def _replace(site: Site, what: str, key: str, *commands: tuple[str, ...]) -> Non
         return all(now.get(name, value) != value for name, value in before.items())
 
     site.wait(what, made)
-    site.wait("that has reached the pods", lambda: not old & _in_pods(site))
+    site.wait("updated Secrets mounted in all pods", lambda: not old & _in_pods(site))
     site.await_healthy()
 
 
 def _renew_nodes(site: Site) -> None:
-    """Each node is given one that is good, and old enough to be renewed."""
+    """Give each node a valid certificate that is due for renewal, and wait until the node renews it."""
     authority = parse_authority(site.box.get("secret", AUTHORITIES[0], "-n", NAMESPACE))
     assert authority is not None
     long_ago, due = datetime.now(UTC) - tls.LEAF_LIFETIME / 2, {}
@@ -66,9 +69,12 @@ def _renew_nodes(site: Site) -> None:
 
 
 def renew(site: Site) -> None:
-    """In the end nothing of before is trusted: a daemon that has missed a step fails at its next connection."""
-    _replace(site, "new authorities are known", "ca.crt", ("delete", "secret", *AUTHORITIES))
-    _replace(site, "they have signed", "tls.crt", ("delete", "secret", *_held(site, "tls.crt")))
+    """Replace the CAs and all certificates, then remove the old CAs from the trust bundles.
+
+    A daemon that missed a step therefore fails at its next connection.
+    """
+    _replace(site, "new CAs trusted", "ca.crt", ("delete", "secret", *AUTHORITIES))
+    _replace(site, "certificates reissued by the new CAs", "tls.crt", ("delete", "secret", *_held(site, "tls.crt")))
     _renew_nodes(site)
     forget = ("--type=json", "-p", '[{"op": "remove", "path": "/data/retired.crt"}]')
-    _replace(site, "the old ones are forgotten", "ca.crt", ("patch", "secret", *AUTHORITIES, *forget))
+    _replace(site, "old CAs removed", "ca.crt", ("patch", "secret", *AUTHORITIES, *forget))

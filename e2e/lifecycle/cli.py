@@ -1,5 +1,8 @@
-"""`python -m e2e.lifecycle`: what `make year` runs. Exit status 1: something was lost, an event did not end by itself, or a
-stall was longer than its goal."""
+"""Run the lifecycle test (`make lifecycle`).
+
+The exit status is 1 if data was lost, a scenario did not complete without intervention, or an I/O stall exceeded its
+goal.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +30,14 @@ def _event(name: str) -> Event:
 def parser() -> argparse.ArgumentParser:
     made = argparse.ArgumentParser(prog="python -m e2e.lifecycle", description=__doc__)
     names = ", ".join(event.name for event in EVENTS)
-    made.add_argument("events", nargs="*", type=_event, metavar="EVENT", help=f"only these, of: {names}")
-    made.add_argument("--keep", action="store_true", help="leave the box up; it stays anyway when something fails")
-    made.add_argument("--again", action="store_true", help="go on with the box that an earlier year has left")
-    made.add_argument("--crowded", action="store_true", help="no precedence for storage on the machine's processors")
+    made.add_argument(
+        "events", nargs="*", type=_event, metavar="EVENT", help=f"scenarios to run (default: all): {names}"
+    )
+    made.add_argument(
+        "--keep", action="store_true", help="keep the test cluster running; it is always kept after a failure"
+    )
+    made.add_argument("--again", action="store_true", help="reuse the test cluster of an earlier run")
+    made.add_argument("--crowded", action="store_true", help="do not give the storage daemons CPU priority")
     return made
 
 
@@ -38,16 +45,22 @@ def main() -> None:
     given = parser().parse_args()
     chosen = list(given.events or EVENTS)
     if not given.again and chosen[0] is not EVENTS[0]:
-        chosen.insert(0, EVENTS[0])  # all others need three nodes
+        # The first scenario grows the cluster to the three nodes that all others need.
+        chosen.insert(0, EVENTS[0])
     progress = Progress()
     box = Box(progress=progress)
     rows: list[run.Row] = []
     try:
         if box.running() and not given.again:
-            raise FailedPrecondition("a box is up", where="year", todo="Run `make down` first: a year needs a new one.")
+            raise FailedPrecondition(
+                "a test cluster is already running",
+                where="year",
+                todo="Run `make down` first: the lifecycle test needs a new cluster.",
+            )
         if not box.running():
             box.up(room=ROOM, off=2)
-        cgroups.favour()  # an administrator's kubectl and helm do not run on the nodes
+        # Prioritize the cluster over kubectl and helm, which in production do not compete for the nodes' CPUs.
+        cgroups.favour()
         site = (Site.found if Installation(box, progress).has_operator() else Site.evaluation)(box, progress)
         site.open()
         try:
@@ -62,5 +75,5 @@ def main() -> None:
         if not (given.keep or given.again):
             box.down()
     except (CurveError, AssertionError) as error:
-        sys.exit(f"year: {error}\nThe box stays for a look; `make down` removes it.")
+        sys.exit(f"lifecycle test failed: {error}\nThe test cluster is kept for inspection; `make down` removes it.")
     sys.exit(any(row.missed for row in rows))

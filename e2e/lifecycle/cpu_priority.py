@@ -1,8 +1,8 @@
-"""Processors for what I/O waits for.
+"""Give CPU priority to the processes on the I/O path.
 
-Each node of the box promises its pods all processors of the machine, so a request is worth a third of what it says,
-and pods that start on one node hold up the daemons of another. On real nodes they do not. So storage daemons and
-loads are put into a control group that gets two thirds of the machine when it wants them.
+Every node of the test cluster advertises all CPUs of the host. A CPU request is therefore worth only a third of its
+value, and pods that start on one node slow down the daemons on another, which cannot happen on real nodes. To
+compensate, the storage daemons and the load generators are moved into a cgroup that can claim two thirds of the host.
 """
 
 from __future__ import annotations
@@ -16,13 +16,16 @@ from e2e.testcluster.host import cgroups
 
 GROUP = "storage"
 SHARES = 2 * 4 * 1024
-"""Twice those of three nodes and the control plane."""
+"""The cgroup's CPU weight: twice that of the three nodes and the control plane together."""
 _EVERY = 1.0
 _DAEMONS = {f"curve-{name}" for name in ("chunkserver", "metaserver", "objectserver", "mds", "volumehost", "keeper")}
 
 
 def serves(words: Sequence[str]) -> bool:
-    """By its command line. Kubernetes with its own etcd, the operator and the CSI drivers do not."""
+    """Return whether a command line belongs to a process on the I/O path.
+
+    Kubernetes and its own etcd, the operator and the CSI drivers are not on that path.
+    """
     program, first, second = (*words, "", "", "")[:3]
     return (
         Path(first).name in _DAEMONS
@@ -36,7 +39,8 @@ def serves(words: Sequence[str]) -> bool:
 def _gather(group: Path) -> None:
     inside = set((group / "cgroup.procs").read_text().split())
     for listing in group.parent.glob("**/cgroup.procs"):
-        with suppress(OSError):  # pods and processes end at any time
+        # Pods and processes can exit at any time.
+        with suppress(OSError):
             for process in set(listing.read_text().split()) - inside:
                 if serves(Path(f"/proc/{process}/cmdline").read_text(errors="replace").split("\0")):
                     (group / "cgroup.procs").write_text(process)
@@ -44,7 +48,7 @@ def _gather(group: Path) -> None:
 
 @contextmanager
 def given() -> Iterator[None]:
-    """To the processes of the running box, and to those that start meanwhile. They keep it afterwards."""
+    """Move current and newly started I/O path processes into the priority cgroup, where they remain afterwards."""
     group, over = cgroups.weighted(GROUP, SHARES), threading.Event()
 
     def keep() -> None:

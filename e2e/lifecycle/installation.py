@@ -1,4 +1,4 @@
-"""The installation that the year happens to: it begins as an evaluation on one node, with three directories."""
+"""Manage the Curve installation of the lifecycle test, which starts on one node with three directories as disks."""
 
 from __future__ import annotations
 
@@ -18,18 +18,21 @@ SMALL_DISK = 4 * GiB
 ROOM = 7 * SMALL_DISK
 PATIENCE = 900.0
 REQUESTS = {"etcd": "20m", "mds": "30m", "storage": "120m", "metaserver": "140m"}
-"""With the operator's own, three of each would leave nothing of a node with two processors. What there is goes to
-the daemons that I/O waits for: while pods start, their requests are all they get."""
+"""CPU requests per component.
+
+With the operator's defaults, three of each daemon would fill a two-CPU node. Most goes to the daemons on the I/O path,
+because they get no more than their requests while other pods are starting.
+"""
 S3_PORT = 7070
 S3_ENDPOINT = f"http://{network.CONTROL_PLANE}:{S3_PORT}"
 S3_KEYS = {"AWS_ACCESS_KEY_ID": "year", "AWS_SECRET_ACCESS_KEY": "of the box alone"}
 BUCKET = "year"
 IN_S3 = "in-s3"
-"""Name of the file system, its class and its Secret."""
+"""The name of the S3-backed file system, its StorageClass and its Secret."""
 
 
 def merged(base: Mapping[str, Any], changed: Mapping[str, Any]) -> dict[str, Any]:
-    """As Helm merges values: mappings key by key, all else as a whole."""
+    """Merge values as Helm does: mappings are merged recursively, and everything else is replaced."""
     both = {**base, **changed}
     for key, value in changed.items():
         if isinstance(value, Mapping) and isinstance(base.get(key), Mapping):
@@ -38,8 +41,11 @@ def merged(base: Mapping[str, Any], changed: Mapping[str, Any]) -> dict[str, Any
 
 
 class Site:
-    """Loads: a volume, a file system with its data in an S3 server outside the nodes, and the chart's own file system,
-    whose data go through its object servers to a volume."""
+    """A Curve installation under load, with the operations that an administrator performs on it.
+
+    The load uses block volumes, a file system backed by an S3 server outside the nodes, and the chart's default file
+    system, whose object servers store their data on a block volume.
+    """
 
     def __init__(self, box: Box, installation: Installation, progress: Progress) -> None:
         self.box = box
@@ -49,10 +55,11 @@ class Site:
 
     @classmethod
     def evaluation(cls, box: Box, progress: Progress) -> Site:
-        """Installs Curve on the first node."""
+        """Install Curve on the first node only."""
         installation = Installation(box, progress)
         cluster = installation.values["curve-cluster"]
-        del cluster["spec"]["image"]  # the operator's, so that upgrades go as the documents say
+        # Use the operator's default image, so that upgrades follow the documented procedure.
+        del cluster["spec"]["image"]
         cluster["spec"]["storage"]["selectedNodes"] = [disks(box.nodes()[0].name, 0, 1, 2, size=SMALL_DISK)]
         for role, cpu in REQUESTS.items():
             cluster["spec"].setdefault(role, {})["resources"] = {"requests": {"cpu": cpu}}
@@ -62,14 +69,14 @@ class Site:
 
     @classmethod
     def found(cls, box: Box, progress: Progress) -> Site:
-        """What is installed, with the values it has."""
+        """Return the existing installation, with its current Helm values."""
         installation = Installation(box, progress)
         for chart in installation.values:
             installation.values[chart] = json.loads(box.helm("get", "values", chart, "-n", NAMESPACE, "-o", "json"))
         return cls(box, installation, progress)
 
     def open(self) -> None:
-        """Starts the S3 server and the loads. May be repeated."""
+        """Start the S3 server and the workloads. This is idempotent."""
         box, buckets = self.box, self.box.places.box / "s3"
         (buckets / BUCKET).mkdir(parents=True, exist_ok=True)
         keys = ("--access", S3_KEYS["AWS_ACCESS_KEY_ID"], "--secret", S3_KEYS["AWS_SECRET_ACCESS_KEY"])
@@ -91,16 +98,16 @@ class Site:
         self.loads.start()
 
     def close(self) -> None:
-        """Takes the loads away."""
+        """Remove the workloads and the S3-backed file system."""
         self.loads.remove()
         self.box.kubectl("delete", "storageclass", IN_S3, "--ignore-not-found")
         self.kubectl("annotate", "curvefilesystem", IN_S3, f"operator.curve.io/confirm-deletion={IN_S3}")
         self.kubectl("delete", "curvefilesystem,secret", IN_S3)
 
-    # What an administrator does
+    # Administrative actions
 
     def change(self, chart: str, changed: Mapping[str, Any]) -> None:
-        """`helm upgrade` with some other values; returns at once."""
+        """Run `helm upgrade` with the changed values merged in, without waiting for the rollout."""
         self.installation.values[chart] = merged(self.installation.values[chart], changed)
         self.installation.release(chart)
 
@@ -108,24 +115,28 @@ class Site:
         return self.box.kubectl("-n", NAMESPACE, *arguments, timeout=timeout)
 
     def curve_command(self, *arguments: str) -> list[str]:
-        """Arguments of kubectl."""
+        """Return the kubectl arguments that run the `curve` CLI inside the cluster."""
         return ["-n", NAMESPACE, "exec", "-i", "deploy/curve-csi-controller", "-c", "driver", "--", "curve", *arguments]
 
     def curve(self, *arguments: str) -> Any:
-        """What the command prints as JSON."""
+        """Run a `curve` command and return its parsed JSON output."""
         return json.loads(self.box.kubectl(*self.curve_command(*arguments, "-o", "json"), stdin=""))
 
     def says(self, *arguments: str) -> str:
-        """What the command prints, however it ends."""
+        """Run a `curve` command and return its output, even if it fails."""
         try:
             return self.box.kubectl(*self.curve_command(*arguments), stdin="")
         except CommandFailed as error:
             return error.output
 
-    # What an administrator sees
+    # Status checks
 
     def check_stores(self) -> None:
-        """Past the caches of the nodes. Raises CommandFailed for damage."""
+        """Run fsck with data verification on every file system, bypassing the nodes' caches.
+
+        Raises:
+            CommandFailed: fsck found corruption.
+        """
         for item in self.box.get("curvefilesystem", "-n", NAMESPACE)["items"]:
             name = item["metadata"]["name"]
             assert self.curve("fs", "fsck", name, "--data")["objects"], f"fsck has read no object of {name}"
@@ -138,11 +149,11 @@ class Site:
         return next((each for each in self.status().get("conditions", []) if each["type"] == kind), {})
 
     def wait(self, what: str, done: Callable[[], object], patience: float = PATIENCE) -> None:
-        """Seldom: each look takes processor time from what is measured."""
+        """Wait until `done` returns a true value. Polling is slow so that it takes little CPU from the measured load."""
         self.box.wait(what, done, patience, every=2)
 
     def await_healthy(self) -> None:
-        """Until the operator has nothing left to do, and everything of the product is ready."""
+        """Wait until the operator has reconciled all resources and every Curve component is ready."""
 
         def settled() -> bool:
             resources = self.box.get("curvecluster,curvefilesystem", "-n", NAMESPACE)["items"]

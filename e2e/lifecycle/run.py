@@ -1,4 +1,4 @@
-"""Events one after the other, and the table of what the loads have felt of each."""
+"""Run lifecycle scenarios and format the table of I/O stalls that each one caused."""
 
 from __future__ import annotations
 
@@ -14,8 +14,14 @@ from e2e.testcluster.progress import Progress
 
 @dataclass(frozen=True)
 class Row:
-    """All in seconds. stalls: kind of load → its longest; rounds: → the longest write with all its reads. move: the
-    longest time without a pod that was evicted."""
+    """The measurements of one scenario, in seconds.
+
+    Attributes:
+        took: The duration of the scenario.
+        stalls: The longest single I/O step, for each kind of workload.
+        rounds: The longest iteration (a write and its verifying reads), for each kind of workload.
+        move: The longest downtime of an evicted pod.
+    """
 
     event: Event
     took: float
@@ -41,7 +47,12 @@ def line(row: Row) -> str:
 
 
 def live_through(site: Site, event: Event, progress: Progress) -> Row:
-    """Ends with a healthy cluster. Raises AssertionError when something was lost, a CurveError when it does not end."""
+    """Run one scenario, wait until the cluster is healthy again, and return the measurements.
+
+    Raises:
+        AssertionError: Data was lost.
+        CurveError: The scenario did not complete.
+    """
     began = time.time()
     with progress.step(f"== {event.title}"):
         event.do(site)
@@ -61,6 +72,6 @@ def live_through(site: Site, event: Event, progress: Progress) -> Row:
 
 
 def summary(site: Site) -> str:
-    """After the loads have read everything again."""
+    """Return the final success message. Call this after the workloads have re-read all their data."""
     count = sum(note.word == "acknowledged" for notes in site.loads.notes().values() for note in notes)
     return f"nothing lost and no I/O error: {count} writes were acknowledged"

@@ -1,5 +1,8 @@
-"""What happens in the year. Each event does only what docs/operations.md tells an administrator to do, or a fault,
-and waits for the cluster to do the rest."""
+"""The scenarios of the lifecycle test.
+
+Each scenario injects a fault or follows a documented administrative procedure, and then waits for the cluster to do the
+rest automatically.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ _IN_BUCKET = {"s3": {"bucket": BUCKET, "path": "backups", "endpoint": S3_ENDPOIN
 
 @dataclass(frozen=True)
 class Event:
-    """goal: seconds that I/O may wait."""
+    """A named scenario. `goal` is the longest acceptable I/O stall in seconds."""
 
     name: str
     title: str
@@ -44,12 +47,12 @@ def _set_storage(site: Site, nodes: list[dict[str, Any]]) -> None:
 
 
 def _on_machine(site: Site, node: str, path: str) -> Path:
-    """A node's folder below /var/lib/curve, as the machine sees it."""
+    """Translate a path below /var/lib/curve on a node into the corresponding path on the host."""
     return site.box.node(node).data / Path(path).relative_to("/var/lib")
 
 
 def _lose_data(site: Site, name: str) -> None:
-    """The pod's daemon dies, and finds its folder empty when it is started again."""
+    """Kill a pod's daemon and empty its data directory before it restarts."""
     spec = site.box.get("pod", name, "-n", NAMESPACE)["spec"]
     (path,) = (volume["hostPath"]["path"] for volume in spec["volumes"] if volume["name"] == "data")
     folder = _on_machine(site, spec["nodeName"], path)
@@ -62,19 +65,19 @@ def _lose_data(site: Site, name: str) -> None:
 
 
 def _voters(site: Site) -> dict[str, str]:
-    """Member of etcd → its node."""
+    """Return the node of each voting etcd member, by member name."""
     return {each["name"]: each["node"] for each in site.status().get("etcdMembers", []) if each["state"] == "Voter"}
 
 
 def grow(site: Site) -> None:
-    """Ends when no node has two copies of anything."""
+    """Grow the cluster to three nodes, and wait until no node holds two replicas of the same data."""
     new = site.box.nodes()[1:]
     for node in new:
         node.start()
     site.wait("the nodes have joined", lambda: len(site.box.get("nodes")["items"]) == NODES)
     _set_storage(site, [*_storage(site), *(disks(node.name, 0, size=2 * SMALL_DISK) for node in new)])
-    site.wait("copies apart", lambda: site.condition("Spread").get("reason") == "Apart", 1800)
-    site.wait("members of etcd apart", lambda: len(set(_voters(site).values())) == NODES)
+    site.wait("replicas spread across nodes", lambda: site.condition("Spread").get("reason") == "Apart", 1800)
+    site.wait("etcd members spread across nodes", lambda: len(set(_voters(site).values())) == NODES)
     site.await_healthy()
     where = {
         item["status"].get("podIP"): item["spec"]["nodeName"] for item in site.box.get("pods", "-n", NAMESPACE)["items"]
@@ -82,12 +85,15 @@ def grow(site: Site) -> None:
     for copyset in site.curve("copyset", "list"):
         nodes = {where[member["address"].rpartition(":")[0]] for member in copyset["members"]}
         assert len(nodes) == NODES, f"a copyset is only on {sorted(nodes)}: {copyset}"
-    # Kubernetes moves no pod to a new node by itself
+    # Delete one workload pod, because Kubernetes does not rebalance running pods onto new nodes.
     Workload(site.box).delete(f"pod/{max(site.loads.pods())}")
 
 
 def _next_release(site: Site) -> str:
-    """The same code under another tag, so that every pod is replaced; tests/integration/versions mixes releases."""
+    """Give the current image a new tag on every node, and return the new reference.
+
+    Upgrading to it replaces every pod. Real version skew is tested in tests/integration/versions.
+    """
     reference = f"{catalog.PRODUCT.rpartition(':')[0]}:{site.installation.values['curve-csi']['image']['tag']}-next"
     for node in site.box.nodes():
         node.run(
@@ -120,7 +126,7 @@ def upgrade(site: Site) -> None:
 
 
 def drain(site: Site, number: int) -> None:
-    """And its keeper is replaced meanwhile, which no upgrade does."""
+    """Drain and uncordon a node, and meanwhile replace its keeper pod, which an upgrade never does."""
     node = site.box.nodes()[number - 1].name
     site.box.kubectl("drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=600s", timeout=630)
     site.loads.await_writing()
@@ -129,7 +135,7 @@ def drain(site: Site, number: int) -> None:
 
 
 def replace_disk(site: Site) -> None:
-    """The only disk of the last node dies, and an empty one is in its place."""
+    """Replace the only disk of the last node with an empty one."""
     node = site.box.nodes()[-1].name
 
     def disk() -> dict[str, Any]:
@@ -137,8 +143,8 @@ def replace_disk(site: Site) -> None:
 
     before = disk()
     _lose_data(site, f"{before['name']}-0")
-    site.wait("the new disk has a number", lambda: disk()["id"] not in (0, before["id"]))
-    site.wait("the old number is retired", lambda: not disk()["replaces"])
+    site.wait("replacement disk registered", lambda: disk()["id"] not in (0, before["id"]))
+    site.wait("old disk retired", lambda: not disk()["replaces"])
 
 
 def remove_disk(site: Site) -> None:
@@ -152,11 +158,13 @@ def lose_member(site: Site) -> None:
     before = _voters(site)
     lost = min(before)
     _lose_data(site, f"{lost}-0")
-    site.wait("another member votes", lambda: len(now := _voters(site)) == len(before) and lost not in now)
+    site.wait(
+        "replacement etcd member is a voter", lambda: len(now := _voters(site)) == len(before) and lost not in now
+    )
 
 
 def lose_node(site: Site) -> None:
-    """A power cut under the first load; the node returns when that writes again."""
+    """Power off the node of the first workload pod, and restart it once the pod writes again elsewhere."""
     node = site.box.node(min(site.loads.pods().items())[1])
     node.stop()
     site.loads.await_writing()
@@ -167,11 +175,11 @@ def lose_node(site: Site) -> None:
         left = list((node.data / "curve/volumehost/volumes").iterdir())
         return not conditions["spec"].get("taints") and not left
 
-    site.wait("the node is back, and has nothing left of its volumes", clean)
+    site.wait("node rejoined, with no taints or stale volumes", clean)
 
 
 def back_up(site: Site) -> None:
-    """On a schedule: into the bucket, then to a claim of a node's own disk, then no more."""
+    """Take a scheduled backup to S3, then one to a PVC on a local disk, and then disable backups."""
     box, node, path = site.box, site.box.nodes()[0].name, "/var/lib/curve/backups"
     folder = _on_machine(site, node, path)
     folder.mkdir(exist_ok=True)
@@ -206,7 +214,7 @@ def back_up(site: Site) -> None:
 
 
 def restore(site: Site) -> None:
-    """From a file, through the standard streams."""
+    """Back up the metadata to stdout, destroy etcd, and restore the metadata from stdin."""
     box, file = site.box, site.box.places.box / "metadata.backup"
 
     def through(redirection: str, *arguments: str) -> None:
@@ -218,7 +226,7 @@ def restore(site: Site) -> None:
 
 
 def restore_by_job(site: Site) -> None:
-    """From the place of the scheduled backups."""
+    """Back up the metadata to S3, destroy etcd, and restore it, using Jobs created from the operator's CronJobs."""
     etcd = site.installation.values["curve-cluster"]["spec"].setdefault("etcd", {})
     etcd["backup"] = {"schedule": "0 0 29 2 *", **_IN_BUCKET}
     site.installation.release("curve-cluster")
@@ -242,7 +250,7 @@ def restore_by_job(site: Site) -> None:
 
 
 def _lose_etcd(site: Site, bring_back: Callable[[], None]) -> None:
-    """Every member of etcd loses its data, after a volume was made that the backup does not know."""
+    """Create a volume that is not in the backup, destroy all etcd data, and check that a restore recovers it."""
     box, work = site.box, Workload(site.box)
     script = "date > /data/mark; sync -f /data; while sleep 1; do date >> /data/mark; sync -f /data; done"
     box.apply(claim("late"), pod("late", "late", script))
@@ -255,7 +263,7 @@ def _lose_etcd(site: Site, bring_back: Callable[[], None]) -> None:
     def advice() -> list[str]:
         return re.findall(r"operator\.curve\.io/start-etcd-anew=[\w-]+", " ".join(site.status()["reasons"]))
 
-    site.wait("the resource says what to do", advice)
+    site.wait("recovery instructions in the CurveCluster status", advice)
     site.kubectl("annotate", "--overwrite", "curvecluster", CLUSTER, advice()[0])
     site.wait("an empty etcd", lambda: "metadata_lost" in site.says("status", "-o", "json"))
     bring_back()

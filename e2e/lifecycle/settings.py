@@ -1,5 +1,8 @@
-"""Other values for all that acts on running daemons. A unit test compares them with the fields of the resource; each
-field by itself is changed on the control plane without nodes (tests/support/cluster_edits.py)."""
+"""Non-default values for every setting that affects running daemons.
+
+A unit test checks that they cover the fields of the CurveCluster. tests/support/cluster_edits.py changes each field
+individually, against a control plane without nodes.
+"""
 
 from __future__ import annotations
 
@@ -51,4 +54,4 @@ CHANGES: tuple[tuple[str, dict[str, Any]], ...] = (
         },
     ),
 )
-"""(chart, values), one after the other."""
+"""The (chart, values) pairs to apply, in order."""

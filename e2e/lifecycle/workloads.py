@@ -1,4 +1,4 @@
-"""The users of the cluster: two StatefulSets, each with a volume of its own and the shared claims."""
+"""The workloads of the lifecycle test: two StatefulSets, each with its own block volume and the shared PVCs."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from e2e.testcluster.cluster import Box
 VOLUMES = {"year-a": STORAGE_CLASS, "year-b": XFS_CLASS}
 LABELS = {"app": "year"}
 NOTES = "year"
-"""Below /var/lib/curve of each node."""
+"""The directory for the write logs, below /var/lib/curve on each node."""
 
 
 class Loads:
-    """shared: kind of load → its StorageClass."""
+    """Manages the writer pods. `shared` maps each kind of shared workload to its StorageClass."""
 
     def __init__(self, box: Box, shared: Mapping[str, str]) -> None:
         self._box = box
@@ -27,7 +27,7 @@ class Loads:
         self.kinds = ("block", *shared)
 
     def start(self) -> None:
-        """Returns when all write."""
+        """Create the PVCs and StatefulSets, and wait until all pods are writing."""
         self._box.apply(
             *(claim(name, storage_class=storage_class) for name, storage_class in VOLUMES.items()),
             *(claim(f"year-{kind}", mode="ReadWriteMany", storage_class=name) for kind, name in self._shared.items()),
@@ -44,12 +44,12 @@ class Loads:
                 file.unlink()
 
     def pods(self) -> dict[str, str]:
-        """Name → node."""
+        """Return the node of each writer pod, by pod name."""
         items = self._box.get("pods", "-n", DEFAULT, "-l", "app=year")["items"]
         return {item["metadata"]["name"]: item["spec"].get("nodeName", "") for item in items}
 
     def notes(self) -> dict[tuple[str, str], list[write_log.Note]]:
-        """(writer, kind) → all it has noted."""
+        """Return the log entries from all nodes, by (writer, kind of workload)."""
         folders = [node.data / "curve" / NOTES for node in self._box.nodes()]
         return {
             (name, kind): write_log.parse(
@@ -60,8 +60,13 @@ class Loads:
         }
 
     def await_writing(self, patience: float = 300.0) -> None:
-        """Until each has had a write acknowledged that began after this call, so that every stall before it is noted.
-        Raises AssertionError when something was lost."""
+        """Wait until every writer has completed a write that started after this call.
+
+        All earlier stalls are then in the logs.
+
+        Raises:
+            AssertionError: Data was lost or I/O failed.
+        """
         since = time.time()
 
         def writing() -> bool:
@@ -75,7 +80,7 @@ class Loads:
         self._box.wait("every load writes", writing, patience, every=1)
 
     def read_all_again(self) -> None:
-        """By new pods, which have nothing in a cache of their own."""
+        """Restart the writer pods, so that they verify all their data with empty caches."""
         Workload(self._box).delete(*(f"pod/{name}" for name in self.pods()))
         self.await_writing()
 
@@ -84,7 +89,7 @@ class Loads:
         (container,) = spec["containers"]
         program = Path(__file__).with_name("writer.py").read_text()
         container["command"] = ["python3", "-c", program, name, other, "block=/data"]
-        # Without a request the kernel gives a pod next to nothing of a busy processor, and that would count as a stall.
+        # Without a CPU request the pod would be starved on a busy host, which would be measured as an I/O stall.
         container["resources"] = {"requests": {"cpu": "100m"}}
         container["volumeMounts"].append({"name": "notes", "mountPath": "/notes"})
         notes = {"path": f"/var/lib/curve/{NOTES}", "type": "DirectoryOrCreate"}

@@ -1,4 +1,4 @@
-"""What the notes of one writer (`program`) say: whether anything was lost, and how long it had to wait. Pure."""
+"""Find lost writes and I/O stalls in the log of one `writer`. This module performs no I/O."""
 
 from __future__ import annotations
 
@@ -8,8 +8,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, order=True)
 class Note:
-    """at: seconds of the machine's clock. word: found (the newest record at a start), acknowledged (after a round of
-    `seconds`, whose slowest step took `text`), ended (in order, when its pod was told to), failed (`text`)."""
+    """One entry of a writer's log, recorded at wall-clock time `at`.
+
+    `word` is one of:
+    - found: The writer started, and `number` is the newest record on disk.
+    - acknowledged: An iteration completed in `seconds`, and `text` is the duration of its slowest step.
+    - ended: The writer shut down gracefully.
+    - failed: The writer hit the error in `text`.
+    """
 
     at: float
     word: str
@@ -20,8 +26,11 @@ class Note:
 
 @dataclass(frozen=True)
 class Wait:
-    """moved: its pod ended in order at `begin`, and its successor's first write was acknowledged at `end`. Otherwise a
-    stall: a step of I/O, or all from the last sign of a pod that died until that first write."""
+    """A period in which a writer made no progress.
+
+    If `moved` is true, it lasts from a pod's graceful shutdown to its successor's first acknowledged write. Otherwise
+    it is a stall: one I/O step, or the time from a crashed pod's last entry to its successor's first write.
+    """
 
     begin: float
     end: float
@@ -29,13 +38,13 @@ class Wait:
 
 
 def parse(texts: Iterable[str]) -> list[Note]:
-    """Of all nodes that the writer was on, in the order of time. A line without its end is still being written."""
+    """Merge a writer's logs from all nodes in time order, ignoring an incomplete last line in each."""
     lines = (line.split(" ", 4) for text in texts for line in text.split("\n")[:-1])
     return sorted(Note(float(at), word, int(number), float(seconds), text) for at, word, number, seconds, text in lines)
 
 
 def losses(notes: Sequence[Note]) -> list[str]:
-    """A sentence for each error that the writer has met, and each acknowledged write that was not there later."""
+    """Return a message for each error that the writer logged and each acknowledged write that was later missing."""
     found, acknowledged = [], 0
     for note in notes:
         if note.word == "failed":
@@ -48,7 +57,7 @@ def losses(notes: Sequence[Note]) -> list[str]:
 
 
 def waits(notes: Sequence[Note], *, rounds: bool = False) -> list[Wait]:
-    """rounds: all steps of a write and its reads count as one."""
+    """Return the waits in a log. With `rounds`, a write and its verifying reads count as a single wait."""
     found: list[Wait] = []
     before: Note | None = None
     started = False
@@ -66,7 +75,7 @@ def waits(notes: Sequence[Note], *, rounds: bool = False) -> list[Wait]:
 
 
 def longest(all_waits: Iterable[Wait], begin: float, end: float, *, moved: bool = False) -> float:
-    """Seconds of the longest stall, or move, that has ended in that time."""
+    """Return the duration of the longest stall (or pod move, if `moved`) that ended between `begin` and `end`."""
     return max(
         (each.end - each.begin for each in all_waits if each.moved == moved and begin < each.end <= end), default=0.0
     )

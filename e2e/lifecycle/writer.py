@@ -1,8 +1,10 @@
-"""What a loaded pod runs; standard library only. `python3 program.py NAME OTHER KIND=FOLDER …`
+"""The verifying writer that runs in the workload pods. It uses only the standard library.
 
-In each folder it writes numbered records into a ring, each synced, and reads earlier ones back; in a shared folder also
-those of the pod OTHER. A second ring is written once, and checked at each start. What it finds at its start and what
-is acknowledged go to the node's own disk, as lines `TIME WORD NUMBER SECONDS TEXT` (see `ledger`).
+    python3 writer.py NAME OTHER KIND=DIRECTORY ...
+
+In each directory it writes and syncs numbered records in a ring, and reads earlier ones back. In a shared directory it
+also reads the records of the pod OTHER. A second ring is written once and verified at every start. Progress is logged
+to the node's local disk as `TIME WORD NUMBER SECONDS TEXT` (see `write_log`).
 """
 
 from __future__ import annotations
@@ -20,9 +22,9 @@ NOTES = Path("/notes")
 SLOTS = 24
 BLOCK = 4096
 STRIDE = 10 << 20
-"""Slots of a volume lie in different chunks, so that every leader has some."""
+"""Bytes between slots. This spreads the slots over several chunks, so that every Raft leader serves some."""
 FILE_SIZES = (3_000, 100_000, 600_000, 3_000, 3_000)
-"""In the metaservers, in a lease's journal, and straight to the store."""
+"""File sizes that cover all write paths: inline in the metaserver, in the write-behind journal, and direct upload."""
 
 
 def record(name: str, number: int, size: int) -> bytes:
@@ -30,20 +32,20 @@ def record(name: str, number: int, size: int) -> bytes:
 
 
 class Stopwatch:
-    """Of one round. longest: seconds of its slowest step, which is one call of I/O, or a few that belong together."""
+    """Times one iteration. `longest` is the duration in seconds of its slowest step (one or a few I/O calls)."""
 
     def __init__(self) -> None:
         self.began = self._last = time.monotonic()
         self.longest = 0.0
 
     def step(self) -> None:
-        """One has ended, and the next begins: no time is left out."""
+        """End the current step and start the next, with no gap between them."""
         before, self._last = self._last, time.monotonic()
         self.longest = max(self.longest, self._last - before)
 
 
 class Blocks:
-    """One file on a volume, past the page cache. block: of each slot, which this ring has."""
+    """A ring of records in one file, accessed with direct I/O. `block` selects this ring's block within each slot."""
 
     pause = 0.2
 
@@ -61,7 +63,7 @@ class Blocks:
         watch.step()
 
     def get(self, slot: int) -> int:
-        """The number of its record, 0 when there is none."""
+        """Verify the record in a slot and return its number, or 0 if the slot is empty."""
         os.preadv(self._file, [self._buffer], slot * STRIDE + self._offset)
         found = self._buffer[:]
         number = int.from_bytes(found[:8])
@@ -70,7 +72,7 @@ class Blocks:
 
 
 class Files:
-    """A file for each slot, replaced by renaming."""
+    """A ring of records with one file per slot, each replaced atomically by rename."""
 
     pause = 0.5
 
@@ -106,13 +108,16 @@ class Files:
 
 
 def check(found: int, slot: int, last: int) -> None:
-    """last: the newest record."""
+    """Assert that a slot holds the expected record, given that `last` is the newest record in the ring."""
     wanted = max(0, last - (last - slot) % SLOTS)
     assert found == wanted, f"slot {slot} has record {found}, not {wanted}"
 
 
 def keep_cold(ring: Blocks | Files, *, new: bool) -> None:
-    """What is written over all the time would hide that a rebuild or a restore has lost old data."""
+    """Verify a ring that is written only once, writing it first if `new` is set.
+
+    Data that is constantly overwritten would hide that a rebuild or a restore has lost old data.
+    """
     for number in range(1, SLOTS + 1):
         if new:
             ring.put(number, Stopwatch())

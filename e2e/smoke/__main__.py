@@ -1,3 +1,5 @@
+"""Entry point of `python -m e2e.smoke`."""
+
 from e2e.smoke.cli import main
 
 main()

@@ -1,4 +1,4 @@
-"""The main job: a claim, a pod that writes to it, and a pod on another node that reads the same data back."""
+"""Smoke test for block volumes: one pod writes to a PVC, and a pod on another node reads the data back."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ READ = 'test "$(sha256sum /data/blob | cut -d\' \' -f1)" = "$(cat /data/blob.sum
 
 @dataclass
 class Result:
-    """Seconds and the checksums as written and as read."""
+    """Seconds until the PVC was bound and the pod was ready, and the checksums of the written and read data."""
 
     bound: float
     ready: float
@@ -30,7 +30,7 @@ class Result:
 
 
 def run(box: Box, progress: Progress) -> Result:
-    """Raises AssertionError when the data read differs from the data written."""
+    """Run the test, and raise AssertionError if the data read differs from the data written."""
     work = Workload(box)
     work.delete("pod/curve-writer", "pod/curve-reader")
     work.delete(f"pvc/{CLAIM}")

@@ -1,4 +1,4 @@
-"""`python -m e2e.smoke up|down|job`: what `make up` and `make down` run."""
+"""Start the test cluster and run the smoke test (`make up`), or tear the cluster down (`make down`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the fault tests do to the installed product: kill its processes and watch a verifying fio meanwhile."""
+"""Helpers for fault tests: find and kill Curve's processes, and run fio with verification meanwhile."""
 
 from __future__ import annotations
 
@@ -24,13 +24,17 @@ FIO = (
 
 @dataclass(frozen=True)
 class Process:
-    pid: int  # as the machine counts
+    # The PID in the host's PID namespace.
+    """A process in a container, as seen from the host."""
+
+    pid: int
     command: str
-    name: str  # as in /proc/PID/comm
+    # The contents of /proc/PID/comm.
+    name: str
 
 
 def container_processes(box: Box, name: str, container: str = "") -> list[Process]:
-    """The processes of a pod's container, found by its control group; lowest number first."""
+    """Return the processes in a pod's containers, found by cgroup and sorted by PID."""
     status = box.get("pod", name, "-n", NAMESPACE)["status"]
     ids = [
         each["containerID"].rpartition("/")[2]
@@ -52,19 +56,19 @@ def container_processes(box: Box, name: str, container: str = "") -> list[Proces
 
 
 def kill_main(box: Box, name: str, container: str = "") -> Process:
-    """kill -9 of a container's first process; everything in the container goes with it."""
+    """Send SIGKILL to a container's main process, which terminates the whole container."""
     victim = container_processes(box, name, container)[0]
     os.kill(victim.pid, signal.SIGKILL)
     return victim
 
 
 def data_processes(box: Box, host: str) -> list[Process]:
-    """Those that serve a volume, of the volume host's pod `host`."""
+    """Return the per-volume data processes in the volume host pod named `host`."""
     return [process for process in container_processes(box, host) if process.name.startswith("curve-vol-")]
 
 
 def pods(box: Box, component: str, node: str = "") -> list[dict[str, Any]]:
-    """The product's pods of a component (label app.kubernetes.io/component), on one node or all."""
+    """Return the Curve pods with the given app.kubernetes.io/component label, optionally on one node only."""
     items = box.get("pods", "-n", NAMESPACE, "-l", f"app.kubernetes.io/component={component}")["items"]
     return [item for item in items if node in ("", item["spec"].get("nodeName"))]
 
@@ -74,7 +78,7 @@ def pod_name(item: dict[str, Any]) -> str:
 
 
 class VerifiedLoad:
-    """A pod that runs fio with verification on a volume of its own; `result` is its longest request in seconds."""
+    """A pod that runs fio with data verification on its own volume."""
 
     def __init__(self, box: Box, name: str, node: str, seconds: int) -> None:
         self._work = Workload(box)
@@ -86,11 +90,13 @@ class VerifiedLoad:
     def await_writing(self) -> None:
         def writing() -> bool:
             script = "cat /proc/[0-9]*/io 2>/dev/null | awk '/^write_bytes/ {n += $2} END {print n}'"
-            return int(self._work.run(self.name, "sh", "-c", script) or 0) > MiB  # laying out the file writes nothing
+            # Preallocating the file writes no data, so this counts only real I/O.
+            return int(self._work.run(self.name, "sh", "-c", script) or 0) > MiB
 
         self._box.wait(f"fio in pod {self.name} writes", writing, 180, every=0.5)
 
     def result(self, patience: float = 300.0) -> float:
+        """Wait for fio to succeed, and return its longest write latency in seconds."""
         text = self._work.finish(self.name, self.seconds + patience)
         job = json.loads(text[text.index("{") :])["jobs"][0]
         assert job["error"] == 0 and job["total_err" if "total_err" in job else "error"] == 0, text[-2000:]

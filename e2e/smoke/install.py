@@ -1,4 +1,4 @@
-"""Curve on the box, as a user installs it: three Helm releases, images named in values."""
+"""Install Curve on the test cluster as a user would, from its three Helm charts."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ FILESYSTEM = "shared"
 CHARTS = Path(__file__).resolve().parents[2] / "charts"
 HEALTHY_PATIENCE = 300.0
 DISK = 6 * GiB
-"""Bytes that each chunkserver takes at once. The first node has two."""
+"""Bytes that each chunkserver preallocates. The first node runs two chunkservers."""
 ROOM = 4 * DISK
-"""Bytes of the machine's disk that an installation takes, on three nodes."""
+"""Bytes of host disk space that a three-node installation needs."""
 OVER_PROVISIONING = "20"
 
 
 def split(reference: str) -> dict[str, str]:
-    """An image reference as the charts' {registry, repository, tag}."""
+    """Split an image reference into the charts' `registry`, `repository` and `tag` values."""
     registry, _, rest = reference.partition("/")
     repository, _, tag = rest.rpartition(":")
     return {"registry": registry, "repository": repository, "tag": tag}
@@ -49,7 +49,7 @@ def storage_class(name: str, filesystem: str) -> dict[str, Any]:
 
 
 def disks(node: str, *numbers: int, size: int = DISK) -> dict[str, Any]:
-    """An entry of `storage.selectedNodes`. size: bytes of each."""
+    """Return an entry for `storage.selectedNodes`, with one directory of `size` bytes per number."""
     return {
         "node": node,
         "directories": [{"path": f"/var/lib/curve/disk{number}", "size": f"{size // GiB}Gi"} for number in numbers],
@@ -57,7 +57,7 @@ def disks(node: str, *numbers: int, size: int = DISK) -> dict[str, Any]:
 
 
 def values(names: dict[str, str], nodes: Sequence[str]) -> dict[str, dict[str, Any]]:
-    """Chart → values for the box. names: short → full image name (`images.references()`)."""
+    """Return the Helm values for each chart. `names` maps short image names to references (`catalog.references`)."""
     product = split(names["curve"])
     return {
         "curve-operator": {"image": product},
@@ -66,7 +66,7 @@ def values(names: dict[str, str], nodes: Sequence[str]) -> dict[str, dict[str, A
             "spec": {
                 "image": names["curve"],
                 "etcd": {"image": names["etcd"]},
-                # a hundred claims of 1 GiB fit; what they promise is hardly written
+                # Allow a hundred 1 GiB PVCs. The tests write to only a small part of them.
                 "mds": {"config": {"over_provisioning": OVER_PROVISIONING}},
                 "storage": {
                     "useAllNodes": False,
@@ -90,16 +90,16 @@ def values(names: dict[str, str], nodes: Sequence[str]) -> dict[str, dict[str, A
 
 
 class Installation:
-    """The three releases on one box. Every method may be repeated."""
+    """Manages the three Helm releases on the test cluster. Every method is idempotent."""
 
     def __init__(self, box: Box, progress: Progress) -> None:
         self._box = box
         self._progress = progress
         self.values = values(catalog.references(), [node.name for node in box.nodes()])
-        """Chart → what `release` gives it."""
+        """The Helm values that `release` passes to each chart."""
 
     def install(self) -> None:
-        """Installs or upgrades everything and returns when the cluster is healthy and every node serves volumes."""
+        """Install or upgrade all charts, and wait until the cluster is healthy and every node can attach volumes."""
         self.install_operator()
         with self._progress.step("helm upgrade --install curve-cluster"):
             self.release("curve-cluster")
@@ -109,7 +109,7 @@ class Installation:
         self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_PATIENCE)
 
     def await_filesystem(self) -> None:
-        """Its store is on a volume, so it comes after the cluster."""
+        """Wait for the CurveFilesystem, which becomes ready after the cluster because it stores data on a volume."""
         self._box.wait("CurveFilesystem ready", self.filesystem_ready, HEALTHY_PATIENCE)
 
     def filesystem_ready(self) -> bool:
@@ -117,15 +117,16 @@ class Installation:
         return any((each["type"], each["status"]) == ("Ready", "True") for each in status.get("conditions", []))
 
     def remove_filesystems(self) -> None:
-        """With their stores. Refused while claims are in them."""
+        """Delete all CurveFilesystems and their object stores. This is refused while PVCs still use them."""
         box = self._box
         if box.kubectl("get", "crd", "curvefilesystems.operator.curve.io", "--ignore-not-found").strip():
             delete = ("delete", "curvefilesystem", "--all", "-n", NAMESPACE, "--wait=false")
-            box.wait("file systems may go", lambda: box.kubectl(*delete) or True, 180, every=2)  # their status lags
+            # Retry, because the status may still count PVCs that have been deleted.
+            box.wait("file system deletion accepted", lambda: box.kubectl(*delete) or True, 180, every=2)
             box.wait("file systems gone", lambda: not box.get("curvefilesystem", "-n", NAMESPACE)["items"], 180)
 
     def install_operator(self, *namespaces: str) -> None:
-        """The operator alone; returns at once. namespaces: those that it serves besides its own; they must exist."""
+        """Install only the operator, without waiting. It also watches `namespaces`, which must exist."""
         self.values["curve-operator"].pop("watchNamespaces", None)
         if namespaces:
             self.values["curve-operator"]["watchNamespaces"] = list(namespaces)
@@ -136,7 +137,7 @@ class Installation:
         return "curve-operator" in self._box.helm("list", "--namespace", NAMESPACE, "--short").split()
 
     def release(self, chart: str) -> None:
-        """Installs or upgrades one; returns at once."""
+        """Install or upgrade one chart without waiting for its pods."""
         with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
             json.dump(self.values[chart], file)
             file.flush()
@@ -146,14 +147,14 @@ class Installation:
             )  # fmt: skip
 
     def change(self, chart: str, **changed: Any) -> None:
-        """Upgrades one release with other values of its top level and returns when its pods run with them."""
+        """Upgrade one release with changed top-level values, and wait for the rollout."""
         self.values[chart].update(changed)
         self.release(chart)
         self._box.wait(f"{chart} rolled out", self.rolled_out, HEALTHY_PATIENCE)
         self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_PATIENCE)
 
     def rolled_out(self) -> bool:
-        """Every DaemonSet that updates by itself runs the present template on every node."""
+        """Return whether every DaemonSet with a rolling update strategy is up to date and available on all nodes."""
         for item in self._box.get("daemonsets", "-n", NAMESPACE)["items"]:
             if item["spec"]["updateStrategy"]["type"] == "OnDelete":
                 continue
@@ -167,11 +168,14 @@ class Installation:
         return True
 
     def uninstall(self, *, wipe: bool = False) -> None:
-        """In the order that lets finalizers work: file systems, driver, cluster (waits until it is gone), operator.
-        wipe: the nodes' data go, too; else the next installation is the same cluster, and needs the same roles."""
+        """Uninstall in the order that finalizers require: file systems, CSI driver, cluster, operator.
+
+        With `wipe`, the data on the nodes is deleted too. Otherwise the next installation adopts it and must have the
+        same components.
+        """
         self.remove_filesystems()
         self._box.helm("uninstall", "curve-csi", "--namespace", NAMESPACE, "--ignore-not-found")
-        self._box.wait("the cluster says that it has no volumes", self._empty, HEALTHY_PATIENCE)
+        self._box.wait("CurveCluster reports no volumes", self._empty, HEALTHY_PATIENCE)
         if wipe and not self._gone():
             confirmed = json.dumps({"spec": {"cleanupConfirm": "Confirm"}})
             self._box.kubectl("patch", "curvecluster", CLUSTER, "-n", NAMESPACE, "--type=merge", "-p", confirmed)
@@ -180,7 +184,10 @@ class Installation:
         self._box.helm("uninstall", "curve-operator", "--namespace", NAMESPACE, "--ignore-not-found")
 
     def _empty(self) -> bool:
-        """Until it says so, which may take half a minute, the API server refuses to delete it."""
+        """Return whether the CurveCluster's status shows no volumes.
+
+        The status can lag by half a minute, and until then the API server refuses to delete the cluster.
+        """
         clusters = self._box.get("curvecluster", "-n", NAMESPACE)["items"]
         return not any(item.get("status", {}).get("volumes") for item in clusters)
 

@@ -1,4 +1,4 @@
-"""The second half of the main job: a deployment with a pod on each node, all writing to and reading from one claim."""
+"""Smoke test for the shared file system: one pod on each node writes to and reads from the same PVC."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ WRITE = (
 
 @dataclass
 class Result:
-    """ready: seconds until all had written. pods: name → node."""
+    """Seconds until all pods had written their file, and the node of each pod."""
 
     ready: float
     pods: dict[str, str]
 
 
 def deployment(replicas: int) -> dict[str, Any]:
-    """Its pods are not root, and never on the same node. Each is ready when it has written."""
+    """Return a Deployment of non-root pods on distinct nodes, each of which becomes ready once it has written."""
     labels = {"app": NAME}
     spec = pod(NAME, NAME, WRITE, restart="Always")["spec"]
     spec["securityContext"] = {"runAsUser": 1000, "runAsGroup": 1000, "fsGroup": 2000}
@@ -57,7 +57,7 @@ def remove(box: Box) -> None:
 
 
 def run(box: Box, progress: Progress) -> Result:
-    """The pods stay. Raises AssertionError when one of them does not read what all have written."""
+    """Run the test and leave the pods running. Raise AssertionError if a pod cannot verify every pod's file."""
     work, nodes = Workload(box), sorted(node.name for node in box.nodes())
     remove(box)
     started = time.monotonic()

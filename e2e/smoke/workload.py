@@ -1,4 +1,4 @@
-"""Claims and pods that use the storage, as a user writes them."""
+"""Build and manage the PVCs and pods that use Curve in end-to-end tests."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def claim(
 
 
 def late_class(name: str, parameters: dict[str, str] | None = None, **fields: Any) -> dict[str, Any]:
-    """A StorageClass whose volumes are made when the scheduler has chosen a node; deleted ones are purged."""
+    """Return a StorageClass with WaitForFirstConsumer binding whose deleted volumes skip the recycle bin."""
     return {
         "apiVersion": "storage.k8s.io/v1",
         "kind": "StorageClass",
@@ -49,7 +49,7 @@ def late_class(name: str, parameters: dict[str, str] | None = None, **fields: An
 def pod(
     name: str, volume_claim: str, script: str, *, node: str = "", block: bool = False, restart: str = "Never"
 ) -> dict[str, Any]:
-    """A pod of the workload image with the claim at /data (or /dev/data); it ends when `script` does."""
+    """Return a pod that runs `script` with the PVC mounted at /data, or attached as /dev/data if `block` is set."""
     container: dict[str, Any] = {
         "name": "main",
         "image": catalog.references()["curve-workload"],
@@ -72,7 +72,7 @@ def pod(
 
 
 class Workload:
-    """Helps a test or the main job to run pods and look at them."""
+    """Inspects and deletes test pods and PVCs in the default namespace."""
 
     def __init__(self, box: Box) -> None:
         self._box = box
@@ -88,7 +88,7 @@ class Workload:
         return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
 
     def finish(self, name: str, patience: float = 180.0) -> str:
-        """Waits for the pod's end and returns what it printed. Raises AssertionError with the log of a failed one."""
+        """Wait for a pod to finish and return its log, or raise AssertionError with the log if it failed."""
         self._box.wait(f"pod {name} done", lambda: self.phase(name) in ("Succeeded", "Failed"), patience)
         text = self.logs(name)
         if self.phase(name) != "Succeeded":
@@ -105,7 +105,7 @@ class Workload:
         return self._box.kubectl("exec", name, "-n", DEFAULT, "--", *command, timeout=timeout)
 
     def remove_all(self) -> None:
-        """Pods and claims, and waits until their volumes are gone."""
+        """Delete all workloads and PVCs, and wait until their PersistentVolumes are gone."""
         self.delete("deployment,statefulset,pod,pvc", "--all")
 
         def left() -> bool:

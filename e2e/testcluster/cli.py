@@ -1,4 +1,4 @@
-"""`python -m e2e.testcluster`: the box's command line."""
+"""Command line of the test cluster: `python -m e2e.testcluster`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from e2e.testcluster.paths import Places
 from e2e.testcluster.progress import Progress
 
 app = typer.Typer(
-    help="The box: a real Kubernetes of three nodes on this machine.",
+    help="Manage the test cluster: a real three-node Kubernetes cluster on this machine.",
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -30,7 +30,7 @@ app = typer.Typer(
 def tools(
     only: Annotated[list[str] | None, typer.Option(help="Build just this program; may be repeated.")] = None,
 ) -> None:
-    """Build the Go programs (etcd, containerd, Kubernetes, CSI sidecars, helm …) into the cache; minutes when cold."""
+    """Build and cache the Go programs (etcd, containerd, Kubernetes, CSI sidecars, helm). The first run takes minutes."""
     places = Places.default()
     GoBuilder(places, Progress()).ensure(find(only) if only else PROGRAMS)
     print(places.bin)
@@ -45,37 +45,41 @@ def packages() -> None:
 
 @app.command()
 def up(
-    nodes: Annotated[int, typer.Option(help="How many nodes a new box has.", min=1, max=9)] = 3,
-    zones: Annotated[int, typer.Option(help="Zones of a new box's nodes, as labels; 0: none.", min=0, max=9)] = 0,
-    bare: Annotated[bool, typer.Option("--bare", help="Without an image of the product.")] = False,
+    nodes: Annotated[int, typer.Option(help="Number of nodes in a new cluster.", min=1, max=9)] = 3,
+    zones: Annotated[
+        int, typer.Option(help="Number of zones to label a new cluster's nodes with; 0 for none.", min=0, max=9)
+    ] = 0,
+    bare: Annotated[bool, typer.Option("--bare", help="Do not build the Curve image.")] = False,
 ) -> None:
-    """Start the box, or bring a running one up to date: packages, programs, images, control plane, nodes, DNS."""
+    """Start the test cluster, or update the packages, programs and images of a running one."""
     box = Box()
     box.up(nodes, zones=zones, product=not bare)
-    print(f"The box is up. Try: python -m e2e.testcluster kubectl get nodes; export KUBECONFIG={box.kubeconfig}")
+    print(
+        f"The test cluster is up. Try: python -m e2e.testcluster kubectl get nodes; export KUBECONFIG={box.kubeconfig}"
+    )
 
 
 @app.command()
 def down() -> None:
-    """Take the box down and leave nothing but caches and logs, also after a crash."""
+    """Tear the test cluster down, keeping only caches and logs. This also works after a crash."""
     Box().down()
 
 
 @app.command()
 def status() -> None:
-    """What runs: nodes, processes, the kubeconfig."""
+    """Show the nodes, the supervised processes and the path of the kubeconfig."""
     box = Box()
     if not box.running():
         sys.exit(
-            "The box is not up."
+            "The test cluster is not running."
             if not box.exists()
-            else "Pieces of a box are left: run `python -m e2e.testcluster down`."
+            else "A stopped test cluster has left resources behind: run `python -m e2e.testcluster down`."
         )
     for node in box.nodes():
         word = "off" if not node.running() else "partitioned" if node.partitioned() else "on"
         print(f"{node.name:24} {node.address:14} {word}")
     for process in box.processes():
-        word = "runs" if process["alive"] else "ended, starts again"
+        word = "runs" if process["alive"] else "exited, restarting"
         print(f"{process['name']:24} pid {process['pid']:<10} {word}, {process['restarts']} restarts")
     print(f"kubeconfig               {box.kubeconfig}")
     print(f"logs                     {box.places.logs}")
@@ -83,7 +87,7 @@ def status() -> None:
 
 @app.command()
 def kubeconfig() -> None:
-    """Print the path of a kubeconfig that leads to the box: export KUBECONFIG=$(python -m e2e.testcluster kubeconfig)."""
+    """Print the path of the kubeconfig: export KUBECONFIG=$(python -m e2e.testcluster kubeconfig)."""
     box = Box()
     box.environment()
     print(box.kubeconfig)
@@ -100,21 +104,23 @@ def _become(program: str, arguments: list[str]) -> None:
 
 @app.command(context_settings={"ignore_unknown_options": True})
 def kubectl(arguments: list[str]) -> None:
-    """kubectl on the box; every argument is passed on."""
+    """Run kubectl against the test cluster with the given arguments."""
     _become("kubectl", arguments)
 
 
 @app.command(context_settings={"ignore_unknown_options": True})
 def helm(arguments: list[str]) -> None:
-    """helm on the box; every argument is passed on."""
+    """Run helm against the test cluster with the given arguments."""
     _become("helm", arguments)
 
 
 @app.command()
 def images(
-    refresh: Annotated[bool, typer.Option("--refresh", help="Build what changed and give it to the nodes.")] = False,
+    refresh: Annotated[
+        bool, typer.Option("--refresh", help="Rebuild changed images and load them into the nodes.")
+    ] = False,
 ) -> None:
-    """Names of the images that the nodes hold."""
+    """List the container images that are preloaded on the nodes."""
     if refresh:
         for name in Box().refresh_images():
             print(f"loaded {name}")
@@ -125,17 +131,17 @@ def images(
 
 @app.command("load-image")
 def load_image(archive: Annotated[Path, typer.Argument(help="An OCI archive.", exists=True)]) -> None:
-    """Give an image to every node."""
+    """Load a container image into every running node."""
     Box().load_image(archive)
 
 
 @app.command()
 def node(
     action: Annotated[str, typer.Argument(help="stop, start, reboot, partition, heal, or exec.")],
-    name: Annotated[str, typer.Argument(help="curve-box-2, or 2.")],
+    name: Annotated[str, typer.Argument(help="Node name or number, such as curve-box-2 or 2.")],
     command: Annotated[list[str] | None, typer.Argument(help="For exec: what to run inside the node.")] = None,
 ) -> None:
-    """Power (stop, start, reboot), cable (partition, heal), or a command inside a node (exec NAME -- COMMAND …)."""
+    """Stop, start, reboot, partition or heal a node, or run a command in it (exec NAME -- COMMAND ...)."""
     one = Box().node(name)
     if action == "exec":
         enter = ["nsenter", "--target", str(one.init()), "--all", "--wdns=/", "--", *(command or ["bash"])]
@@ -159,7 +165,7 @@ def logs(
     follow: Annotated[bool, typer.Option("--follow", "-f")] = False,
     lines: Annotated[int, typer.Option("--lines", "-n")] = 50,
 ) -> None:
-    """The log of one process, or the names of all logs; they are kept until the next start of a box."""
+    """Show the log of one process, or list all logs. Logs are kept until the next cluster starts."""
     folder = Box().places.logs
     if name is None:
         for file in sorted(folder.glob("*.log")):
@@ -173,7 +179,7 @@ def logs(
 
 def main() -> None:
     try:
-        # Ahead of the option parser, which would take "--" and "--help" out of what is passed on.
+        # Bypass the option parser, which would consume "--" and "--help" instead of passing them on.
         if sys.argv[1:2] and sys.argv[1] in PASSED_ON:
             _become(sys.argv[1], sys.argv[2:])
         app()

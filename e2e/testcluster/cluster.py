@@ -1,4 +1,4 @@
-"""The box: a real Kubernetes of several nodes on this machine. `Box` is what tests and the command line use."""
+"""Start, stop and access the test cluster. Tests and the command line both use `KubeCluster`."""
 
 from __future__ import annotations
 
@@ -37,23 +37,27 @@ SUPERVISOR_GROUP = "supervisor"
 
 
 class Box:
-    """The one box of this machine. Every method may be called from any process that is root."""
+    """A handle to this machine's Kubernetes test cluster. Any process that runs as root can use it."""
 
     def __init__(self, places: Places | None = None, progress: Progress | None = None) -> None:
         self._given = places or Places.default()
         self._progress = progress or Progress()
         self._file = StateFile(self._given.state)
 
-    # Life
+    # Startup and teardown
 
     def up(self, nodes: int = 3, *, zones: int = 0, product: bool = True, room: int = 0, off: int = 0) -> None:
-        """Starts the box, or brings a running one up to date, and returns when it can be used.
+        """Start the cluster, or update a running one, and wait until it is ready.
 
-        zones: over how many the nodes of a new box are spread; 0: no node has a zone, as on most small clusters.
-        product: also build the image of the product's present code. room: bytes that what will run in a new box takes
-        on the machine's disk. off: so many of its nodes, the last ones, join only when they are started. Raises a
-        CurveError that names what to do; what was started until then stays for a look at its logs, and `down` removes
-        it.
+        After a failure, whatever has started keeps running so that its logs can be inspected. `down` removes it.
+
+        Args:
+            nodes: The number of nodes in a new cluster.
+            zones: The number of zones to spread the nodes over. With 0 they have no zone label, as in most small
+                clusters.
+            product: Whether to build the Curve image from the current sources.
+            extra_space: Bytes of host disk space that the workloads of a new cluster will need.
+            stopped_nodes: How many of the last nodes stay off until they are started explicitly.
         """
         with sole_operation():
             preflight.check(self._given, 0 if self.running() else room)
@@ -69,73 +73,77 @@ class Box:
             self._await_ready()
 
     def down(self) -> None:
-        """Takes the box down, whatever state it is in, and leaves only caches and logs. Raises Aborted when something
-        stays.
-        """
+        """Tear the cluster down from any state, keeping only caches and logs. Raise Aborted if something remains."""
         with sole_operation():
             state = self._file.load()
-            with self._progress.step("taking the box down"):
+            with self._progress.step("tearing down the test cluster"):
                 complaints = sweep(self._given, state)
         if complaints:
-            raise Aborted("; ".join(complaints), where="box", todo="End what uses it, then run `down` again.")
+            raise Aborted(
+                "; ".join(complaints),
+                where="box",
+                todo="Stop the processes that use these resources, then run `down` again.",
+            )
 
     def exists(self) -> bool:
-        """Whether there is anything to take down."""
+        """Return whether a cluster, or any remnant of one, exists on this machine."""
         return self._file.load() is not None or bool(network.namespaces()) or bool(cgroups.processes())
 
     def running(self) -> bool:
         state = self._file.load()
         return state is not None and state.phase == "up" and state.supervisor_pid() is not None
 
-    # Use
+    # Access
 
     @property
     def places(self) -> Places:
-        """Of the running box, which another checkout may have started."""
+        """The paths of the running cluster, which may have been started from another checkout."""
         state = self._file.load()
         return state.places if state else self._given
 
     @property
     def kubeconfig(self) -> Path:
-        """Leads to the box from the machine, through loopback; for any kubectl."""
+        """The path of a kubeconfig that reaches the cluster from the host through a loopback port."""
         return self.places.kubeconfig
 
     def kubectl(self, *arguments: Argument, stdin: str | None = None, timeout: float = 120.0) -> str:
-        """Standard output of kubectl. Raises CommandFailed with its complaint."""
+        """Run kubectl and return its standard output, or raise CommandFailed."""
         return run(self.command("kubectl", *arguments), stdin=stdin, timeout=timeout, env=self.environment())
 
     def get(self, *arguments: Argument) -> Any:
-        """`kubectl get … -o json`, decoded."""
+        """Run `kubectl get -o json` and return the parsed output."""
         return json.loads(self.kubectl("get", *arguments, "-o", "json"))
 
     def apply(self, *documents: Mapping[str, Any], server_side: bool = True) -> None:
-        """Applies objects."""
+        """Apply Kubernetes objects with a single `kubectl apply`."""
         listed = {"apiVersion": "v1", "kind": "List", "items": list(documents)}
         flags = ["--server-side", "--force-conflicts"] if server_side else []
         self.kubectl("apply", *flags, "-f", "-", stdin=json.dumps(listed))
 
     def helm(self, *arguments: Argument, timeout: float = 300.0) -> str:
-        """Standard output of helm."""
+        """Run helm and return its standard output."""
         return run(self.command("helm", *arguments), timeout=timeout, env=self.environment())
 
     def command(self, program: str, *arguments: Argument) -> list[str]:
-        """The full command line of one of the box's programs."""
+        """Return the command line that runs one of the cluster's cached programs, such as kubectl."""
         return [str(self.places.bin / program), *map(str, arguments)]
 
     def environment(self) -> dict[str, str]:
-        """Variables under which kubectl and helm reach the box. Raises FailedPrecondition when there is none."""
+        """Return the environment variables for kubectl and helm, or raise FailedPrecondition if the cluster is down."""
         if not self.kubeconfig.exists():
-            raise FailedPrecondition("the box is not up", where="box", todo="Run `python -m e2e.testcluster up`.")
+            raise FailedPrecondition(
+                "the test cluster is not running", where="box", todo="Run `python -m e2e.testcluster up`."
+            )
         return {"KUBECONFIG": str(self.kubeconfig)}
 
     def load_image(self, archive: Path) -> None:
-        """Gives an OCI archive to every node that is on."""
+        """Import an OCI archive into every running node."""
         for node in self.nodes():
             if node.running():
                 node.load_image(archive)
 
     def refresh_images(self) -> list[str]:
-        """Builds the images whose sources changed, gives them to the nodes, and returns their names."""
+        """Rebuild the images whose sources changed, load them into the nodes, and return their names."""
         with sole_operation():
             archives, _ = self._images(product=True)
             return self._load_changed(archives)
@@ -146,7 +154,7 @@ class Box:
         return [BoxNode(node, nodes, Control(self._given.control)) for node in nodes]
 
     def node(self, name: str) -> BoxNode:
-        """By its name, `curve-box-2`, or its number, `2`. Raises NotFound."""
+        """Return a node by name (`curve-box-2`) or number (`2`), or raise NotFound."""
         for node in self.nodes():
             if name in (node.name, node.name.rpartition("-")[2]):
                 return node
@@ -154,20 +162,22 @@ class Box:
         raise NotFound("no such node", where=name, todo=f"Known are: {known}.")
 
     def processes(self) -> list[dict[str, Any]]:
-        """What the supervisor runs."""
+        """Return the status of every process that the supervisor manages."""
         self._running_state()
         return Control(self._given.control).processes()
 
     def run_beside(self, name: str, *command: Argument) -> None:
-        """A server outside Kubernetes, which pods reach at `network.CONTROL_PLANE`. It ends with the box; one of this
-        name that runs is left."""
+        """Start a server outside Kubernetes, unless one with this name is already running.
+
+        Pods reach it at `network.CONTROL_PLANE`. It is stopped with the cluster.
+        """
         if all(process["name"] != name for process in self.processes()):
             log, inside = self.places.logs / f"{name}.log", network.control_plane_namespace()
             spec = ProcessSpec(name, [*map(str, command)], str(log), control_plane.CGROUP, str(inside))
             Control(self._given.control).start(spec)
 
     def wait(self, what: str, done: Callable[[], object], patience: float = 120.0, every: float = 0.25) -> None:
-        """Polls until `done` returns something true; a failing kubectl counts as not yet. Raises DeadlineExceeded."""
+        """Poll until `done` returns a true value, ignoring failed commands. Raise DeadlineExceeded on timeout."""
         end = time.monotonic() + patience
         reason = ""
         with self._progress.step(what) as step:
@@ -179,13 +189,15 @@ class Box:
                     reason = step.detail = error.what.splitlines()[-1][:160]
                 if time.monotonic() > end:
                     last = f"; last seen: {reason}" if reason else ""
-                    raise DeadlineExceeded(f"not within {patience:.0f} s{last}", where=what, todo="Look at `box logs`.")
+                    raise DeadlineExceeded(
+                        f"not within {patience:.0f} s{last}", where=what, todo="Check `python -m e2e.testcluster logs`."
+                    )
                 time.sleep(every)
 
-    # Starting
+    # Startup steps
 
     def _images(self, product: bool) -> tuple[list[Archive], Path]:
-        """Archives of all images, and the seed that holds them."""
+        """Build all images, and return their archives and the containerd image store that contains them."""
         with cache_in_use(self._given):
             archives = catalog.go_archives(self._given, self._progress)
             targets = [target for target in dockerfile.TARGETS if product or target.reference != catalog.PRODUCT]
@@ -195,9 +207,13 @@ class Box:
     def _remove_leftovers(self, state: State | None) -> None:
         if state is None and not self.exists():
             return
-        with self._progress.step("removing what is left of an earlier box"):
+        with self._progress.step("removing the remains of an earlier test cluster"):
             if complaints := sweep(self._given, state):
-                raise Aborted("; ".join(complaints), where="box", todo="End what uses it, then run `down`.")
+                raise Aborted(
+                    "; ".join(complaints),
+                    where="box",
+                    todo="Stop the processes that use these resources, then run `down`.",
+                )
 
     def _start(self, count: int, zones: int, off: int, archives: Sequence[Archive], seed: Path) -> None:
         places = self._given
@@ -267,7 +283,7 @@ class Box:
         self.wait("nodes ready", ready, NODE_PATIENCE)
         self.wait("cluster DNS", named, NODE_PATIENCE)
 
-    # Images of a running box
+    # Updating the images of a running cluster
 
     def _remember_images(self, archives: Sequence[Archive]) -> None:
         present = {archive.reference: archive.key for archive in archives}
@@ -279,7 +295,7 @@ class Box:
             loaded = json.loads((self.places.box / "images.json").read_text())
         changed = [archive for archive in archives if loaded.get(archive.reference) != archive.key]
         for archive in changed:
-            with self._progress.step(f"giving {archive.reference} to the nodes"):
+            with self._progress.step(f"loading {archive.reference} into the nodes"):
                 self.load_image(archive.path)
         (self.places.box / "images.json").write_text(
             json.dumps({**loaded, **{archive.reference: archive.key for archive in changed}}, indent=1)
@@ -289,7 +305,9 @@ class Box:
     def _running_state(self) -> State:
         state = self._file.load()
         if state is None or state.supervisor_pid() is None:
-            raise FailedPrecondition("the box is not up", where="box", todo="Run `python -m e2e.testcluster up`.")
+            raise FailedPrecondition(
+                "the test cluster is not running", where="box", todo="Run `python -m e2e.testcluster up`."
+            )
         return state
 
 

@@ -1,4 +1,4 @@
-"""Running other programs, with their last words in the error when they fail."""
+"""Run external programs, and include the end of their output in the error when they fail."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Argument = str | Path
 
 
 class CommandFailed(CurveError):
-    """A program ended with an error; `returncode` and its whole `output` are kept."""
+    """An external program failed. `returncode` and `output` hold its exit status and complete output."""
 
     code = "command_failed"
 
@@ -32,10 +32,11 @@ def run(
     cwd: Path | None = None,
     timeout: float = 600.0,
 ) -> str:
-    """Standard output of the program. `env` is added to the present environment.
+    """Run a program and return its standard output. `env` is added to the current environment.
 
-    Raises FailedPrecondition when the program is not installed, CommandFailed when it fails or is not done in
-    `timeout` seconds.
+    Raises:
+        FailedPrecondition: The program is not installed.
+        CommandFailed: The program failed, or did not finish within `timeout` seconds.
     """
     words = [str(word) for word in arguments]
     try:
@@ -70,9 +71,9 @@ def stream(
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
 ) -> str:
-    """Runs a long program and gives each line of its output and errors to `line` as it comes; returns them all.
+    """Run a program without a timeout, pass each line of its output to `line`, and return the whole output.
 
-    The program is ended when this process is interrupted. Raises as `run` does, without a time limit.
+    The program is terminated if this process is interrupted. Errors are the same as for `run`.
     """
     words = [str(word) for word in arguments]
     output: list[str] = []
@@ -106,7 +107,7 @@ def stream(
 
 
 def failure(words: Sequence[str], returncode: int, output: str, todo: str = "") -> CommandFailed:
-    """The error for a program that ended with `returncode`: its last ten lines say why."""
+    """Build the error for a failed program from its exit status and the last ten lines of its output."""
     last = "\n".join(output.strip().splitlines()[-10:]) or "it printed nothing"
     command = " ".join(words)
     return CommandFailed(

@@ -1,4 +1,4 @@
-"""A node of the running box, for tests and people: power, cable, commands inside it."""
+"""Control a node of the running test cluster: power it on or off, partition it, or run commands in it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ START_PATIENCE = 60.0
 
 
 class BoxNode:
-    """One node. `stop` is a power cut: nothing is told, everything dies at once; its disks are kept for `start`."""
+    """A handle to one node. `stop` simulates a power failure: all processes die immediately, and disks are kept."""
 
     def __init__(self, node: Node, all_nodes: list[Node], control: Control) -> None:
         self._node = node
@@ -34,19 +34,19 @@ class BoxNode:
 
     @property
     def data(self) -> Path:
-        """The node's folder on the machine; `curve` in it is the node's /var/lib/curve."""
+        """The node's directory on the host. Its `curve` subdirectory is the node's /var/lib/curve."""
         return self._node.data
 
     @property
     def kubelet_dir(self) -> str:
-        """As the node sees it."""
+        """The kubelet's root directory, as a path inside the node."""
         return self._node.kubelet_dir
 
     def running(self) -> bool:
         return any(process["name"] == self.name and process["alive"] for process in self._control.processes())
 
     def start(self) -> None:
-        """Power on; returns when the node's containerd answers. Without effect on a running node."""
+        """Power the node on, if it is off, and wait until its containerd responds."""
         if self.running():
             return
         self._clean()
@@ -56,7 +56,7 @@ class BoxNode:
         self._await_containerd()
 
     def stop(self) -> None:
-        """Power off. Without effect on a stopped node."""
+        """Power the node off, if it is on."""
         lost = teardown.file_systems_of(self._node.group)
         self._control.stop(self.name)
         self._clean(lost)
@@ -66,7 +66,7 @@ class BoxNode:
         self.start()
 
     def partition(self) -> None:
-        """Cuts the node off from the control plane and the other nodes; what runs on it runs on."""
+        """Disconnect the node from the control plane and the other nodes. Its processes keep running."""
         network.partition(self._node.net)
 
     def heal(self) -> None:
@@ -76,20 +76,20 @@ class BoxNode:
         return network.is_partitioned(self._node.net)
 
     def run(self, *command: Argument, timeout: float = 60.0, stdin: str | None = None) -> str:
-        """Standard output of a command inside the node: its mounts, processes, network and name."""
+        """Run a command in all of the node's namespaces, and return its standard output."""
         words: Sequence[Argument] = ["nsenter", "--target", str(self.init()), "--all", "--wdns=/", "--", *command]
         return run(words, timeout=timeout, stdin=stdin)
 
     def crictl_socket(self) -> Path:
-        """The node's containerd socket, as seen from the machine."""
+        """Return the host path of the node's containerd socket."""
         return Path(f"/proc/{self.init()}/root{CONTAINERD_SOCKET}")
 
     def load_image(self, archive: Path) -> None:
-        """Imports an OCI archive; a running pod keeps the image it was started from."""
+        """Import an OCI archive into the node. Running pods keep their current image."""
         preload.import_archive(self._node.places.bin / "ctr", self.crictl_socket(), archive)
 
     def init(self) -> int:
-        """The machine's number of the node's process 1. Raises Unavailable when the node is off."""
+        """Return the host PID of the node's init process, or raise Unavailable if the node is off."""
         for process in self._control.processes():
             if process["name"] == self.name and process["alive"]:
                 pid = process["pid"]
@@ -104,7 +104,7 @@ class BoxNode:
         )
 
     def _clean(self, lost: set[int] | None = None) -> None:
-        """What a dead node leaves in the kernel: dying processes, loop devices, namespace, control groups."""
+        """Remove the processes, loop devices, network namespace and cgroups of a stopped node."""
         cgroups.kill(self._node.group)
         if complaints := teardown.detach_loops(self.data, lost or set()):
             raise FailedPrecondition("; ".join(complaints), where=self.name, todo="Close what uses it, then repeat.")
@@ -128,5 +128,5 @@ class BoxNode:
 
     @property
     def programs(self) -> str:
-        """Where kubectl, ctr and the others lie inside the node."""
+        """The directory inside the node that contains kubectl, ctr and the other programs."""
         return PROGRAMS

@@ -1,4 +1,4 @@
-"""Debian packages that the box and the tests on real devices use, each with its reason; installed only when missing."""
+"""Install the Debian packages that the test cluster and the integration tests need."""
 
 from __future__ import annotations
 
@@ -47,21 +47,24 @@ _TRANSIENT = re.compile(
 
 
 def missing(packages: Iterable[str] = PACKAGES) -> list[str]:
-    """Those of `packages` that are not installed."""
+    """Return the packages that are not installed."""
     wanted = list(packages)
     try:
         listed = run(["dpkg-query", "-W", "-f", "${db:Status-Abbrev}\t${Package}\n", *wanted])
     except CommandFailed as error:
-        listed = error.output  # unknown ones make it fail; it lists the known ones all the same
+        # dpkg-query fails if a package is unknown, but still lists the known ones.
+        listed = error.output
     present = {line.split("\t")[1] for line in listed.splitlines() if line.startswith("ii") and "\t" in line}
     return [package for package in wanted if package not in present]
 
 
 def ensure(progress: Progress, packages: Iterable[str] = PACKAGES) -> list[str]:
-    """Installs what is missing and returns its names.
+    """Install the missing packages and return their names.
 
-    Raises FailedPrecondition where there is no apt-get, PermissionDenied without root, CommandFailed when apt-get
-    gives up.
+    Raises:
+        FailedPrecondition: The host is not a Debian system.
+        PermissionDenied: This process is not root.
+        CommandFailed: apt-get failed, even after retries.
     """
     try:
         wanted = missing(packages)

@@ -1,8 +1,8 @@
-"""Where everything of the box lies.
+"""Define the paths of the test cluster's caches, data and runtime files.
 
-Caches (programs, images, the seed of the nodes' image stores) and the box's data share one file system, because nodes
-get their images by hard links. What finds a running box again, the state file and the control socket, is machine-
-wide: any checkout may take a box down. A second box beside the first needs a name of its own, in $CURVE_BOX_NAME.
+The caches and the cluster's data must be on one file system, because nodes get their images through hard links. The
+state file and the control socket are host-wide, so that any checkout can tear the cluster down. To run a second cluster
+on the same host, give it another name in $CURVE_BOX_NAME.
 """
 
 from __future__ import annotations
@@ -20,19 +20,20 @@ MANIFESTS = Path(__file__).resolve().parent / "manifests"
 
 
 def box_name(given: str) -> str:
-    """Checks $CURVE_BOX_NAME. Raises ConfigError for a name whose traces could not be told from another box's."""
+    """Validate $CURVE_BOX_NAME, and raise ConfigError if its resources could be confused with another cluster's."""
     if not re.fullmatch(r"curve-box(-[a-z]+)?", given):
         raise ConfigError(f"not a name for a box: {given!r}", where="CURVE_BOX_NAME", todo="Use curve-box-LETTERS.")
     return given
 
 
-# Every trace of a box carries its name: network namespaces, control groups, the folder in /run, nodes.
+# This name appears in all of the cluster's resources: network namespaces, cgroups, node names and the directory in
+# /run.
 NAME = box_name(os.environ.get("CURVE_BOX_NAME", "curve-box"))
 RUNTIME = Path("/run") / NAME
 
 
 def cache_from_environment() -> Path:
-    """$CURVE_CACHE, else $XDG_CACHE_HOME/curve, else ~/.cache/curve."""
+    """Return $CURVE_CACHE, falling back to $XDG_CACHE_HOME/curve and then to ~/.cache/curve."""
     if given := os.environ.get("CURVE_CACHE"):
         return Path(given).absolute()
     base = os.environ.get("XDG_CACHE_HOME")
@@ -41,7 +42,7 @@ def cache_from_environment() -> Path:
 
 @dataclass(frozen=True)
 class Places:
-    """Folders below one cache folder. Nothing is created here."""
+    """The paths below a cache directory and a runtime directory. This class does not create them."""
 
     cache: Path
     runtime: Path = RUNTIME
@@ -56,27 +57,27 @@ class Places:
 
     @property
     def images(self) -> Path:
-        """OCI archives, one per image and content."""
+        """The directory of cached OCI archives."""
         return self.cache / "images"
 
     @property
     def layers(self) -> Path:
-        """The container storage in which the Dockerfile is built."""
+        """The directory of buildah's container storage."""
         return self.cache / "containers"
 
     @property
     def wheels(self) -> Path:
-        """The compiled product, a folder for each state of its sources."""
+        """The directory of compiled Curve wheels, with one subdirectory per source hash."""
         return self.cache / "wheels"
 
     @property
     def seed(self) -> Path:
-        """The containerd root into which every image is imported once."""
+        """The containerd image store that the nodes' stores are cloned from."""
         return self.cache / "seed"
 
     @property
     def box(self) -> Path:
-        """Data of the box: control plane, nodes, logs."""
+        """The cluster's data directory, which holds the control plane's data, the nodes and the logs."""
         return self.cache / NAME.removeprefix("curve-")
 
     @property

@@ -1,4 +1,4 @@
-"""What the box needs of the machine, checked before anything is started."""
+"""Check the host's prerequisites before the test cluster is started."""
 
 from __future__ import annotations
 
@@ -12,21 +12,23 @@ from e2e.testcluster.host import cgroups
 from e2e.testcluster.paths import Places
 
 FREE_SPACE = 5 * GiB
-"""Of the box itself: caches, images, logs."""
+"""Bytes that the cluster itself needs for caches, images and logs."""
 SYSCTLS = {
-    # Three kubelets and containerds watch more files than one machine's default allows.
+    # Three kubelets and three containerd instances exceed the default inotify limit.
     "fs/inotify/max_user_instances": 1024,
 }
 
 
 def check(places: Places, room: int = 0) -> None:
-    """Raises a CurveError that says what is missing and what to do. room: bytes needed beside the box's own."""
+    """Raise a CurveError with a remedy if a prerequisite is missing. `extra_space` is the bytes that workloads need."""
     if os.geteuid() != 0:
-        raise PermissionDenied("the box makes namespaces and mounts", where="box", todo="Run it as root.")
+        raise PermissionDenied(
+            "the test cluster needs root to create namespaces and mounts", where="box", todo="Run it as root."
+        )
     for device in ("/dev/fuse", "/dev/loop-control"):
         if not Path(device).exists():
             raise FailedPrecondition(
-                "the kernel lacks it", where=device, todo="Use a kernel with FUSE and loop devices."
+                "a required device is missing", where=device, todo="Use a kernel with FUSE and loop devices."
             )
     if "overlay" not in Path("/proc/filesystems").read_text():
         raise FailedPrecondition(
@@ -41,13 +43,13 @@ def check(places: Places, room: int = 0) -> None:
         raise NoSpace(
             f"{free / GiB:.1f} GiB free, {needed / GiB:.0f} GiB are needed{of_pods}",
             where=str(places.cache),
-            todo="Make room (`python -m e2e.testcluster down` removes what is left of a box), or set CURVE_CACHE to a folder "
-            "on a larger disk.",
+            todo="Free up space (`python -m e2e.testcluster down` removes an old test cluster), or set "
+            "CURVE_CACHE to a directory on a larger disk.",
         )
 
 
 def sysctls_to_raise() -> dict[str, list[str]]:
-    """Settings that are too small: name → [present value, value to set]."""
+    """Return [current value, required value] for each sysctl that is too low."""
     found = {}
     for name, least in SYSCTLS.items():
         present = Path("/proc/sys", name).read_text().strip()

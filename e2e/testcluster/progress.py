@@ -1,4 +1,4 @@
-"""Progress with elapsed time: a step that takes longer than two seconds shows itself, and again every ten."""
+"""Print progress messages with elapsed time. A running step is reported after two seconds, then every ten."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SIGN_OF_LIFE = 10.0
 
 
 class Step:
-    """One running step; `detail` is shown with the next sign of life."""
+    """A running step. `detail` is included in its next progress message."""
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -23,7 +23,7 @@ class Step:
 
 
 class Progress:
-    """Writes lines `[  12.3s] text`; the time is since this object was made."""
+    """Prints lines such as `[  12.3s] text`, with the time since this object was created."""
 
     def __init__(self, out: TextIO | None = None, clock: Clock | None = None) -> None:
         self._out = out or sys.stderr
@@ -41,7 +41,7 @@ class Progress:
 
     @contextmanager
     def step(self, text: str) -> Iterator[Step]:
-        """Announces `text` while it runs and its duration when it is done; a failure is named by the exception."""
+        """Report `text` periodically while the block runs, and its duration if the block succeeds."""
         step, begin, done = Step(text), self._clock.monotonic(), threading.Event()
 
         def signs() -> None:

@@ -1,4 +1,4 @@
-"""The box for tests: a running one is used and left; one that had to be started is taken down at the end."""
+"""Fixtures for the test cluster and the Curve installation. Both are removed only if the tests created them."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from e2e.testcluster.progress import Progress
 
 @pytest.fixture(scope="session")
 def box() -> Iterator[Box]:
-    """The machine's box, up, with the images of this checkout."""
+    """Provide the running test cluster, with images built from this checkout."""
     found = Box()
     was_running, was_there = found.running(), found.exists()
     try:
         found.up(room=ROOM)
     except BaseException:
-        if not was_there:  # the next run would take what there is now for somebody's box, and leave it
+        # Clean up a partial start. Otherwise the next run would assume that someone else owns the cluster and keep it.
+        if not was_there:
             found.down()
         raise
     yield found
@@ -30,7 +31,7 @@ def box() -> Iterator[Box]:
 
 @pytest.fixture(scope="session")
 def installation(box: Box) -> Iterator[Installation]:
-    """As `make up` makes it; one that was there stays."""
+    """Provide the same Curve installation as `make up`. An existing installation is kept afterwards."""
     made = Installation(box, Progress())
     was_there = made.has_operator()
     made.install()

@@ -1,4 +1,4 @@
-"""What a box may leave on a machine, listed before and after, to compare."""
+"""List host resources before and after a test cluster runs, to detect leaks."""
 
 from __future__ import annotations
 
@@ -26,11 +26,13 @@ SYSCTLS = (
 )
 FOLDERS = ("/", "/etc", "/etc/cni/net.d", "/opt", "/run", "/var/lib", "/var/log")
 FIRST_USE = {"/run/netns", "/etc/cni", "/etc/cni/net.d/cni.lock", "/var/lib/containers"}
-"""What `ip netns` and buildah make for themselves when they first run on a machine: no trace of a box."""
+"""Paths that `ip netns` and buildah create on first use. They do not count as leaks."""
 
 
 @dataclass(frozen=True)
 class Traces:
+    """A snapshot of the host resources that a test cluster could leak."""
+
     mounts: frozenset[str]
     namespaces: frozenset[str]
     cgroups: frozenset[str]
@@ -41,7 +43,7 @@ class Traces:
     processes: frozenset[str]
 
     def added_since(self, before: Traces) -> dict[str, list[str]]:
-        """What is here now and was not before; changed settings appear as added."""
+        """Return the resources that are new since `before`. A changed sysctl counts as new."""
         return {
             field.name: sorted(added)
             for field in fields(self)
@@ -50,10 +52,10 @@ class Traces:
 
 
 def look(name: str, data: Path) -> Traces:
-    """Traces on the machine now. name: of the box, for its processes; data: its folder.
+    """Take a snapshot of the host's resources, given the test cluster's name and data directory.
 
-    Not looked at is other work on the machine: mounts and loop devices below the temporary folder, and loop devices
-    over a FUSE file system that something alive has mounted.
+    Resources of unrelated programs are ignored: mounts and loop devices below the temporary directory, and loop devices
+    on a FUSE file system that is still mounted.
     """
     temporary = tempfile.gettempdir()
     targets = [str(mount.target) for mount in mountinfo.mounts()]
@@ -89,7 +91,7 @@ def _backing(number: int) -> str:
 
 
 def _processes(name: str, data: Path) -> list[str]:
-    """Processes that mention the box on their command line or belong to its control groups."""
+    """Return the processes that are in the cluster's cgroups or have its data directory on their command line."""
     found = []
     for folder in Path("/proc").iterdir():
         if not folder.name.isdecimal():

@@ -1,6 +1,7 @@
-"""A second CurveCluster on the box, as small as one can be: one node, one replica, no CSI driver.
+"""A minimal second CurveCluster for operator tests: one node, one replica and no CSI driver.
 
-It is made and deleted in seconds, so that tests of the operator need not touch the cluster of the main job."""
+It is created and deleted in seconds, so these tests do not need to touch the smoke test's cluster.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +15,13 @@ from e2e.testcluster.command import CommandFailed
 from e2e.testcluster.images import catalog
 
 NAMESPACE = "curve-check"
-"""It must exist and be served: `Installation.install_operator(NAMESPACE)`."""
+"""The namespace must exist, and the operator must watch it: `Installation.install_operator(NAMESPACE)`."""
 HEALTHY_PATIENCE = 180.0
 CLIENT = """mds: [{name}-mds-0.{name}-mds.{namespace}.svc:6700]
 tls: {{ca: /etc/curve/tls/ca.crt, cert: /etc/curve/tls/tls.crt, key: /etc/curve/tls/tls.key}}
 """
-# Runs in the MDS's pod, which has certificates and the product: writes or compares 1 MiB of a volume.
+# This script writes or verifies 1 MiB of a volume. It runs in the MDS pod, which has the certificates and the client
+# library.
 TRANSFER = """
 import asyncio, random, sys
 from pathlib import Path
@@ -41,7 +43,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 class SmallCluster:
-    """folder: of the cluster's data below /var/lib/curve of the box's first node. spec: changes of the resource's."""
+    """A minimal CurveCluster on the first node. `spec` overrides top-level fields of its spec."""
 
     def __init__(self, box: Box, name: str, **spec: Any) -> None:
         self._box = box
@@ -51,7 +53,7 @@ class SmallCluster:
 
     @property
     def folder(self) -> Path:
-        """The cluster's data as the machine sees it."""
+        """The host path of the cluster's data directory."""
         return self._box.places.box / self.node / "curve" / self.name
 
     @property
@@ -59,7 +61,7 @@ class SmallCluster:
         return self.folder / "disk"
 
     def create(self) -> None:
-        """Returns at once."""
+        """Apply the CurveCluster without waiting for it to become ready."""
         names = catalog.references()
         inside = f"/var/lib/curve/{self.name}"
         spec = {
@@ -85,7 +87,7 @@ class SmallCluster:
         )
 
     def resource(self) -> dict[str, Any]:
-        """Empty when there is none."""
+        """Return the CurveCluster object, or an empty dict if it does not exist."""
         text = self._box.kubectl("get", "curvecluster", self.name, "-n", NAMESPACE, "--ignore-not-found", "-o", "json")
         found: dict[str, Any] = json.loads(text) if text.strip() else {}
         return found
@@ -98,7 +100,7 @@ class SmallCluster:
         return next((each for each in self.status().get("conditions", []) if each["type"] == kind), {})
 
     def workloads(self) -> dict[str, int]:
-        """StatefulSet → replicas wanted."""
+        """Return the desired replica count of each of the cluster's StatefulSets."""
         items = self._box.get("statefulsets", "-n", NAMESPACE, "-l", f"app.kubernetes.io/instance={self.name}")["items"]
         return {item["metadata"]["name"]: item["spec"]["replicas"] for item in items}
 
@@ -108,14 +110,14 @@ class SmallCluster:
         )
 
     def delete(self) -> None:
-        """Asks for it and returns at once."""
+        """Request deletion of the CurveCluster without waiting for it."""
         self._box.kubectl("delete", "curvecluster", self.name, "-n", NAMESPACE, "--wait=false", "--ignore-not-found")
 
     def patch(self, body: dict[str, Any]) -> None:
         self._box.kubectl("patch", "curvecluster", self.name, "-n", NAMESPACE, "--type=merge", "-p", json.dumps(body))
 
     def await_gone(self) -> None:
-        """The resource and, by Kubernetes' own collection, the pods."""
+        """Wait until the CurveCluster is deleted and its pods have been garbage collected."""
         selector = f"app.kubernetes.io/instance={self.name}"
         self._box.wait(f"cluster {self.name} gone", lambda: not self.resource(), 180)
         self._box.wait(
@@ -125,21 +127,21 @@ class SmallCluster:
         )
 
     def remove(self) -> None:
-        """With everything it holds, whatever state it is in."""
+        """Delete the cluster and all its data, whatever state it is in."""
         if self.resource():
             self.patch({"spec": {"cleanupConfirm": "Confirm"}})
             self.delete()
             self.await_gone()
 
     def events(self) -> list[str]:
-        """`Type Reason: message` of every event about the cluster."""
+        """Return the cluster's Kubernetes events, formatted as `Type Reason: message`."""
         items = self._box.get("events", "-n", NAMESPACE, "--field-selector", f"involvedObject.name={self.name}")[
             "items"
         ]
         return [f"{item['type']} {item['reason']}: {item['message']}" for item in items]
 
     def run(self, *command: str) -> str:
-        """A command in the MDS's pod, with a client file at /tmp/client.yaml."""
+        """Run a command in the MDS pod, with a client configuration at /tmp/client.yaml."""
         text = CLIENT.format(name=self.name, namespace=NAMESPACE)
         script = 'printf %s "$0" > /tmp/client.yaml; export CURVE_CLIENT_CONFIG=/tmp/client.yaml; exec "$@"'
         return self._box.kubectl(
@@ -147,12 +149,12 @@ class SmallCluster:
         )
 
     def transfer(self, action: str, path: str) -> str:
-        """write or compare a pattern in a volume: same, different."""
+        """Write or compare a test pattern in a volume, and return "same" or "different"."""
         return self.run("python", "-c", TRANSFER, action, path).strip()
 
 
 def active_operator(box: Box) -> str:
-    """Name of the pod that holds the Lease; empty when nobody does."""
+    """Return the name of the operator pod that holds the leader Lease, or "" if there is none."""
     try:
         lease = box.get("lease", "curve-operator", "-n", OPERATOR_NAMESPACE)
     except CommandFailed:

@@ -1,5 +1,7 @@
-"""The operator on the box: its replicas, deletion that asks first, data that stays or goes as was said, bad input.
-The tests share one small cluster; order matters, but each can run alone."""
+"""Test the operator on the test cluster: failover, deletion protection, data retention and invalid specs.
+
+The tests share one small CurveCluster. They depend on their order, but each can also run alone.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def operator(box: Box) -> Iterator[None]:
-    """The operator's release, told to serve the tests' namespace too; one that was there stays."""
+    """Install the operator so that it also watches the test namespace, and restore the previous state afterwards."""
     made = Installation(box, Progress())
     was_there = made.has_operator()
     box.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
@@ -44,7 +46,7 @@ def operator(box: Box) -> Iterator[None]:
 
 
 def rolled_out(box: Box) -> bool:
-    """Also none that is still ending: it may hold the Lease."""
+    """Return whether all operator pods run the current template, including terminating ones that may hold the Lease."""
     pods = box.get("pods", "-n", OPERATOR_NAMESPACE, "-l", "app.kubernetes.io/name=curve-operator")["items"]
     wanted = box.get("deployment", "curve-operator", "-n", OPERATOR_NAMESPACE)["spec"]
     arguments = [pod["spec"]["containers"][0]["args"] for pod in pods]
@@ -61,7 +63,7 @@ def small(box: Box, operator: None) -> Iterator[SmallCluster]:
 
 
 def keep_a_volume(small: SmallCluster) -> None:
-    """The cluster, healthy, with data in a volume."""
+    """Create the cluster, wait until it is healthy, and write data to a new volume."""
     small.create()
     small.await_healthy()
     small.run("curve", "volume", "create", "/kept", "--size", "1Gi")
@@ -70,7 +72,7 @@ def keep_a_volume(small: SmallCluster) -> None:
 
 @contextmanager
 def without_policy(box: Box) -> Iterator[None]:
-    """As on a Kubernetes without admission policies: the operator alone protects clusters."""
+    """Temporarily remove the admission policy, so that only the operator protects clusters from deletion."""
     kind = "validatingadmissionpolicybinding"
     name = f"{OPERATOR_NAMESPACE}-curve-deletion"
     binding = box.get(kind, name)
@@ -83,7 +85,7 @@ def without_policy(box: Box) -> Iterator[None]:
 
 
 def deleted(small: SmallCluster) -> bool:
-    """Asks for it; False while the API server still knows the policy."""
+    """Request deletion, and return False if the API server still enforces the admission policy."""
     try:
         small.delete()
     except CommandFailed:
@@ -99,8 +101,8 @@ def restarts(box: Box, pod: str) -> int:
     return int(box.get("pod", pod, "-n", OPERATOR_NAMESPACE)["status"]["containerStatuses"][0]["restartCount"])
 
 
-def test_the_second_operator_goes_on_when_the_first_stands_still(box: Box, small: SmallCluster) -> None:
-    """The active one is stopped between two steps of a creation; woken again, it finds that it no longer leads."""
+def test_standby_operator_takes_over_when_leader_is_frozen(box: Box, small: SmallCluster) -> None:
+    """The leader is frozen while it creates a cluster. When it resumes, it must notice the lost Lease and exit."""
     box.wait("an active operator", lambda: active_operator(box), 120)
     first = active_operator(box)
     before = restarts(box, first)
@@ -120,7 +122,7 @@ def test_the_second_operator_goes_on_when_the_first_stands_still(box: Box, small
     assert active_operator(box) == second
 
 
-def test_deletion_is_refused_with_what_to_do_and_the_cluster_serves(box: Box, small: SmallCluster) -> None:
+def test_deleting_cluster_with_volumes_is_blocked_with_remedy_and_io_continues(box: Box, small: SmallCluster) -> None:
     keep_a_volume(small)
     with without_policy(box):
         box.wait("deletion is asked for", lambda: deleted(small), 30)
@@ -133,9 +135,10 @@ def test_deletion_is_refused_with_what_to_do_and_the_cluster_serves(box: Box, sm
     assert all(replicas == 1 for replicas in small.workloads().values())
 
 
-def test_a_deleted_cluster_leaves_its_data_to_the_next_one_of_its_name(box: Box, small: SmallCluster) -> None:
-    """Goes on where the refusal stands: the operator that refused was killed, the next one does what is confirmed."""
-    if not refuses(small):  # it runs alone
+def test_recreated_cluster_adopts_data_of_deleted_cluster_with_same_name(box: Box, small: SmallCluster) -> None:
+    """This continues the previous test: the operator that blocked the deletion was killed, and its successor acts."""
+    # The previous test has not run, so create its state.
+    if not refuses(small):
         keep_a_volume(small)
     identity = small.status()["clusterId"]
     small.patch({"metadata": {"annotations": {"operator.curve.io/confirm-deletion": small.name}}})
@@ -148,8 +151,9 @@ def test_a_deleted_cluster_leaves_its_data_to_the_next_one_of_its_name(box: Box,
     assert small.transfer("compare", "/kept") == "same"
 
 
-def test_confirmed_cleanup_survives_a_killed_operator(box: Box, small: SmallCluster) -> None:
-    small.create()  # there already, unless it runs alone
+def test_confirmed_cleanup_completes_after_operator_is_killed(box: Box, small: SmallCluster) -> None:
+    # The cluster already exists unless this test runs alone.
+    small.create()
     small.await_healthy()
     assert any(small.disk.iterdir())
     small.patch({"spec": {"cleanupConfirm": "Confirm"}})
@@ -162,8 +166,8 @@ def test_confirmed_cleanup_survives_a_killed_operator(box: Box, small: SmallClus
     assert [each for each in (small.folder / "daemons").rglob("*") if each.is_file()] == []
 
 
-def test_a_directory_of_others_and_an_etcd_that_is_not_there(box: Box, operator: None) -> None:
-    """Both are named with what to do; what lies in the directory stays, also when the cluster is wiped."""
+def test_nonempty_disk_directory_and_unreachable_etcd_are_reported_with_remedies(box: Box, operator: None) -> None:
+    """The foreign files in the directory must survive, even when the cluster is wiped."""
     cluster = SmallCluster(box, "bad", etcd={"endpoints": ["10.255.255.1:2379"]})
     cluster.disk.mkdir(parents=True)
     photos = cluster.disk / "photos"

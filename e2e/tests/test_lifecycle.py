@@ -1,5 +1,7 @@
-"""The short form of `make year`: some of its events in each run, on the installation of the other tests. Stalls are
-printed, not judged: the machine may be busy."""
+"""Run a subset of the lifecycle scenarios against the shared installation.
+
+Stalls are printed but not asserted, because the machine may be busy.
+"""
 
 from __future__ import annotations
 
@@ -31,16 +33,16 @@ def live_through(site: Site, name: str) -> None:
     print(run.head(site.loads.kinds), run.line(row), sep="\n")
 
 
-def test_a_member_of_etcd_is_lost(site: Site) -> None:
+def test_cluster_recovers_from_lost_etcd_member_under_load(site: Site) -> None:
     live_through(site, "lose-member")
 
 
 @pytest.mark.turns(6)
 @pytest.mark.parametrize("name", ["upgrade-driver", "drain-1", "replace-disk", "lose-node", "restore"])
-def test_an_event(site: Site, name: str) -> None:
+def test_lifecycle_scenario_completes_under_load(site: Site, name: str) -> None:
     live_through(site, name)
 
 
-def test_nothing_is_lost(site: Site) -> None:
+def test_all_acknowledged_writes_are_readable_after_scenarios(site: Site) -> None:
     site.loads.read_all_again()
     print(run.summary(site))

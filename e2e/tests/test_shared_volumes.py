@@ -1,5 +1,4 @@
-"""The shared file system on the box, installed with the charts' defaults: the deployment of `make up`, pods of the
-product deleted under verifying load, quota and growth, deletion."""
+"""Test the shared file system on the test cluster: sharing, pod failures under load, quotas and deletion."""
 
 from __future__ import annotations
 
@@ -21,8 +20,8 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.turns(3, "csi/curve_csi/fs", "charts/curve-csi", "operator/curve_operator/controllers/filesystem"),
 ]
-# Writes numbered files, and reads each that the other pod has finished. One file stays open all the time. Prints per
-# round how many it has written and read, and the seconds of the longest round.
+# This script writes numbered files and verifies those of the other pod, while keeping one file open throughout. After
+# each iteration it prints the number of files written, the number read, and the longest iteration in seconds.
 LOAD = """
 import os, random, sys, time
 own, other = sys.argv[1:]
@@ -61,14 +60,16 @@ def work(box: Box, installation: Installation) -> Workload:
     return Workload(box)
 
 
-def test_three_pods_on_three_nodes_share_a_claim(box: Box, work: Workload) -> None:
+def test_pods_on_three_nodes_read_each_others_files_on_shared_pvc(box: Box, work: Workload) -> None:
     result = shared_volume.run(box, Progress())
     assert len(set(result.pods.values())) == 3
     assert work.run(next(iter(result.pods)), "stat", "-c", "%u %g", "/data/sums").split() == ["1000", "2000"]
     shared_volume.remove(box)
 
 
-def test_io_goes_on_while_pods_of_the_product_are_deleted(box: Box, installation: Installation, work: Workload) -> None:
+def test_shared_volume_io_continues_while_curve_pods_are_deleted(
+    box: Box, installation: Installation, work: Workload
+) -> None:
     names, nodes = ("left", "right"), [node.name for node in box.nodes()]
     box.apply(many("load"))
     for name, other, node in zip(names, reversed(names), nodes, strict=False):
@@ -77,7 +78,7 @@ def test_io_goes_on_while_pods_of_the_product_are_deleted(box: Box, installation
         box.apply(made)
 
     def state(name: str) -> tuple[int, float]:
-        """Files read, and the longest round."""
+        """Return the number of files that a pod has read, and its longest iteration in seconds."""
         assert work.phase(name) != "Failed", work.logs(name)[-2000:]
         words = box.kubectl("logs", name, "-n", DEFAULT, "--tail=1").split()
         return (int(words[1]), float(words[2])) if len(words) == 3 and words[0].isdigit() else (0, 0.0)
@@ -96,7 +97,7 @@ def test_io_goes_on_while_pods_of_the_product_are_deleted(box: Box, installation
     work.delete("pod/left", "pod/right", "pvc/load")
 
 
-def test_quota_growth_and_sub_paths(box: Box, work: Workload) -> None:
+def test_shared_pvc_enforces_quota_expands_and_supports_subpath_mounts(box: Box, work: Workload) -> None:
     made = pod("small", "small", "sleep 600")
     made["spec"]["containers"][0]["volumeMounts"] += [
         {"name": "data", "mountPath": "/part", "subPath": "a/b"},
@@ -122,7 +123,7 @@ def test_quota_growth_and_sub_paths(box: Box, work: Workload) -> None:
     work.delete("pod/small", "pvc/small")
 
 
-def test_deleted_claims_leave_nothing(box: Box, work: Workload) -> None:
+def test_deleting_shared_pvcs_frees_file_systems_mounts_and_space(box: Box, work: Workload) -> None:
     own = {
         "apiVersion": "storage.k8s.io/v1",
         "kind": "StorageClass",

@@ -1,5 +1,4 @@
-"""The product on the box: the main job, then one process after the other killed under a verifying fio, growth, raw
-block, the loss of a node, changes of values."""
+"""Test block volumes on the test cluster: provisioning, process kills under load, expansion and node loss."""
 
 from __future__ import annotations
 
@@ -34,13 +33,13 @@ def settle(box: Box, installation: Installation) -> None:
     box.wait("driver ready again", installation.driver_ready, 180)
 
 
-def test_main_job(box: Box, installation: Installation) -> None:
+def test_block_volume_written_on_one_node_is_readable_on_another(box: Box, installation: Installation) -> None:
     result = block_volume.run(box, Progress())
     assert result.written == result.read
     print(f"claim bound after {result.bound:.1f} s, pod with a new volume ready after {result.ready:.1f} s")
 
 
-def test_the_image_has_the_data_path_compiled(box: Box, installation: Installation) -> None:
+def test_container_image_contains_compiled_data_path(box: Box, installation: Installation) -> None:
     where = "import curve_storage.block.chunkserver.copyset.state_machine as module; print(module.__file__)"
     name = pod_name(pods(box, "chunkserver")[0])
     assert box.kubectl("exec", name, "-n", NAMESPACE, "--", "python3", "-c", where).strip().endswith(".so")
@@ -50,8 +49,8 @@ def _claim(volume: dict[str, Any]) -> str:
     return str(volume["spec"].get("claimRef", {}).get("name", ""))
 
 
-def test_a_burst_of_claims_is_bound(box: Box, work: Workload) -> None:
-    """Times are printed, not judged: the machine may be busy."""
+def test_burst_of_pvcs_is_bound_to_distinct_volumes(box: Box, work: Workload) -> None:
+    """Binding times are printed but not asserted, because the machine may be busy."""
     names = [f"burst-{number}" for number in range(BURST)]
     started = time.monotonic()
     box.apply(*(claim(name) for name in names), server_side=False)
@@ -78,8 +77,7 @@ def test_a_burst_of_claims_is_bound(box: Box, work: Workload) -> None:
         work.delete(*(f"pvc/{name}" for name in names))
 
 
-def test_claims_of_impossible_sizes(box: Box, work: Workload) -> None:
-    """Too small becomes the least size; too large stays unbound with an event that says what to do."""
+def test_tiny_pvc_is_rounded_up_and_oversized_pvc_fails_with_event(box: Box, work: Workload) -> None:
     box.apply(claim("tiny", "100Mi"), claim("huge", "500Ti"))
     try:
         box.wait("tiny claim bound", lambda: work.bound("tiny"), 60)
@@ -102,7 +100,9 @@ FAULTS = ("chunkserver", "mds", "csi-node", "volumehost", "data-process")
 
 @pytest.mark.turns(3)
 @pytest.mark.parametrize("fault", FAULTS)
-def test_kill_under_verified_load(box: Box, installation: Installation, fault: str) -> None:
+def test_killing_component_under_load_causes_no_io_error_or_corruption(
+    box: Box, installation: Installation, fault: str
+) -> None:
     settle(box, installation)
     node = box.nodes()[1].name
     load = VerifiedLoad(box, f"load-{fault}", node, LOAD_SECONDS)
@@ -130,8 +130,9 @@ def test_kill_under_verified_load(box: Box, installation: Installation, fault: s
         load.remove()
 
 
-def test_online_growth(box: Box, work: Workload) -> None:
-    # xfs: ext4 grows online only where nodes grant CAP_SYS_RESOURCE, and elsewhere when it is staged the next time
+def test_mounted_xfs_volume_expands_online(box: Box, work: Workload) -> None:
+    # Use XFS, because ext4 grows online only on nodes that grant CAP_SYS_RESOURCE. Elsewhere it grows at the next
+    # staging.
     box.apply(claim("grow", storage_class=XFS_CLASS), pod("grow", "grow", "sleep 600"))
     try:
         box.wait("pod ready", lambda: work.ready("grow"), 180)
@@ -144,8 +145,10 @@ def test_online_growth(box: Box, work: Workload) -> None:
         work.delete("pod/grow", "pvc/grow")
 
 
-def test_a_node_that_gets_a_zone_can_be_asked_for(box: Box, installation: Installation, work: Workload) -> None:
-    """The box's nodes have no zone, which every other test here does without."""
+def test_zone_label_added_to_node_becomes_usable_in_volume_topology(
+    box: Box, installation: Installation, work: Workload
+) -> None:
+    """The nodes start without zone labels, which is the case that all other tests cover."""
     node, label = box.nodes()[1].name, "topology.kubernetes.io/zone"
     allowed = [{"matchLabelExpressions": [{"key": label, "values": ["attic"]}]}]
     zoned = late_class("zoned", {"accessibility": "zone"}, allowedTopologies=allowed)
@@ -157,7 +160,7 @@ def test_a_node_that_gets_a_zone_can_be_asked_for(box: Box, installation: Instal
     assert not known()
     box.kubectl("label", "node", node, f"{label}=attic")
     try:
-        # it would be noticed within a minute; a new plugin looks at once
+        # The plugin would notice the label within a minute. Restarting it makes that immediate.
         box.kubectl("delete", "pod", "-n", NAMESPACE, pod_name(pods(box, "node", node)[0]))
         box.wait("the driver knows the node's zone", known, 90)
         box.apply(zoned, claim("zoned", storage_class="zoned"), pod("zoned", "zoned", "hostname"))
@@ -167,7 +170,8 @@ def test_a_node_that_gets_a_zone_can_be_asked_for(box: Box, installation: Instal
         (term,) = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"]
         assert term["matchExpressions"] == [{"key": label, "operator": "In", "values": ["attic"]}]
         box.kubectl("label", "node", node, f"{label}-")
-        box.apply(claim("everywhere"))  # while the driver still believes in the zone
+        # At this point the driver still reports the removed zone.
+        box.apply(claim("everywhere"))
         box.wait("claim bound without a zone", lambda: work.bound("everywhere"), 60)
     finally:
         work.delete("pod/zoned", "pvc/zoned", "pvc/everywhere")
@@ -177,7 +181,7 @@ def test_a_node_that_gets_a_zone_can_be_asked_for(box: Box, installation: Instal
 
 
 def await_word(box: Box, work: Workload, name: str, word: str, patience: float) -> None:
-    """Until the pod has found the data it looks for and says so; it ends when they are others."""
+    """Wait until a pod's log contains `word`, and fail if the pod fails its data check first."""
     said = ""
 
     def done() -> bool:
@@ -189,7 +193,7 @@ def await_word(box: Box, work: Workload, name: str, word: str, patience: float) 
     assert word in said, f"the data differ from what was acknowledged: {said[-500:]}"
 
 
-def test_raw_block_and_single_pod(box: Box, work: Workload) -> None:
+def test_raw_block_pvc_is_writable_and_rejects_writes_when_read_only(box: Box, work: Workload) -> None:
     script = (
         "dd if=/dev/urandom of=/tmp/x bs=1M count=4; dd if=/tmp/x of=/dev/data bs=1M oflag=direct; "
         "cmp -n 4194304 /tmp/x /dev/data; echo same; sleep 600"
@@ -198,7 +202,7 @@ def test_raw_block_and_single_pod(box: Box, work: Workload) -> None:
     try:
         await_word(box, work, "raw", "same", 180)
         work.delete("pod/raw")
-        # A read-only bind does not protect a device: the kubelet's rule for the container does.
+        # A read-only bind mount does not protect a device node. The container's device cgroup rule does.
         reader = pod("raw", "raw", "od -N1 /dev/data; ! dd if=/dev/zero of=/dev/data count=1", block=True)
         reader["spec"]["volumes"][0]["persistentVolumeClaim"]["readOnly"] = True
         box.apply(reader)
@@ -208,9 +212,10 @@ def test_raw_block_and_single_pod(box: Box, work: Workload) -> None:
 
 
 @pytest.mark.turns(3)
-def test_lost_node_gives_up_its_volume(box: Box, installation: Installation, work: Workload) -> None:
-    """The pod of a partitioned node is replaced on another one with its data, and nobody helps; late writes of the old
-    node are void, and it is clean when it is back."""
+def test_partitioned_node_is_fenced_and_pod_moves_with_its_volume(
+    box: Box, installation: Installation, work: Workload
+) -> None:
+    """Failover must be automatic, late writes from the old node must be rejected, and that node must rejoin clean."""
     settle(box, installation)
     lost = box.nodes()[2]
     writer = (
@@ -231,7 +236,8 @@ def test_lost_node_gives_up_its_volume(box: Box, installation: Installation, wor
     }
 
     def said_elsewhere() -> list[str]:
-        try:  # for the log of a pod on the lost node kubectl would wait
+        # Check the node first, because `kubectl logs` would hang for a pod on the partitioned node.
+        try:
             node = box.get("pod", "moving-0")["spec"].get("nodeName", lost.name)
             lines = [] if node == lost.name else box.kubectl("logs", "moving-0").split()
         except CommandFailed:
@@ -252,7 +258,8 @@ def test_lost_node_gives_up_its_volume(box: Box, installation: Installation, wor
         assert said_elsewhere()[0] == lost.name, "an acknowledged write is missing"
         assert box.get("events", "--field-selector=involvedObject.name=moving-0,reason=CurveNodeFenced")["items"]
         box.wait("node ready", lambda: _node_ready(box, lost.name), 180)
-        # Its kubelet ends the old pod and detaches: by then the old data process has tried to write what it held.
+        # By the time the kubelet has stopped the old pod and detached the volume, the old data process has tried to
+        # flush its pending writes.
         host = pod_name(pods(box, "volumehost", lost.name)[0])
         box.wait("volume detached from the lost node", lambda: not data_processes(box, host), 180)
         box.wait("no taint is left", lambda: not box.get("node", lost.name)["spec"].get("taints"), 60)
@@ -270,7 +277,7 @@ def _node_ready(box: Box, name: str) -> bool:
     return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
 
 
-def test_bad_resources_are_refused_with_words(box: Box, installation: Installation) -> None:
+def test_curvecluster_with_unknown_fields_is_rejected(box: Box, installation: Installation) -> None:
     cluster = installation.cluster()
     cluster["metadata"] = {"name": "bad", "namespace": NAMESPACE}
     cluster.pop("status", None)
@@ -283,8 +290,10 @@ def test_bad_resources_are_refused_with_words(box: Box, installation: Installati
         box.kubectl("create", "-f", "-", stdin=json.dumps(cluster))
 
 
-def test_published_capacity_lets_pods_be_scheduled(box: Box, installation: Installation, work: Workload) -> None:
-    """The scheduler then starts pods only where their volumes fit; without a published capacity, nowhere."""
+def test_pod_is_scheduled_when_storage_capacity_tracking_is_enabled(
+    box: Box, installation: Installation, work: Workload
+) -> None:
+    """With capacity tracking enabled, the scheduler places no pod until the driver has published its capacity."""
     box.apply(late_class("late"))
     installation.change("curve-csi", csiDriver={"storageCapacity": True})
     try:
@@ -302,8 +311,10 @@ def test_published_capacity_lets_pods_be_scheduled(box: Box, installation: Insta
         box.kubectl("delete", "storageclass", "late", "--ignore-not-found")
 
 
-def test_deletion_is_refused_while_volumes_exist(box: Box, installation: Installation, work: Workload) -> None:
-    """One is there anyway: the file system's store."""
+def test_curvecluster_deletion_is_refused_while_volumes_exist(
+    box: Box, installation: Installation, work: Workload
+) -> None:
+    """The count must exceed one, because the shared file system's object store always uses a volume."""
     box.apply(claim("kept"))
     box.wait("claim bound", lambda: work.bound("kept"), 60)
     box.wait("the cluster counts it", lambda: installation.cluster()["status"]["volumes"] > 1, 60)

@@ -1,6 +1,6 @@
-"""The box itself: it comes up, is a Kubernetes, survives what tests do to it, and goes without a trace.
+"""Test the test cluster itself: startup, Kubernetes features, node faults and complete teardown.
 
-It runs under a name of its own, beside the box of the other tests.
+These tests use a separately named cluster, so they do not disturb the one that the other tests use.
 """
 
 from __future__ import annotations
@@ -85,21 +85,21 @@ def assert_clean(before: Traces) -> None:
 
 @pytest.mark.usefixtures("up")
 class TestUp:
-    def test_three_nodes_in_three_zones(self) -> None:
+    def test_three_nodes_are_labeled_with_three_zones(self) -> None:
         path = "{range .items[*]}{.metadata.name}={.metadata.labels.topology\\.kubernetes\\.io/zone} {end}"
         zones = dict(word.split("=") for word in box("kubectl", "get", "nodes", "-o", f"jsonpath={path}").split())
         assert zones == dict(zip(NODES, ("z1", "z2", "z3"), strict=True))
 
-    def test_the_version_is_the_pinned_one(self) -> None:
+    def test_kubernetes_and_helm_report_pinned_versions(self) -> None:
         assert '"gitVersion": "v1.36.3"' in box("kubectl", "get", "--raw=/version")
         assert "v4.2.4" in box("helm", "version")
 
-    def test_up_again_changes_nothing(self) -> None:
+    def test_up_on_running_cluster_changes_nothing(self) -> None:
         listed = box("status")
         box("up", "--bare")
         assert box("status") == listed
 
-    def test_a_service_is_found_by_name_from_another_node(self) -> None:
+    def test_service_is_reachable_by_dns_name_from_another_node(self) -> None:
         serve = "mkdir /srv/www && cd /srv/www && hostname > name && exec python3 -m http.server 8000"
         ports = [{"port": 80, "targetPort": 8000}]
         service = {
@@ -117,27 +117,28 @@ class TestUp:
         def answered() -> bool:
             try:
                 answers.append(box(*ask).strip())
-            except CommandFailed as error:  # rules and names take a moment to arrive
+            # kube-proxy rules and DNS records take a moment to propagate.
+            except CommandFailed as error:
                 answers.append(error.output)
             return answers[-1] == "web"
 
         eventually(answered, why=answers)
         assert "GET /name" in box("kubectl", "logs", "web")
 
-    def test_a_host_path_stays_on_its_node(self) -> None:
+    def test_file_written_on_node_is_invisible_to_host_and_other_nodes(self) -> None:
         box("node", "exec", "1", "--", "sh", "-c", "echo private > /opt/curve-box-check-file")
         assert box("node", "exec", "1", "--", "cat", "/opt/curve-box-check-file") == "private\n"
         assert not Path("/opt/curve-box-check-file").exists()
         assert box("node", "exec", "2", "--", "sh", "-c", "ls /opt").find("curve-box-check-file") == -1
 
-    def test_a_partitioned_node_is_missed_and_comes_back(self) -> None:
+    def test_partitioned_node_becomes_unknown_and_is_ready_after_heal(self) -> None:
         box("node", "partition", "3")
         assert "partitioned" in box("status")
         eventually(lambda: ready(NODES[2]) == "Unknown")
         box("node", "heal", "3")
         eventually(lambda: ready(NODES[2]) == "True")
 
-    def test_a_reboot_keeps_the_disks_and_is_noticed(self, tmp_path: Path) -> None:
+    def test_node_reboot_keeps_data_detaches_own_loop_devices_and_changes_boot_id(self, tmp_path: Path) -> None:
         boot = "jsonpath={.status.nodeInfo.bootID}"
         earlier = box("kubectl", "get", "node", NODES[1], "-o", boot)
         box(
@@ -165,7 +166,7 @@ class TestUp:
         assert box("node", "exec", "2", "--", "cat", "/var/lib/curve/kept") == "kept\n"
         eventually(lambda: box("kubectl", "get", "node", NODES[1], "-o", boot) != earlier and ready(NODES[1]) == "True")
 
-    def test_an_ended_daemon_is_started_again(self) -> None:
+    def test_killed_kubelet_is_restarted(self) -> None:
         count = "ps -eo args | grep -c '[/]kubelet --config'"
         box(
             "node", "exec", "1", "--", "sh", "-c", "kill -9 $(ps -eo pid,args | awk '/[/]kubelet --config/ {print $1}')"
@@ -175,12 +176,13 @@ class TestUp:
 
 
 class TestDown:
-    def test_nothing_is_left_after_down(self, up: None, before: Traces) -> None:
+    def test_down_leaves_no_host_resources(self, up: None, before: Traces) -> None:
         box("down")
         assert_clean(before)
-        box("down")  # harmless when there is nothing
+        # A second teardown must succeed as well.
+        box("down")
 
-    def test_nothing_is_left_after_the_supervisor_was_killed(self, before: Traces) -> None:
+    def test_down_leaves_no_host_resources_after_supervisor_is_killed(self, before: Traces) -> None:
         box("up", "--bare")
         box(
             "node",
@@ -197,7 +199,7 @@ class TestDown:
         assert_clean(before)
 
     @pytest.mark.parametrize("moment", ["state.json", "control.sock", f"netns/{NODES[2]}"])
-    def test_nothing_is_left_of_a_start_that_was_killed(self, before: Traces, moment: str) -> None:
+    def test_down_leaves_no_host_resources_after_startup_is_killed(self, before: Traces, moment: str) -> None:
         seen = Path("/run") / moment if moment.startswith("netns") else RUNTIME / moment
         command = [sys.executable, "-m", "e2e.testcluster", "up", "--bare"]
         environment = {**os.environ, "CURVE_BOX_NAME": NAME}

@@ -1,4 +1,7 @@
-"""The box's control groups: one subtree of its name below every hierarchy of the machine."""
+"""Manage the test cluster's cgroups: a subtree named after the cluster in every cgroup v1 hierarchy.
+
+The `name` arguments are relative to that subtree. An empty name means the whole subtree.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ PATIENCE = 10.0
 
 
 def hierarchies(table: Iterable[Mount]) -> list[tuple[Path, set[str]]]:
-    """Mount points of cgroup hierarchies and their controllers."""
+    """Return the mount point and the controllers of each cgroup hierarchy."""
     found: dict[Path, set[str]] = {}
     for mount in table:
         if mount.filesystem in ("cgroup", "cgroup2"):
@@ -33,19 +36,20 @@ def _mounted() -> list[tuple[Path, set[str]]]:
 
 
 def check() -> None:
-    """Raises FailedPrecondition when the machine's control groups are not what the kubelets are configured for."""
+    """Raise FailedPrecondition if the host lacks a cgroup v1 controller that the kubelets need."""
     controllers = {controller for _, options in _mounted() for controller in options}
     missing = [name for name in NEEDED if name not in controllers]
     if missing:
         raise FailedPrecondition(
             f"the machine has no version 1 control groups for {', '.join(missing)}",
             where=str(ROOT),
-            todo="The box needs cgroup v1. `curve playground up` and `helm install` on a cluster work on any machine.",
+            todo="The test cluster needs cgroup v1. `curve playground up` and `helm install` on a cluster work "
+            "on any machine.",
         )
 
 
 def create(name: str) -> None:
-    """Makes `BOX/<name>` in every version 1 hierarchy, ready to take processes."""
+    """Create a cgroup in every v1 hierarchy, and initialize its cpuset so that it can accept processes."""
     for mount, options in _mounted():
         if not options:
             continue
@@ -60,12 +64,12 @@ def create(name: str) -> None:
 
 
 def favour() -> None:
-    """The box gets the processors before all other programs of the machine, each of which weighs as much otherwise."""
+    """Give the cluster 16 times the default CPU weight, so that other programs on the host disturb it less."""
     weighted("", 16 * 1024)
 
 
 def weighted(name: str, shares: int) -> Path:
-    """`BOX/<name>` in the hierarchy of processor time, made if it is missing. shares: others have 1024."""
+    """Create a cgroup in the cpu hierarchy if necessary, set its weight (default 1024), and return its path."""
     (folder,) = (mount / TOP / name for mount, options in _mounted() if "cpu" in options)
     folder.mkdir(exist_ok=True)
     (folder / "cpu.shares").write_text(str(shares))
@@ -73,7 +77,7 @@ def weighted(name: str, shares: int) -> Path:
 
 
 def _folders(name: str) -> list[Path]:
-    """Every group at and below `BOX/<name>`, deepest first."""
+    """Return the directories of a cgroup and its descendants in all hierarchies, deepest first."""
     return [
         Path(folder)
         for mount, _ in _mounted()
@@ -82,18 +86,19 @@ def _folders(name: str) -> list[Path]:
 
 
 def processes(name: str = "") -> set[int]:
-    """Processes in `BOX/<name>` and below; the whole box's without a name."""
+    """Return the PIDs in a cgroup and its descendants."""
     found: set[int] = set()
     for folder in _folders(name):
         try:
             found.update(int(word) for word in (folder / "cgroup.procs").read_text().split())
         except OSError:
-            continue  # the group went away meanwhile
+            # The cgroup was removed concurrently.
+            continue
     return found
 
 
 def kill(name: str = "") -> None:
-    """Kills what is in `BOX/<name>` until nothing is left. Raises Aborted when something does not die."""
+    """Kill all processes in a cgroup and its descendants, or raise Aborted if some do not exit."""
     end = time.monotonic() + PATIENCE
     while remaining := processes(name):
         for process in remaining:
@@ -103,15 +108,15 @@ def kill(name: str = "") -> None:
                 pass
         if time.monotonic() > end:
             raise Aborted(
-                f"processes {sorted(remaining)} do not end",
+                f"processes {sorted(remaining)} did not exit after SIGKILL",
                 where=f"control group {TOP}/{name}",
-                todo="They wait for a device or a file system in the kernel: look at /proc/PID/stack, then repeat.",
+                todo="They are probably blocked on a device or file system. Check /proc/PID/stack, then retry.",
             )
         time.sleep(0.02)
 
 
 def remove(name: str = "") -> None:
-    """Removes `BOX/<name>` and all below it; a group whose last process is only just gone needs a moment."""
+    """Remove a cgroup and its descendants, retrying because a cgroup stays busy briefly after its last exit."""
     end = time.monotonic() + PATIENCE
     while folders := _folders(name):
         for folder in folders:
@@ -120,7 +125,9 @@ def remove(name: str = "") -> None:
             except OSError as error:
                 if time.monotonic() > end:
                     raise Aborted(
-                        f"cannot be removed: {error}", where=str(folder), todo="Repeat `box down`."
+                        f"cannot be removed: {error}",
+                        where=str(folder),
+                        todo="Run `python -m e2e.testcluster down` again.",
                     ) from error
         if _folders(name):
             time.sleep(0.02)

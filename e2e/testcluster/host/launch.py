@@ -1,8 +1,9 @@
-"""Puts itself where a process of the box belongs, then becomes that process. Standard library only: run by its path.
+"""Enter a cgroup and a network namespace, then exec a program.
 
     python -I -S launch.py [--cgroup PATH] [--netns FILE] -- PROGRAM [ARGUMENT ...]
 
-The process dies with its parent (PR_SET_PDEATHSIG): nothing of the box survives the supervisor that owns it.
+The program is killed when its parent exits (PR_SET_PDEATHSIG), so no process of the test cluster outlives the
+supervisor. This file is run by path and may use only the standard library.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ PR_SET_PDEATHSIG = 1
 
 
 def enter_cgroup(path: str) -> None:
-    """Moves this process into `path` below every cgroup hierarchy that has it."""
+    """Move this process into the cgroup `path` in every hierarchy where it exists."""
     for hierarchy in Path("/sys/fs/cgroup").iterdir():
         procs = hierarchy / path / "cgroup.procs"
         if procs.exists():
@@ -38,13 +39,13 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--cgroup")
     parser.add_argument("--netns")
-    parser.add_argument("--parent", type=int, help="process id of the owner: end at once if it is gone already")
+    parser.add_argument("--parent", type=int, help="PID of the parent; exit immediately if it has already exited")
     parser.add_argument("command", nargs="+")
     given = parser.parse_args()
     libc = ctypes.CDLL(None, use_errno=True)
     libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if given.parent is not None and os.getppid() != given.parent:
-        sys.exit("launch: the owner is gone")
+        sys.exit("launch: the parent process has exited")
     if given.cgroup:
         enter_cgroup(given.cgroup)
     if given.netns:

@@ -1,8 +1,8 @@
-"""Loop devices that a dead node left attached: which of the machine's are ours, and detaching them.
+"""Find and detach the loop devices that a stopped node left behind.
 
-The kernel keeps a loop device when the process that attached it dies. Others on this machine use loop devices too, so
-one is ours only by proof: its backing file is one of the box's data files, or it was attached under a path that only
-a node has and no living mount leads to the file system it lies on.
+A loop device outlives the process that attached it. Other programs on the host use loop devices too, so a device is
+detached only if it provably belongs to the test cluster: its backing file is one of the cluster's data files, or it was
+attached under a node-only path on a file system that is no longer mounted anywhere.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from curve_storage.system.mountinfo import Mount, mounts
 LOOP_CLR_FD = 0x4C01
 LOOP_GET_STATUS64 = 0x4C05
 LOOP_MAJOR = 7
-# struct loop_info64: device, inode, rdevice, offset, sizelimit, number, encrypt type, key size, flags, file name, …
+# The layout of struct loop_info64 in linux/loop.h: device, inode, rdevice, offset, size limit, number, encryption type,
+# key size, flags, file name and further fields.
 _STATUS = struct.Struct("<QQQQQIIII64s64s32s2Q")
 NODE_FOLDERS = ("/var/lib/curve/", "/var/lib/kubelet/", "/var/lib/k0s/kubelet/")
 IMAGE_STORE = "containerd"
@@ -31,8 +32,11 @@ PATIENCE = 5.0
 class Loop:
     """An attached loop device.
 
-    device, inode: of the backing file; behind: the block device that the backing file is, 0 for a regular file;
-    path: as the backing file was called when it was attached.
+    Attributes:
+        device: The device number of the file system that contains the backing file.
+        inode: The inode number of the backing file.
+        backing_device: The device number if the backing file is a block device, otherwise 0.
+        path: The path of the backing file at the time it was attached.
     """
 
     number: int
@@ -43,7 +47,7 @@ class Loop:
 
 
 def attached() -> list[Loop]:
-    """Every loop device of the machine that has a backing file."""
+    """Return all attached loop devices of the host."""
     found = []
     for folder in Path("/sys/block").glob("loop*"):
         backing = folder / "loop/backing_file"
@@ -51,12 +55,14 @@ def attached() -> list[Loop]:
             path = backing.read_text().rstrip("\n")
             descriptor = os.open(f"/dev/{folder.name}", os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
-            continue  # not attached, or no longer
+            # The device is not attached.
+            continue
         status = bytearray(_STATUS.size)
         try:
             fcntl.ioctl(descriptor, LOOP_GET_STATUS64, status)
         except OSError:
-            continue  # detached meanwhile, or its file system answers no more: judged by its path alone, below
+            # The device was detached concurrently, or its backing file system no longer responds.
+            continue
         finally:
             os.close(descriptor)
         fields = _STATUS.unpack(status)
@@ -66,12 +72,12 @@ def attached() -> list[Loop]:
 
 
 def mounted_devices(tables: Iterable[list[Mount]]) -> set[int]:
-    """Devices, as `st_dev` has them, of all file systems in any of the given tables of mounts."""
+    """Return the device numbers (`st_dev`) of all file systems in the given mount tables."""
     return {mount.number for table in tables for mount in table}
 
 
 def living_mounts() -> list[list[Mount]]:
-    """The mounts of one process for each mount namespace in which something lives."""
+    """Return the mount table of every mount namespace that has a process."""
     tables: dict[str, list[Mount]] = {}
     for folder in Path("/proc").iterdir():
         if not folder.name.isdecimal():
@@ -81,15 +87,19 @@ def living_mounts() -> list[list[Mount]]:
             if namespace not in tables:
                 tables[namespace] = mounts(folder.name)
         except OSError:
-            continue  # ended meanwhile
+            # The process has exited.
+            continue
     return list(tables.values())
 
 
 def ours(loops: Iterable[Loop], files: set[tuple[int, int]], living: set[int], lost: set[int]) -> list[Loop]:
-    """Those loop devices that belonged to what has died.
+    """Select the loop devices of stopped nodes, including devices that are stacked on top of them.
 
-    files: (device, inode) of the dead's data files; living: devices of file systems mounted in any living mount
-    namespace; lost: devices of file systems that the dead had mounted. A loop device over one of ours is ours.
+    Args:
+        loops: The candidates.
+        files: The (device, inode) pairs of the stopped nodes' data files.
+        living: The devices of the file systems that are still mounted in some namespace.
+        lost: The devices of the file systems that the stopped nodes had mounted.
     """
     listed = list(loops)
     found = [
@@ -105,11 +115,12 @@ def ours(loops: Iterable[Loop], files: set[tuple[int, int]], living: set[int], l
 
 
 def files_below(folder: Path, inodes: set[int]) -> set[tuple[int, int]]:
-    """(device, inode) of the regular files below `folder` whose inode number is in `inodes`."""
+    """Return (device, inode) for each regular file in a directory tree whose inode number is in `inodes`."""
     found = set()
     for base, folders, _ in os.walk(folder):
         if IMAGE_STORE in folders:
-            folders.remove(IMAGE_STORE)  # large, and nobody makes a disk of it
+            # Skip the image store, which is large and never backs a loop device.
+            folders.remove(IMAGE_STORE)
         with os.scandir(base) as entries:
             for entry in entries:
                 if entry.inode() in inodes and entry.is_file(follow_symlinks=False):
@@ -119,7 +130,7 @@ def files_below(folder: Path, inodes: set[int]) -> set[tuple[int, int]]:
 
 
 def detach(loops: Iterable[Loop]) -> list[Loop]:
-    """Detaches and returns those that stay attached: something of the machine itself still has them open."""
+    """Detach loop devices, and return those that remain attached because a host process has them open."""
     remaining = list(loops)
     for loop in remaining:
         try:
@@ -129,7 +140,8 @@ def detach(loops: Iterable[Loop]) -> list[Loop]:
         try:
             fcntl.ioctl(descriptor, LOOP_CLR_FD)
         except OSError:
-            pass  # detached by the kernel meanwhile; what stays is seen below
+            # The kernel may have detached it already. The check below finds any device that remains.
+            pass
         finally:
             os.close(descriptor)
     end = time.monotonic() + PATIENCE

@@ -1,7 +1,8 @@
-"""The box's network: a namespace for the control plane with a bridge, one per node, nothing in the machine's own.
+"""Build the test cluster's network without changing the host's own network namespace.
 
-Nodes are 10.232.0.11 and up, the control plane is 10.232.0.1, pods of node N are 10.233.N.0/24. All routes are
-static. A partition is the node's cable pulled out of the bridge.
+The control plane's namespace contains a bridge, and each node has a namespace that is connected to it by a veth pair.
+The control plane is 10.232.0.1, nodes start at 10.232.0.11, and the pods of node N use 10.233.N.0/24. All routes are
+static. A node is partitioned by setting its veth link down.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ MTU = "1500"
 
 @dataclass(frozen=True)
 class NodeNetwork:
-    """Addresses and names of node number `number`, counted from 1."""
+    """The addresses and interface names of one node. Node numbers start at 1."""
 
     number: int
 
@@ -44,7 +45,7 @@ class NodeNetwork:
 
     @property
     def cable(self) -> str:
-        """The end at the bridge."""
+        """The name of the bridge side of the node's veth pair."""
         return f"cable{self.number}"
 
     @property
@@ -57,7 +58,7 @@ def control_plane_namespace() -> Path:
 
 
 def _ip(namespace: str, *lines: str) -> None:
-    """Commands of ip(8), inside a namespace, in one call."""
+    """Run a batch of ip(8) commands in a network namespace."""
     run(["ip", "-n", namespace, "-batch", "-"], stdin="\n".join(lines) + "\n")
 
 
@@ -73,7 +74,7 @@ def create_control_plane() -> None:
 
 
 def create_node(node: NodeNetwork, all_nodes: list[NodeNetwork]) -> None:
-    """The node's namespace, its cable, and the routes to and from its pods."""
+    """Create a node's network namespace, its veth pair, and the routes for pod traffic."""
     run(["ip", "netns", "add", node.name])
     _ip(
         NAME,
@@ -104,12 +105,13 @@ def is_partitioned(node: NodeNetwork) -> bool:
     try:
         links = json.loads(run(["ip", "-n", NAME, "-j", "link", "show", node.cable]))
     except CommandFailed:
-        return False  # a stopped node has no cable
+        # A stopped node has no veth pair.
+        return False
     return "UP" not in links[0]["flags"]
 
 
 def namespaces() -> list[str]:
-    """The box's namespaces that exist, by our names alone."""
+    """Return the names of the existing network namespaces that belong to this test cluster."""
     if not NAMESPACES.is_dir():
         return []
     return sorted(file.name for file in NAMESPACES.iterdir() if is_ours(file.name))
@@ -124,7 +126,7 @@ def remove(name: str) -> None:
 
 
 def processes_in(names: list[str]) -> set[int]:
-    """Processes whose network namespace is one of `names`, whatever control group they are in."""
+    """Return the PIDs of all processes in the given network namespaces, regardless of their cgroup."""
     wanted = set()
     for name in names:
         status = os.stat(NAMESPACES / name)

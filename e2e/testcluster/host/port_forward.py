@@ -1,6 +1,6 @@
-"""A loopback port that leads to an address inside a network namespace.
+"""Forward a loopback port to an address inside another network namespace.
 
-A socket belongs to the namespace in which it was made, whoever uses it: one thread enters the namespace and makes the
+A socket stays in the namespace in which it was created. One thread therefore enters the namespace and creates all
 outgoing sockets.
 """
 
@@ -24,13 +24,15 @@ def _enter(netns: str) -> None:
 
 
 class Forwarder:
+    """A TCP proxy from the host's loopback interface to `address` in the namespace `netns`."""
+
     def __init__(self, netns: str, address: tuple[str, int]) -> None:
         self._address = address
         self._inside = ThreadPoolExecutor(1, "netns", _enter, (netns,))
         self._server: asyncio.Server | None = None
 
     async def start(self, port: int) -> int:
-        """Listens on 127.0.0.1:`port`, or on any free port when that one is taken; returns the port."""
+        """Listen on 127.0.0.1:`port`, or on a free port if that one is in use, and return the bound port."""
         try:
             self._server = await asyncio.start_server(self._connection, "127.0.0.1", port)
         except OSError as error:
@@ -65,7 +67,7 @@ class Forwarder:
 
 
 async def _copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-    """Until the source's end, which is passed on; a broken connection ends it too."""
+    """Copy data until EOF and forward the EOF. Abort the target if either connection breaks."""
     try:
         while data := await source.read(CHUNK):
             target.write(data)

@@ -1,5 +1,6 @@
-"""What `down` must know: written before every step of `up`, read by any later command, also after a crash at any
-point.
+"""Persist the state that teardown needs, and serialize operations on the test cluster.
+
+The state file is updated as startup proceeds, so that a later command can clean up after a crash at any point.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def start_time(pid: int) -> int | None:
-    """When the process was started, in clock ticks since boot; None when there is no such process."""
+    """Return the start time of a process in clock ticks since boot, or None if it does not exist."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
@@ -32,10 +33,15 @@ def start_time(pid: int) -> int | None:
 
 @dataclass(frozen=True)
 class State:
-    """The box on this machine.
+    """The persisted state of the test cluster.
 
-    cache: the cache folder it was started with; boot: the machine's boot id; phase: "starting", "up" or "stopping";
-    supervisor: its (pid, start time); sysctls: name → [value before, value set]; api_port: the loopback port.
+    Attributes:
+        cache: The cache directory that the cluster was started with.
+        boot: The host's boot ID.
+        phase: "starting", "up" or "stopping".
+        supervisor: The supervisor's PID and start time.
+        sysctls: The previous and the new value of each changed sysctl.
+        api_port: The loopback port of the API server.
     """
 
     cache: str
@@ -51,7 +57,7 @@ class State:
         return Places(Path(self.cache))
 
     def supervisor_pid(self) -> int | None:
-        """The supervisor's process id while it lives; never that of a stranger that got the same number."""
+        """Return the supervisor's PID, or None if it has exited, even if the PID has since been reused."""
         if self.supervisor is None or self.boot != boot_id():
             return None
         pid, started = self.supervisor
@@ -63,11 +69,13 @@ def boot_id() -> str:
 
 
 class StateFile:
+    """Reads and atomically writes the cluster's state as JSON."""
+
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def load(self) -> State | None:
-        """None when there is no box. A file cut short by a crash counts as a box about which nothing is known."""
+        """Return the saved state, or None if there is no test cluster."""
         try:
             content: dict[str, Any] = json.loads(self._path.read_text())
         except FileNotFoundError:
@@ -77,7 +85,7 @@ class StateFile:
         return State(**content)
 
     def save(self, state: State) -> State:
-        """Replaces the file whole, durably."""
+        """Replace the state file atomically."""
         self._path.parent.mkdir(mode=0o700, exist_ok=True)
         temporary = self._path.with_suffix(".new")
         with temporary.open("w") as file:
@@ -98,8 +106,9 @@ class StateFile:
 
 @contextmanager
 def sole_operation(patience: float = 600.0) -> Iterator[None]:
-    """One command at a time changes the box. The lock is a name in the kernel: it leaves no file and dies with its
-    owner.
+    """Hold the lock that lets only one command at a time modify the test cluster.
+
+    The lock is an abstract Unix socket, so it leaves no file and is released when its owner exits.
     """
     end = time.monotonic() + patience
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as lock:
@@ -110,9 +119,9 @@ def sole_operation(patience: float = 600.0) -> Iterator[None]:
             except OSError as error:
                 if time.monotonic() > end:
                     raise DeadlineExceeded(
-                        "another command is changing the box",
+                        "another command is modifying the test cluster",
                         where=NAME,
-                        todo="Wait for it, or end it, then repeat.",
+                        todo="Wait for it to finish or stop it, then retry.",
                     ) from error
                 time.sleep(0.1)
         yield
@@ -120,7 +129,7 @@ def sole_operation(patience: float = 600.0) -> Iterator[None]:
 
 @contextmanager
 def cache_in_use(places: Places) -> Iterator[None]:
-    """One process at a time builds images and touches the seed, of however many boxes."""
+    """Hold the lock on the image cache, which all test clusters on the host share."""
     places.cache.mkdir(parents=True, exist_ok=True)
     with (places.cache / ".images-lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

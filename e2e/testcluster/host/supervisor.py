@@ -1,12 +1,15 @@
-"""The one process that owns the box's processes: it starts them, restarts them, reaps them, and forwards the API
-server to loopback.
+"""Start, restart and reap the test cluster's processes, and forward the API server's port to loopback.
 
     python -m e2e.testcluster.host.supervisor SOCKET CGROUP
 
-It decides nothing about Kubernetes. Commands come as one JSON object per connection on the control socket:
-    {"do": "start", "process": {name, command, log, restart}} · {"do": "stop", "name"} · {"do": "list"}
-    {"do": "forward", "netns": file, "address": [host, port], "port": preferred} → {"port": bound}
-Its children die with it, so that its own end, however it comes, is the end of the box.
+The supervisor knows nothing about Kubernetes. It reads one JSON command per connection on the control socket:
+
+    {"do": "start", "process": {name, command, log, restart}}
+    {"do": "stop", "name": name}
+    {"do": "list"}
+    {"do": "forward", "netns": file, "address": [host, port], "port": preferred}, which returns {"port": bound}
+
+Its children are killed when it exits, so the cluster never outlives it.
 """
 
 from __future__ import annotations
@@ -31,14 +34,18 @@ LAUNCH = Path(__file__).with_name("launch.py")
 
 
 def with_parent() -> list[str]:
-    """The start of a command line whose program dies together with this process."""
+    """Return a command prefix that makes a program die when this process exits."""
     return [sys.executable, "-I", "-S", str(LAUNCH), "--parent", str(os.getpid()), "--"]
 
 
 @dataclass(frozen=True)
 class ProcessSpec:
-    """A process of the box. `cgroup` is below every hierarchy's root; `netns` a file to enter; `restart` after it
-    ended.
+    """A process for the supervisor to run.
+
+    Attributes:
+        cgroup: The cgroup path, relative to the root of each hierarchy.
+        netns: The file of the network namespace to enter.
+        restart: Whether to restart the process when it exits.
     """
 
     name: str
@@ -64,13 +71,15 @@ class _Running:
 
 
 class Supervisor:
+    """Runs processes and port forwarders on behalf of the clients of its control socket."""
+
     def __init__(self) -> None:
         self._processes: dict[str, _Running] = {}
         self._forwarders: list[Forwarder] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def serve(self, control: Path) -> None:
-        """Until killed."""
+        """Serve the control socket until this process is killed."""
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
@@ -88,7 +97,7 @@ class Supervisor:
             writer.write(json.dumps(reply).encode() + b"\n")
             await writer.drain()
         except ConnectionError:
-            print("a control connection went away before its answer", flush=True)
+            print("a control client disconnected before it received the reply", flush=True)
         writer.close()
 
     async def _do(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -131,7 +140,7 @@ class Supervisor:
         return pid
 
     async def _stop(self, name: str) -> None:
-        """Kills the process and waits for its end. Without effect when it does not run."""
+        """Kill a process, if it is running, and wait for it to exit."""
         running = self._processes.get(name)
         if running is None:
             return
@@ -142,7 +151,7 @@ class Supervisor:
         self._processes.pop(name, None)
 
     def _reap(self) -> None:
-        """Every child, also the orphans that came to us as their subreaper."""
+        """Reap all exited children, including the orphans that this process adopted as a subreaper."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)

@@ -1,4 +1,4 @@
-"""The supervisor's client: starting it, and the commands it takes."""
+"""Start the test cluster's supervisor and send commands to it."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ ANSWER_PATIENCE = 60.0
 
 
 def start_supervisor(control: Path, log: Path, cgroup: str) -> int:
-    """Starts the supervisor apart from this process and its control group; returns its process id when it answers."""
+    """Start the supervisor as a daemon in its own cgroup, and return its PID once it responds."""
     control.unlink(missing_ok=True)
     path = os.pathsep.join([str(REPOSITORY), *(entry for entry in sys.path if entry)])
-    # setsid --fork: the supervisor is nobody's child here, and nobody's zombie when it ends.
+    # `setsid --fork` reparents the supervisor, so that it does not become a zombie child of this process.
     command = ["setsid", "--fork", sys.executable, "-m", "e2e.testcluster.host.supervisor", str(control), cgroup]
     with log.open("ab") as output:
         subprocess.run(
@@ -44,10 +44,12 @@ def start_supervisor(control: Path, log: Path, cgroup: str) -> int:
             except Unavailable:
                 pass
         time.sleep(0.05)
-    raise Internal("the supervisor does not come up", where=str(log), todo="Its log says why.")
+    raise Internal("the test cluster's supervisor did not start", where=str(log), todo="Check its log.")
 
 
 class Control:
+    """A client for the supervisor's control socket."""
+
     def __init__(self, path: Path) -> None:
         self._path = path
 
@@ -59,12 +61,12 @@ class Control:
         self._ask({"do": "stop", "name": name})
 
     def processes(self) -> list[dict[str, Any]]:
-        """Name, pid, alive, restarts and the specification of each process."""
+        """Return the specification, PID, liveness and restart count of each supervised process."""
         found: list[dict[str, Any]] = self._ask({"do": "list"})["processes"]
         return found
 
     def supervisor(self) -> int:
-        """Its process id."""
+        """Return the supervisor's PID."""
         pid: int = self._ask({"do": "list"})["supervisor"]
         return pid
 
@@ -74,7 +76,7 @@ class Control:
         return bound
 
     def _ask(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Raises Unavailable when the supervisor does not answer, Internal when it refuses."""
+        """Send a command and return the reply. Raise Unavailable if there is no connection, or Internal on an error."""
         try:
             with socket.socket(socket.AF_UNIX) as connection:
                 connection.settimeout(ANSWER_PATIENCE)
@@ -84,7 +86,7 @@ class Control:
                     line = stream.readline()
         except OSError as error:
             raise Unavailable(
-                f"the box's supervisor does not answer: {error}",
+                f"the test cluster's supervisor does not respond: {error}",
                 where=str(self._path),
                 todo="Run `python -m e2e.testcluster down`, then `up`.",
             ) from error

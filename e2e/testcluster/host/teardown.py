@@ -1,8 +1,8 @@
-"""Taking the box down: the same way whether it runs well, is half started, or has lost its supervisor.
+"""Tear down the test cluster, whether it is running, partly started, or has lost its supervisor.
 
-Nothing is asked of the box's processes. What is ours is found by names and places that nobody else uses: control
-groups and network namespaces of the box's name, mounts below the data folder, loop devices by proof (`loops`). Each
-step looks at the machine, not at what some earlier run meant to do, and is harmless when there is nothing to undo.
+Teardown needs no cooperation from the cluster's processes. It finds cgroups and network namespaces by name, mounts by
+their location below the data directory, and loop devices as described in `loop_devices`. Each step inspects the actual
+state of the host and is idempotent.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SYSCTLS = Path("/proc/sys")
 
 
 def sweep(places: Places, state: State | None) -> list[str]:
-    """Removes every trace but logs and caches; returns a line for each thing that could not be removed."""
+    """Remove everything except logs and caches, and return a message for each resource that remains."""
     if state is not None and (supervisor := state.supervisor_pid()) is not None:
         os.kill(supervisor, signal.SIGKILL)
     data = state.places.box if state else places.box
@@ -50,15 +50,17 @@ def sweep(places: Places, state: State | None) -> list[str]:
 
 
 def file_systems_of(group: str) -> set[int]:
-    """Devices of the file systems that processes of a control group of ours have mounted, to know later what was
-    theirs.
+    """Return the devices of the file systems that the processes in a cgroup have mounted.
+
+    Call this before killing them, so that their loop devices can be identified afterwards.
     """
     tables = []
     for process in cgroups.processes(group):
         try:
             tables.append(mounts(process))
         except OSError:
-            continue  # ended meanwhile
+            # The process has exited.
+            continue
     return loop_devices.mounted_devices(tables)
 
 
@@ -73,7 +75,7 @@ def _kill_everything() -> str | None:
                 except ProcessLookupError:
                     pass
             if time.monotonic() > end:
-                return f"processes {sorted(strays)} do not end"
+                return f"processes {sorted(strays)} did not exit after SIGKILL"
             time.sleep(0.02)
     except Aborted as error:
         return str(error)
@@ -81,7 +83,10 @@ def _kill_everything() -> str | None:
 
 
 def detach_loops(data: Path, lost: set[int]) -> list[str]:
-    """Detaches the loop devices of dead nodes. `data`: the box's or the node's folder; `lost`: see `loops.ours`."""
+    """Detach the loop devices of stopped nodes, and return a message for each one that is still in use.
+
+    `data` is the data directory of the cluster or of one node, and `lost` is the result of `file_systems_of`.
+    """
     candidates = loop_devices.attached()
     if not candidates:
         return []
@@ -92,15 +97,17 @@ def detach_loops(data: Path, lost: set[int]) -> list[str]:
 
 
 def unmount_below(folder: Path) -> None:
-    """Mounts of the machine's own namespace below `folder`, innermost first. Nodes mount in namespaces of their own;
-    this is for what an interrupted preparation left."""
+    """Unmount everything below a directory in the host's mount namespace, innermost first.
+
+    Nodes have their own mount namespaces, so only an interrupted startup leaves such mounts.
+    """
     for mount in reversed(mounts()):
         if mount.target.is_relative_to(folder):
             run(["umount", "--lazy", str(mount.target)])
 
 
 def restore_sysctls(changed: dict[str, list[str]]) -> None:
-    """Back to the old value, unless somebody else has changed it since."""
+    """Restore each changed sysctl, unless something else has modified it in the meantime."""
     for name, (before, ours) in changed.items():
         path = SYSCTLS / name
         if path.read_text().strip() == ours:
@@ -108,7 +115,7 @@ def restore_sysctls(changed: dict[str, list[str]]) -> None:
 
 
 def remove_data(data: Path) -> None:
-    """All of the box's data but its logs, which are kept until the next start."""
+    """Delete the cluster's data except for its logs, which are kept until the next start."""
     if not data.is_dir():
         return
     entries = [entry for entry in data.iterdir() if entry.name != "logs"]

@@ -1,7 +1,7 @@
-"""Which images the nodes hold, under which names, and their archives in the cache.
+"""List the container images that are preloaded on the nodes, and build the archives of the Go-based ones.
 
-Images made of Go programs are written by `oci`; the product's and the workload image come from the Dockerfile
-(`dockerfile`). An archive's file name carries a hash of what went into it: a file that exists is current.
+The Curve and workload images are built by `dockerfile`. An archive's file name contains a hash of its inputs, so an
+existing file is always up to date.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ WORKLOAD = "localhost/curve-workload:dev"
 
 @dataclass(frozen=True)
 class Archive:
-    """An image as a file; `key` names its content."""
+    """An OCI archive of an image. `key` is the hash of its inputs."""
 
     reference: str
     key: str
@@ -33,8 +33,9 @@ class Archive:
 
 @dataclass(frozen=True)
 class GoImage:
-    """An image of static programs. files: path in the image → program; `entrypoint` is run, without one the pod names
-    its command.
+    """An image that contains only static Go programs.
+
+    `files` pairs each path in the image with a program name. If `entrypoint` is empty, pods must specify a command.
     """
 
     name: str
@@ -47,7 +48,7 @@ class GoImage:
         return gobuild.find(program for _, program in self.files)
 
     def tagged(self) -> str:
-        """Its full name, tagged with the version of its first program."""
+        """Return the image reference, which by default is tagged with the version of the first program."""
         return self.reference or f"localhost/{self.name}:{gobuild.version_of(self.programs[0])}"
 
 
@@ -61,7 +62,7 @@ GO_IMAGES = (
 
 
 def references() -> dict[str, str]:
-    """Short name → full name of every image of the box, for values of charts and manifests of tests."""
+    """Return the full reference of every image by its short name, for use in chart values and manifests."""
     return {
         **{image.name: image.tagged() for image in GO_IMAGES},
         "curve": PRODUCT,
@@ -70,7 +71,7 @@ def references() -> dict[str, str]:
 
 
 def go_archives(places: Places, progress: Progress, images: Iterable[GoImage] = GO_IMAGES) -> list[Archive]:
-    """Archives of the images of Go programs, written where they are missing; builds the programs they need."""
+    """Return the archives of the Go-based images, building any missing programs and archives."""
     wanted = list(images)
     GoBuilder(places, progress).ensure(gobuild.find({p.name for image in wanted for p in image.programs}))
     archives = [_go_archive(places, image) for image in wanted]
@@ -97,7 +98,7 @@ def _go_archive(places: Places, image: GoImage) -> Archive:
 
 
 def forget_older(places: Places, name: str, newest: Path) -> None:
-    """Removes the archives of an image that `newest` replaces."""
+    """Delete all cached archives of an image except `newest`."""
     for file in places.images.glob(f"{name}-{'[0-9a-f]' * 16}.tar"):
         if file != newest:
             file.unlink()

@@ -1,8 +1,8 @@
-"""The Dockerfile's images, built on this machine without a registry or a daemon.
+"""Build the Dockerfile's images with buildah, without a registry or a daemon.
 
-buildah builds them in a storage of its own in the cache. The base image, on other machines fetched by its public
-name, is made here from the machine's Debian package sources. The machine's apt and pip configuration goes in as build
-secrets and stays out of every layer.
+buildah uses a private storage directory in the cache. Instead of being pulled, the base image is bootstrapped from the
+host's Debian package sources. The host's apt and pip configuration is passed as build secrets and never ends up in a
+layer.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ SOURCES = Path("/etc/apt/sources.list.d")
 CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 EPOCH = "1767225600"
 BASE_PACKAGES = ("usr-is-merged", "ca-certificates", "python3", "python3-venv")
-# What is run mounts in a namespace of its own, so that nothing stays mounted however it ends.
+# Commands run in a private mount namespace, so that no mounts are left behind if they are killed.
 OWN_MOUNTS = ("unshare", "--mount", "--propagation", "private", "--")
 STORAGE_LIMIT = 12 << 30
-# Put in place of what mmdebstrap copies from this machine; and apt leaves no archives behind, as in the public base
-# images.
+# This hook removes the files that mmdebstrap copies from the host. It also makes apt delete downloaded packages, as in
+# the public base images.
 CLEAN = r"""
 cd "$1"
 rm -rf etc/apt/sources.list.d/* etc/apt/sources.list etc/resolv.conf etc/hostname etc/apt/apt.conf.d/99mmdebstrap
@@ -48,7 +48,7 @@ PIP_SETTINGS = ("index-url", "extra-index-url", "trusted-host", "proxy", "timeou
 
 @dataclass(frozen=True)
 class Target:
-    """A stage of the Dockerfile that becomes an image, and what in the repository decides its content."""
+    """A Dockerfile stage that is built as an image, and the repository paths that determine its content."""
 
     stage: str
     reference: str
@@ -69,9 +69,7 @@ def content_key(target: Target, repository: Path = REPOSITORY) -> str:
 
 
 def pip_configuration(listed: str) -> str:
-    """A pip.conf for build steps, from what `pip config list` prints here: where packages come from, no path of this
-    machine.
-    """
+    """Convert the output of `pip config list` into a pip.conf with the index settings but without host paths."""
     lines = ["[global]", "cert = /run/build-ca.crt"]
     for line in listed.splitlines():
         name, _, value = line.partition("=")
@@ -82,7 +80,7 @@ def pip_configuration(listed: str) -> str:
 
 
 def archives(places: Places, progress: Progress, targets: Sequence[Target] = TARGETS) -> list[Archive]:
-    """OCI archives of the targets, built where their sources have changed."""
+    """Return the OCI archives of the targets, rebuilding those whose sources have changed."""
     found = []
     for target in targets:
         key = content_key(target)
@@ -104,17 +102,18 @@ class _Builder:
     def build(self, target: Target, archive: Archive) -> None:
         self._places.images.mkdir(parents=True, exist_ok=True)
         self._limit_storage()
-        self._buildah("rm", "--all")  # working containers of an interrupted build
+        # Remove the working containers that an interrupted build may have left.
+        self._buildah("rm", "--all")
         self._ensure_base()
         with tempfile.TemporaryDirectory(prefix="curve-image-") as folder:
             secrets = self._secrets(Path(folder))
             options = ["--isolation", "chroot", "--pull=never", "--layers", "--build-arg", f"BASE={BASE}", *secrets]
             if target.stage == "curve" and fits_image():
-                self._step.detail = "the product's wheel, compiled"
+                self._step.detail = "compiling the Curve wheel"
                 options += ["--build-context", f"wheels={ensure(self._places)}"]
             self._buildah("bud", *options, "--target", target.stage, "--tag", target.reference, str(REPOSITORY))
         self._step.detail = "writing the archive"
-        # Not compressed: it only goes to the nodes of this machine, and each change of the product makes it anew.
+        # Skip compression, because the archive stays on this machine and is rebuilt after every source change.
         with tempfile.TemporaryDirectory(prefix="export-", dir=self._places.layers) as folder:
             self._buildah(
                 "push", "--quiet", "--disable-compression", "--format", "oci", target.reference, f"dir:{folder}"
@@ -146,7 +145,7 @@ class _Builder:
         run(command, env={"SOURCE_DATE_EPOCH": EPOCH}, todo="Are the machine's Debian package sources reachable?")
 
     def _secrets(self, folder: Path) -> list[str]:
-        """Build secrets from this machine's configuration; what it does not have is left to the public defaults."""
+        """Return buildah's `--secret` options for the apt, pip and CA configuration that exists on the host."""
         files: dict[str, Path] = {}
         if (sources := SOURCES / "debian.sources").exists():
             files["apt"] = sources
@@ -158,7 +157,7 @@ class _Builder:
         return [word for name, path in files.items() for word in ("--secret", f"id={name},src={path}")]
 
     def _buildah(self, *arguments: str) -> str:
-        """Runs buildah on the cache's own storage; its standard output."""
+        """Run buildah with the cache's private storage, and return its output."""
         layers = self._places.layers
         layers.mkdir(parents=True, exist_ok=True)
         configuration = layers / "storage.conf"
@@ -174,7 +173,7 @@ class _Builder:
             self._step.detail = line.strip()[:120]
 
     def _limit_storage(self) -> None:
-        """Layers of superseded builds pile up slowly; a storage that has grown large is started anew."""
+        """Delete buildah's storage if the layers of old builds have made it exceed `STORAGE_LIMIT`."""
         root = self._places.layers / "root"
         if root.is_dir() and int(run(["du", "-s", "--block-size=1", root]).split()[0]) > STORAGE_LIMIT:
             shutil.rmtree(root)

@@ -1,9 +1,8 @@
-"""The Go programs of the box: built from the pinned modules, kept in $CURVE_CACHE/bin.
+"""Build the test cluster's Go programs from pinned modules into $CURVE_CACHE/bin.
 
-Every program carries a stamp, the hash of all that decides its bytes: go.mod, go.sum and sources of its module, build
-flags and Go's version. A program whose stamp still holds is not touched. All are built alike, without cgo, so that
-what the modules share is compiled once, and so that the same file runs on this machine and in an image without a C
-library.
+Each program has a stamp file with the Go version and a hash of its go.mod, go.sum, sources and build flags. It is
+rebuilt only when the stamp no longer matches. All programs are built with the same flags and without cgo, so shared
+packages are compiled once and the binaries also run in images without a C library.
 """
 
 from __future__ import annotations
@@ -48,8 +47,14 @@ EPOCH = "2026-01-01T00:00:00Z"
 
 @dataclass(frozen=True)
 class Program:
-    """One binary: its name here, its module folder, its package, the Go module whose version it carries, the
-    variables stamped.
+    """A Go binary to build.
+
+    Attributes:
+        module: The directory below `programs/` that contains its go.mod.
+        package: The import path of its main package.
+        version_of: The dependency whose version the binary reports.
+        stamps: The Go variables that the linker sets to that version.
+        aliases: The names of symbolic links to the binary.
     """
 
     name: str
@@ -97,21 +102,19 @@ PROGRAMS = (
 
 
 def module_versions(go_mod: str) -> dict[str, str]:
-    """Required modules and their versions, from the text of a go.mod."""
+    """Parse the text of a go.mod and return the version of each required module."""
     return dict(re.findall(r"^(?:require|\t)\s*(\S+) (v\S+)", go_mod, re.MULTILINE))
 
 
 def version_of(program: Program, sources: Path = PROGRAM_SOURCES) -> str:
-    """The version a program carries, such as "v3.7.3"; "v0" for our own."""
+    """Return a program's version, such as "v3.7.3", or "v0" for a program from this repository."""
     if not program.version_of:
         return "v0"
     return module_versions((sources / program.module / "go.mod").read_text())[program.version_of]
 
 
 def linker_flags(program: Program, version: str) -> str:
-    """-ldflags of one program. Without its version stamps an API server takes itself for v0.0.0 and clients refuse
-    it.
-    """
+    """Return the `-ldflags` that embed the version. Otherwise the API server reports v0.0.0, which clients reject."""
     words = ["-s", "-w", *(f"-X {variable}={version}" for variable in program.stamps)]
     if program.name == "kube":
         major, minor = version.removeprefix("v").split(".")[:2]
@@ -129,13 +132,13 @@ def linker_flags(program: Program, version: str) -> str:
 
 
 def built_name(package: str) -> str:
-    """The file name `go build -o FOLDER/` gives: the last path element that is not a major version."""
+    """Return the file name that `go build -o DIR/` uses: the last path element that is not a major version."""
     words = [word for word in package.split("/") if not re.fullmatch(r"v\d+", word)]
     return words[-1]
 
 
 def source_hash(program: Program, sources: Path = PROGRAM_SOURCES) -> str:
-    """Hash of everything but Go itself that decides the program's bytes."""
+    """Return a hash of all inputs of a program's build except the Go version."""
     folder = sources / program.module
     digest = hashlib.sha256()
     version = version_of(program, sources)
@@ -146,7 +149,7 @@ def source_hash(program: Program, sources: Path = PROGRAM_SOURCES) -> str:
 
 
 def find(names: Iterable[str]) -> list[Program]:
-    """Programs by name or alias. Raises InvalidArgument for an unknown name."""
+    """Look up programs by name or alias, or raise InvalidArgument for an unknown name."""
     known = {name: program for program in PROGRAMS for name in (program.name, *program.aliases)}
     wanted: dict[str, Program] = {}
     for name in names:
@@ -157,14 +160,14 @@ def find(names: Iterable[str]) -> list[Program]:
 
 
 def go_version() -> str | None:
-    """The words of `go version` that matter, None when Go is not installed."""
+    """Return the version and platform of the installed Go toolchain, or None if there is none."""
     if shutil.which("go") is None:
         return None
     return " ".join(run(["go", "version"]).split()[2:])
 
 
 class GoBuilder:
-    """Builds what is missing or stale into `places.bin`."""
+    """Builds missing and outdated Go programs into the cache's `bin` directory."""
 
     def __init__(self, places: Places, progress: Progress, sources: Path = PROGRAM_SOURCES) -> None:
         self._places = places
@@ -172,10 +175,12 @@ class GoBuilder:
         self._sources = sources
 
     def ensure(self, programs: Sequence[Program] = PROGRAMS) -> None:
-        """Makes every program present and current.
+        """Build each of the given programs that is missing or outdated.
 
-        Raises FailedPrecondition without Go, Unavailable when modules cannot be fetched, CommandFailed when the
-        compiler objects.
+        Raises:
+            FailedPrecondition: Go is not installed.
+            Unavailable: Modules cannot be downloaded.
+            CommandFailed: Compilation failed.
         """
         version = go_version()
         if not self._stale(programs, version):
@@ -206,7 +211,7 @@ class GoBuilder:
 
     @contextmanager
     def _lock(self) -> Iterator[None]:
-        """One build at a time per cache, whichever checkout or test asks for it."""
+        """Hold the cache's build lock, which serializes builds across all checkouts and tests."""
         stamps = self._places.bin / ".stamps"
         stamps.mkdir(parents=True, exist_ok=True)
         with (stamps / "lock").open("w") as lock:
@@ -225,7 +230,7 @@ class GoBuilder:
             self._progress.step(f"Go module {module}: {names}") as step,
             tempfile.TemporaryDirectory(prefix=".build-", dir=self._places.bin) as folder,
         ):
-            # Several packages with one -o need a folder; per-package flags take the pattern form.
+            # Building several packages at once requires a directory for -o and the `pattern=flags` form of -ldflags.
             flags = [f"-ldflags={p.package}={linker_flags(p, version_of(p, self._sources))}" for p in programs]
             packages = [program.package for program in programs]
             self._go(
@@ -244,13 +249,11 @@ class GoBuilder:
                 self._stamp(program).write_text(json.dumps(stamp))
 
     def _count(self, module: str, packages: list[str], step: Step) -> int:
-        """How many packages the build consists of; fetches the modules on the way."""
+        """Download the required modules and return the number of packages in the build."""
         return self._go(["list", "-deps", "-mod=readonly", *packages], module, step, 0)
 
     def _go(self, words: list[str], module: str, step: Step, total: int) -> int:
-        """Runs go and shows how far it is; returns the number of lines on standard output or, of a build, of
-        packages.
-        """
+        """Run `go` while reporting progress, and return the number of package names that it printed."""
         environment = {"CGO_ENABLED": "0", "GOFLAGS": "", "GOWORK": "off"}
         downloads = packages = 0
 

@@ -1,7 +1,6 @@
-"""OCI image archives, written from files alone: enough for images that are a few static binaries.
+"""Write reproducible OCI image archives for images that consist of a few static binaries.
 
-Layout and media types: OCI image specification 1.0 (image layout, manifest, configuration). The same input gives the
-same bytes.
+The layout and media types follow the OCI image specification 1.0.
 """
 
 from __future__ import annotations
@@ -32,7 +31,10 @@ class ImageConfig:
 
 
 def layer(files: Mapping[str, Path | bytes]) -> bytes:
-    """An uncompressed layer: path in the image → a file of the machine, or text. A path ending in "/" is a folder."""
+    """Return an uncompressed layer that maps each image path to a host file or to literal content.
+
+    A path that ends in "/" becomes a directory.
+    """
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w", format=tarfile.GNU_FORMAT) as archive:
         made: set[str] = set()
@@ -55,7 +57,7 @@ def layer(files: Mapping[str, Path | bytes]) -> bytes:
 
 
 def write_archive(target: Path, reference: str, content: bytes, config: ImageConfig) -> None:
-    """Writes an OCI archive of one layer that `ctr images import` takes under the name `reference`."""
+    """Write a single-layer OCI archive that `ctr images import` imports as `reference`."""
     blobs: dict[str, bytes | Path] = {}
 
     def put(kind: str, data: bytes) -> dict[str, object]:
@@ -85,7 +87,7 @@ def write_archive(target: Path, reference: str, content: bytes, config: ImageCon
 
 
 def archive_from_folder(folder: Path, target: Path, reference: str) -> None:
-    """An OCI archive from a folder in the layout of the `dir:` transport: manifest.json beside the blobs it names."""
+    """Convert a directory in the `dir:` transport layout (manifest.json and its blobs) into an OCI archive."""
     manifest = (folder / "manifest.json").read_bytes()
     content = json.loads(manifest)
     digests = [part["digest"].removeprefix("sha256:") for part in (content["config"], *content["layers"])]
@@ -93,7 +95,7 @@ def archive_from_folder(folder: Path, target: Path, reference: str) -> None:
 
 
 def _write(target: Path, reference: str, manifest: bytes, blobs: Mapping[str, bytes | Path]) -> None:
-    """The archive around a manifest and its blobs (hex digest → content), replaced whole."""
+    """Atomically write an archive from a manifest and its blobs, which are keyed by hex digest."""
     digest = hashlib.sha256(manifest).hexdigest()
     entry = {
         "mediaType": f"{MEDIA}.manifest.v1+json",
@@ -124,7 +126,7 @@ def _write(target: Path, reference: str, manifest: bytes, blobs: Mapping[str, by
 
 
 def copy_without(source: Path, target: IO[bytes], present: Collection[str]) -> None:
-    """Copies an OCI archive, leaving out the blobs whose digest ("sha256:…") the receiver has already."""
+    """Copy an OCI archive, omitting the blobs whose digests ("sha256:...") are in `present`."""
     with tarfile.open(source) as given, tarfile.open(fileobj=target, mode="w|") as reduced:
         for member in given:
             if member.isfile() and f"sha256:{member.name.removeprefix(BLOBS)}" not in present:

@@ -1,4 +1,4 @@
-"""The seed: a containerd root into which each image is imported once; nodes get it by hard links."""
+"""Maintain the seed: a containerd image store into which each image is imported once, and which nodes hard-link."""
 
 from __future__ import annotations
 
@@ -24,12 +24,13 @@ WITHOUT = (
     "io.containerd.cri.v1.images",
     "io.containerd.cri.v1.runtime",
     "io.containerd.nri.v1.nri",
-    "io.containerd.internal.v1.opt",  # would make a folder on the machine
+    # This plugin would create a directory on the host.
+    "io.containerd.internal.v1.opt",
 )
 
 
 def import_archive(ctr: Path, socket: Path | str, archive: Path) -> None:
-    """Imports an OCI archive into a containerd, where pods find it. Layers that it has are not sent again."""
+    """Import an OCI archive into containerd's Kubernetes namespace, skipping layers that are already present."""
     command = [str(ctr), "--address", str(socket), "--namespace", "k8s.io"]
     present = set(run([*command, "content", "ls", "--quiet"]).split())
     words = [*command, "images", "import", "-"]
@@ -40,20 +41,23 @@ def import_archive(ctr: Path, socket: Path | str, archive: Path) -> None:
             with process.stdin:
                 copy_without(archive, process.stdin, present)
         except BrokenPipeError:
-            pass  # its own words, below, say why it ended
+            # ctr has exited. Its output, which is read below, explains why.
+            pass
         output = process.stdout.read().decode(errors="replace")
     if process.returncode != 0:
         raise failure(words, process.returncode, output)
 
 
 class Seed:
+    """The cached containerd image store that every node's store is cloned from."""
+
     def __init__(self, places: Places, progress: Progress) -> None:
         self._places = places
         self._progress = progress
         self._list = places.cache / "seed.json"
 
     def ensure(self, archives: Sequence[Archive]) -> Path:
-        """The seed's folder, with these images current in it."""
+        """Import the archives that are missing or outdated, and return the store's directory."""
         wanted = {archive.reference: archive.key for archive in archives}
         present = self._present()
         changed = [archive for archive in archives if present.get(archive.reference) != archive.key]
@@ -63,7 +67,7 @@ class Seed:
             try:
                 self._import(changed)
             except CommandFailed:
-                # A seed that a crash left in pieces is cheaper made anew than repaired.
+                # A crash may have corrupted the store. Recreating it is simpler than repairing it.
                 shutil.rmtree(self._places.seed, ignore_errors=True)
                 self._list.unlink(missing_ok=True)
                 self._import(list(archives))
@@ -91,7 +95,7 @@ class Seed:
 
 
 class _Containerd:
-    """A containerd without CRI on the seed, in a mount namespace of its own; it dies with this process."""
+    """A temporary containerd without CRI that serves the seed store from a private mount namespace."""
 
     def __init__(self, places: Places, state: Path) -> None:
         self._places = places

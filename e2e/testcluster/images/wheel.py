@@ -1,7 +1,7 @@
-"""The product as a wheel with the data path in compiled form, made once for each state of its sources.
+"""Build and cache the Curve wheel with its mypyc-compiled data path.
 
-`make compiled` unpacks it for tests and benchmarks, and the image takes the same one in place of compiling again: both
-sides run Debian's C library and one version of Python. Compiling takes minutes, so the cache keeps the last few.
+`make compiled` unpacks the wheel for tests and benchmarks. The container image reuses it if the host has a compatible C
+library and Python. Compilation takes minutes, so the cache keeps the most recently used wheels.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ PRODUCT_SOURCES = ("pyproject.toml", "setup.py", "README.md", "requirements.lock
 KEPT = 4
 DAY = 86400.0
 BASE_LIBC = ("glibc", "2.36")
-"""The C library of the image's base, Debian 12."""
+"""The C library of the base image, Debian 12."""
 BASE_PYTHON = "cpython-311-x86_64-linux-gnu"
 
 
 def source_files(names: Sequence[str], repository: Path = REPOSITORY) -> list[Path]:
-    """The files that a build with these sources sees, sorted."""
+    """Return the sorted files below the given repository paths, excluding build artifacts."""
     found: list[Path] = []
     for name in names:
         path = repository / name
@@ -43,7 +43,7 @@ def _ignored(path: Path) -> bool:
 
 
 def fits_image() -> bool:
-    """Whether machine code made here runs in the image: the same Python, and a C library that is not newer."""
+    """Return whether extensions compiled on this host run in the image: same Python ABI, and no newer glibc."""
     name, version = platform.libc_ver()
     return (
         sysconfig.get_config_var("SOABI") == BASE_PYTHON
@@ -57,7 +57,7 @@ def _numbers(version: str) -> tuple[int, ...]:
 
 
 def key(repository: Path = REPOSITORY) -> str:
-    """Of everything that decides the wheel's content: sources, tools in the lock file, Python, C library."""
+    """Return the wheel's cache key, a hash of the sources, the lock file, the Python ABI and the C library."""
     digest = hashlib.sha256("\0".join((str(sysconfig.get_config_var("SOABI")), *platform.libc_ver())).encode())
     for file in source_files(PRODUCT_SOURCES, repository):
         digest.update(f"\0{file.relative_to(repository)}\0".encode() + file.read_bytes())
@@ -65,7 +65,7 @@ def key(repository: Path = REPOSITORY) -> str:
 
 
 def ensure(places: Places, repository: Path = REPOSITORY) -> Path:
-    """The folder that holds the wheel and nothing else; it is built if missing. Raises CommandFailed."""
+    """Build the wheel unless it is cached, and return the directory that contains only that wheel."""
     folder = places.wheels / key(repository)
     if folder.exists():
         os.utime(folder)
@@ -73,7 +73,7 @@ def ensure(places: Places, repository: Path = REPOSITORY) -> Path:
     places.wheels.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="build-", dir=places.wheels) as name:
         source, made = Path(name) / "source", Path(name) / "made"
-        # A copy: what an earlier build has left beside the sources would get into the wheel.
+        # Build from a copy, because artifacts of earlier builds in the source tree would end up in the wheel.
         for file in source_files(PRODUCT_SOURCES, repository):
             copy = source / file.relative_to(repository)
             copy.parent.mkdir(parents=True, exist_ok=True)
@@ -92,7 +92,7 @@ def ensure(places: Places, repository: Path = REPOSITORY) -> Path:
 
 
 def _compiler(places: Places, folder: Path) -> dict[str, str]:
-    """What has been compiled before, in another `folder`, is taken from ccache where that is installed."""
+    """Return the environment that enables ccache across build directories, or nothing if it is not installed."""
     if shutil.which("ccache") is None:
         return {}
     return {
@@ -105,7 +105,7 @@ def _compiler(places: Places, folder: Path) -> dict[str, str]:
 
 
 def unpack(places: Places, target: Path) -> None:
-    """Puts the compiled product into `target`, for PYTHONPATH."""
+    """Install the compiled wheel into `target`, for use on PYTHONPATH."""
     (wheel,) = ensure(places).glob("*.whl")
     shutil.rmtree(target, ignore_errors=True)
     command = [sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", "--no-deps", "--no-index"]

@@ -1,4 +1,4 @@
-"""The control plane: what its programs are told. Credentials lie in one folder, made by `write_credentials`."""
+"""Generate the credentials and command lines of the Kubernetes control plane."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ CLIENTS = {
 
 
 def write_credentials(folder: Path, url: str = API_URL) -> tuple[pki.Authority, pki.Credential]:
-    """Everything the control plane presents and trusts; returns the cluster's authority and the administrator.
+    """Write the control plane's keys, certificates and kubeconfigs, and return the CA and an admin credential.
 
-    url: of the API server, for its clients.
+    `url` is the API server address to put in the kubeconfigs.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     authority, front = pki.Authority("curve-box"), pki.Authority("curve-box-front-proxy")
@@ -43,7 +43,7 @@ def write_credentials(folder: Path, url: str = API_URL) -> tuple[pki.Authority, 
 
 
 def processes(places: Places, credentials: Path) -> list[ProcessSpec]:
-    """In the order in which they are started."""
+    """Return the control plane's processes in start order."""
     commands = [
         _etcd(places),
         apiserver(places.bin / "kube-apiserver", credentials),
@@ -75,7 +75,7 @@ def _etcd(places: Places) -> list[str]:
                 "listen-client-urls": ETCD_URL,
                 "advertise-client-urls": ETCD_URL,
                 "listen-peer-urls": "http://127.0.0.1:2380",
-                # The box does not outlive a power cut; its pods' own data is synced as ever.
+                # The test cluster need not survive a power failure. This does not affect fsync in pods.
                 "unsafe-no-fsync": "true",
                 "log-level": "warn",
             }
@@ -91,7 +91,7 @@ def apiserver(
     address: str = network.CONTROL_PLANE,
     port: int = API_PORT,
 ) -> list[str]:
-    """Its command line. etcd: URL of a member."""
+    """Return the command line of kube-apiserver. `etcd` is the client URL of an etcd member."""
     return [
         str(program),
         *_flags(
@@ -120,7 +120,7 @@ def apiserver(
                 "requestheader-extra-headers-prefix": "X-Remote-Extra-",
                 "proxy-client-cert-file": credentials / "front-proxy.crt",
                 "proxy-client-key-file": credentials / "front-proxy.key",
-                # The control plane runs no kube-proxy: webhooks and aggregated APIs are reached at their pods.
+                # The control plane has no kube-proxy, so it must reach webhooks and aggregated APIs by pod IP.
                 "enable-aggregator-routing": "true",
                 "v": 1,
             }
@@ -129,7 +129,7 @@ def apiserver(
 
 
 def manager(program: Path, credentials: Path) -> list[str]:
-    """Its command line."""
+    """Return the command line of kube-controller-manager."""
     config = credentials / "controller-manager.conf"
     return [
         str(program),

@@ -1,4 +1,4 @@
-"""A node: its folders and what its daemons are told. Its process 1 is `node_init`."""
+"""Generate the directories and daemon configuration of a test cluster node, whose PID 1 is `node_init`."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ PAUSE_IMAGE = "localhost/pause:box"
 NODE_INIT = Path(__file__).with_name("node_init.py")
 KUBELET_DIR = "/var/lib/kubelet"
 OTHER_KUBELET_DIR = "/var/lib/k0s/kubelet"
-"""Of the second node: clusters have nodes that were set up in different ways."""
-# Where a node's data lies on the machine's file system itself rather than in the overlay.
+"""The kubelet directory of the second node. It differs in order to test clusters with heterogeneous nodes."""
+# These node paths are bind mounts from the host's file system instead of being part of the overlay.
 BINDS = {
     "/var/lib/containerd": "containerd",
     "/var/lib/cni": "cni",
@@ -39,7 +39,7 @@ BINDS = {
 
 @dataclass(frozen=True)
 class Node:
-    """zone: its label, read once when the node is prepared; '' for none."""
+    """The static description of a node. `zone` is its zone label, or "" for none, and is used only by `prepare`."""
 
     places: Places
     net: NodeNetwork
@@ -59,11 +59,11 @@ class Node:
 
     @property
     def group(self) -> str:
-        """Below the box's control group."""
+        """The node's cgroup, relative to the cluster's cgroup."""
         return f"node-{self.net.number}"
 
     def prepare(self, authority: pki.Authority, proxy_config: str) -> None:
-        """The node's folders, credentials and configuration files, once per box. Image stores come from `seed`."""
+        """Create the node's directories, credentials and configuration files. This is called once per cluster."""
         config = self.data / "config"
         (config / "cni").mkdir(parents=True)
         identity = authority.issue(f"system:node:{self.name}", "system:nodes", [self.name, self.net.address])
@@ -82,9 +82,9 @@ class Node:
             (config / file).write_text(json.dumps(content, indent=1))
 
     def take_images(self, seed: Path) -> None:
-        """Gives the node the seed's image store: hard links for what never changes, copies of the databases that do."""
+        """Clone the seed image store, using hard links for immutable files and copies for the databases."""
         store = self.data / "containerd"
-        # Launched so that it dies with this process: a copy outliving a killed start would race with `down`.
+        # The copy must die with this process. Otherwise it could outlive a killed startup and race with `down`.
         run([*with_parent(), "cp", "--archive", "--link", "--no-target-directory", seed, store])
         for database in seed.rglob("*.db"):
             own = store / database.relative_to(seed)
@@ -152,8 +152,9 @@ class Node:
 
 
 def containerd_configuration() -> str:
-    """containerd 2: overlay snapshots, runc from Debian, no AppArmor, and no lowering of oom_score_adj, which needs a
-    capability.
+    """Return the containerd 2 configuration: overlayfs, Debian's runc, and no AppArmor.
+
+    Lowering oom_score_adj is disabled because it needs a capability that the host may not grant.
     """
     return f"""version = 3
 root = "/var/lib/containerd"
@@ -208,9 +209,10 @@ def kubelet_configuration(group: str) -> dict[str, Any]:
         "containerRuntimeEndpoint": f"unix://{CONTAINERD_SOCKET}",
         "oomScoreAdj": 0,
         "failSwapOn": False,
-        # Images cannot be fetched again: they are never collected.
+        # Disable image garbage collection, because there is no registry to pull images from again.
         "imageGCHighThresholdPercent": 100,
-        # Amounts, not shares: with a percentage a large disk that others fill would count as full long before it is.
+        # Use absolute thresholds. With percentages, a large shared disk would trigger eviction despite ample free
+        # space.
         "evictionHard": {
             "memory.available": "100Mi",
             "nodefs.available": "200Mi",
@@ -242,7 +244,7 @@ def proxy_configuration(name: str) -> dict[str, Any]:
         "clusterCIDR": network.POD_NETWORK,
         "clientConnection": {"kubeconfig": f"{CONFIG}/kube-proxy.conf"},
         "hostnameOverride": name,
-        # Nonzero would make it set a connection-tracking limit of the whole kernel.
+        # A nonzero value would make kube-proxy change the host-wide conntrack limit.
         "conntrack": {"maxPerCore": 0},
         "metricsBindAddress": "127.0.0.1:10249",
         "healthzBindAddress": "127.0.0.1:10256",

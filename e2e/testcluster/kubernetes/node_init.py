@@ -1,12 +1,11 @@
-"""Process 1 of a node. Standard library only: run by its path, inside fresh mount, PID, UTS, IPC and network
-namespaces.
+"""The init process (PID 1) of a test cluster node.
 
     python -I -S node_init.py CONFIGURATION.json
 
-It gives the node a file system of its own, an overlay over the machine's root, so that nothing a pod or a daemon writes
-through a host path reaches the machine or another node. Data that must be fast or large is bound in from ordinary
-folders. Then it starts the node's daemons, restarts those that end, and reaps every orphan. The node's power switch
-is the end of this process: the kernel then kills everything in its PID namespace.
+It runs in new mount, PID, UTS, IPC and network namespaces, and may use only the standard library. The node's root is an
+overlay over the host's root, so that writes to host paths reach neither the host nor other nodes. Directories for large
+or performance-sensitive data are bind mounts. The process then starts the node's daemons, restarts them when they exit,
+and reaps orphans. Killing it powers the node off, because the kernel then kills its whole PID namespace.
 """
 
 from __future__ import annotations
@@ -27,8 +26,7 @@ MS_PRIVATE, MS_SHARED = 1 << 18, 1 << 20
 MNT_DETACH = 2
 SYS_PIVOT_ROOT = {"x86_64": 155, "aarch64": 41}
 RESTART_DELAY = 1.0
-# The kubelet insists on these kernel-wide settings and would change them for the whole machine; a node sees private
-# files instead.
+# The kubelet requires these host-wide sysctls and would change them. Each node sees private files in their place.
 KERNEL_SETTINGS = {
     "vm/overcommit_memory": "1",
     "vm/panic_on_oom": "0",
@@ -68,7 +66,7 @@ def bind(source: Path, target: Path, *, recursive: bool = False, read_only: bool
 
 
 def build_root(config: dict[str, Any]) -> Path:
-    """Assembles the node's root below its data folder and returns it."""
+    """Mount the node's root file system below its data directory, and return its path."""
     data = Path(config["data"])
     root, upper, work = data / "root", data / "upper", data / "work"
     for folder in (root, upper, work):
@@ -92,7 +90,7 @@ def build_root(config: dict[str, Any]) -> Path:
 
 
 def private_kernel_settings(root: Path, files: Path) -> None:
-    """Files in place of kernel-wide settings, and a boot id of this start, by which Kubernetes notices a reboot."""
+    """Mask host-wide sysctls with private files, including a new boot ID so that Kubernetes detects reboots."""
     files.mkdir(exist_ok=True)
     settings = {**KERNEL_SETTINGS, "kernel/random/boot_id": str(uuid.uuid4())}
     for name, value in settings.items():
@@ -117,7 +115,7 @@ def write_identity(root: Path, name: str, address: str) -> None:
 
 
 def enter(root: Path) -> None:
-    """Makes `root` this process's root and forgets the machine's."""
+    """Pivot into `root` and unmount the host's root file system."""
     old = root / "run/machine"
     old.mkdir(exist_ok=True)
     os.chdir(root)
@@ -131,7 +129,7 @@ def enter(root: Path) -> None:
 
 
 class Daemons:
-    """The node's long-running programs: started in order, restarted when they end."""
+    """Starts the node's daemons in order and restarts them when they exit."""
 
     def __init__(self, specifications: list[dict[str, Any]]) -> None:
         self._specifications = specifications
@@ -144,7 +142,7 @@ class Daemons:
             self._await_socket(specification.get("socket"))
 
     def run(self) -> None:
-        """For ever: reap, restart."""
+        """Reap children and restart exited daemons forever."""
         while True:
             now = time.monotonic()
             for due in [entry for entry in self._due if entry[0] <= now]:
@@ -182,7 +180,7 @@ class Daemons:
                 self._due.append((time.monotonic() + RESTART_DELAY, specification))
 
     def _await_socket(self, path: str | None) -> None:
-        """Waits up to 30 s for a daemon that others depend on."""
+        """Wait up to 30 seconds for a daemon's socket to accept connections."""
         end = time.monotonic() + 30.0
         while path and time.monotonic() < end:
             with socket.socket(socket.AF_UNIX) as probe:

@@ -1,4 +1,4 @@
-"""Certificates of one box: made anew at every start, gone with it."""
+"""Issue the test cluster's certificates, which are regenerated at every start."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Credential:
     key: str
 
     def save(self, folder: Path, name: str) -> None:
-        """As `name`.crt and `name`.key in `folder`."""
+        """Write `name`.crt and `name`.key to a directory."""
         (folder / f"{name}.crt").write_text(self.certificate)
         write_secret(folder / f"{name}.key", self.key)
 
@@ -44,7 +44,7 @@ def write_secret(path: Path, text: str) -> None:
 
 
 class Authority:
-    """A certificate authority."""
+    """A self-signed certificate authority with a newly generated key."""
 
     def __init__(self, name: str) -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
@@ -66,7 +66,7 @@ class Authority:
         return self._certificate.public_bytes(serialization.Encoding.PEM).decode()
 
     def issue(self, name: str, organization: str = "", alternatives: Sequence[str] = ()) -> Credential:
-        """A certificate for client and server use; Kubernetes reads user and group from `name` and `organization`."""
+        """Issue a client and server certificate. Kubernetes treats `name` as the user and `organization` as the group."""
         attributes = [x509.NameAttribute(NameOID.COMMON_NAME, name)]
         if organization:
             attributes.insert(0, x509.NameAttribute(NameOID.ORGANIZATION_NAME, organization))
@@ -109,7 +109,7 @@ def _alternative(text: str) -> x509.GeneralName:
 
 
 def save_signing_key(folder: Path, name: str) -> None:
-    """The RSA key pair that signs service account tokens: `name`.key and `name`.pub."""
+    """Generate the RSA key pair for service account tokens, and write it to `name`.key and `name`.pub."""
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     write_secret(folder / f"{name}.key", pem_of_key(key))
     public = key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
@@ -117,7 +117,7 @@ def save_signing_key(folder: Path, name: str) -> None:
 
 
 def kubeconfig(server: str, authority: str, client: Credential) -> str:
-    """A kubeconfig (JSON is YAML) with everything inside. `authority` is the CA's certificate as PEM."""
+    """Return a self-contained kubeconfig as JSON. `authority` is the CA certificate in PEM format."""
 
     def encoded(text: str) -> str:
         return base64.b64encode(text.encode()).decode()
