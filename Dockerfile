@@ -1,19 +1,19 @@
-# One image for every role of the product: `docker build .`
-# The secrets are optional: package sources, pip configuration and CA certificates of a build machine without direct access
-# to the public ones. They are mounted while a step runs and are never part of a layer.
+# Builds the single image that runs every Curve component: `docker build .`
+# The build secrets are optional. They supply apt sources, pip configuration and CA certificates on machines that cannot
+# reach the public repositories. They are mounted only while a step runs and never become part of a layer.
 ARG BASE=python:3.11-slim-bookworm
 
 FROM ${BASE} AS runtime
 ENV PATH=/opt/curve/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONUNBUFFERED=1
-# What the volume host, the chunk server and the CSI node plugin run: mkfs, fsck, blkid, losetup, mount, fusermount3.
+# Tools for the volume host, chunkserver and CSI node plugin: mkfs, fsck, blkid, losetup, mount, fusermount3.
 RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     apt-get update \
     && apt-get install -y --no-install-recommends e2fsprogs fuse3 mount util-linux xfsprogs \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log \
     && useradd --uid 10001 --no-create-home --home-dir / --shell /usr/sbin/nologin curve
 
-# What tests run in pods: a load generator that verifies, Python, the usual commands.
+# The image for test pods, with fio, Python and common command-line tools.
 FROM runtime AS workload
 RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     apt-get update \
@@ -21,7 +21,7 @@ RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 CMD ["sleep", "infinity"]
 
-# The locked dependencies in an environment of their own. pip is there only while it is needed.
+# Install the locked dependencies into a virtual environment. pip is removed afterwards.
 FROM runtime AS environment
 COPY requirements.runtime.lock /opt/curve/
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=ca,target=/run/build-ca.crt \
@@ -31,7 +31,7 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=ca,ta
        -r /opt/curve/requirements.runtime.lock \
     && rm -rf /tmp/pip
 
-# What turns the data path's modules into machine code: a compiler, and the tools of the lock file.
+# Build tools for compiling the data path: a C compiler and the locked development dependencies.
 FROM environment AS tools
 RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     apt-get update \
@@ -44,10 +44,10 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=ca,ta
     python3 -m venv /build/venv \
     && /build/venv/bin/pip install --no-cache-dir --require-hashes --no-deps -r /build/requirements.lock
 
-# A wheel of the product that was made before, for builds that give one: `--build-context wheels=FOLDER`.
+# To use a prebuilt Curve wheel, override this empty stage with `--build-context wheels=DIRECTORY`.
 FROM scratch AS wheels
 
-# The product alone, in an environment at the same place. `--build-arg COMPILE=0` leaves it in pure Python.
+# Install only Curve, into an empty environment at the same path. `--build-arg COMPILE=0` skips compilation.
 FROM tools AS product
 ARG COMPILE=1
 WORKDIR /build/source
@@ -64,6 +64,6 @@ RUN --mount=type=bind,from=wheels,target=/run/wheels \
     && /build/venv/bin/pip --python /opt/curve/bin/python install --no-deps --no-index /build/wheels/*.whl
 
 FROM environment AS curve
-# The one layer that a change of the product's code renews.
+# This is the only layer that changes when Curve's source code changes.
 COPY --from=product /opt/curve /opt/curve
 CMD ["curve", "--help"]

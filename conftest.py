@@ -1,5 +1,7 @@
-"""For every test run: Hypothesis does not judge time, and figures that passing tests print (stalls, durations) are
-repeated at the end, for whoever reads the log of CI."""
+"""Configure all test runs: load the runner's plugins, disable Hypothesis deadlines, and summarize measurements.
+
+Stalls and durations that passing tests print are repeated at the end of the run, so that they appear in CI logs.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ from hypothesis import HealthCheck, settings
 
 pytest_plugins = ["tests.runner.retry", "tests.runner.sharding"]
 
-# A busy machine is no mistake of the code: nothing here judges time.
+# Disable time limits, because a busy machine is not a bug in the code.
 settings.register_profile("curve", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("curve")
 

@@ -1,9 +1,11 @@
-"""The hot modules of the data path as C extensions, made by mypyc from the same source: only with CURVE_COMPILE=1.
+"""Compile the hot modules of the data path into C extensions with mypyc, if CURVE_COMPILE=1.
 
-`make compiled` builds them beside the checkout's own modules, which stay pure Python: everything runs without them.
-What is compiled keeps to what mypyc can do: no generators that are async, no weak references, no attributes added from
-outside (tests that plant mistakes patch the pure form), types that are true at run time, no `slice` objects, no wait
-in an `except` or a `finally`.
+`make compiled` builds them into a separate directory. The checkout stays pure Python, and everything also runs without
+the extensions.
+
+Modules in `HOT` must stay within what mypyc supports: no async generators, no weak references, no attributes added from
+outside (mutation tests patch the pure Python form), no `slice` objects, no `await` in `except` or `finally`, and only
+annotations that are true at run time.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ HOT = {
 }
 
 arguments = {}
-# Only where something is built: the same file is asked for the metadata, too.
+# Compile only for a real build, because this file is also executed to read the package metadata.
 if os.environ.get("CURVE_COMPILE") == "1" and {"bdist_wheel", "build_ext"} & set(sys.argv):
     from mypyc.build import mypycify
 

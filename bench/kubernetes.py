@@ -1,9 +1,8 @@
-"""Claims and pods on a running box (`make up`): `python -m bench.kubernetes`.
+"""Measure PVC and pod startup times on the running test cluster (`make up`).
 
-Three figures. A claim from its creation until it is Bound; a pod with a new volume from its creation (its claim is
-created with it) until it is Ready; `--burst` claims created at once until the last is Bound. Moments are those at which
-a watch of the API server tells them, so nothing is added by asking. Everything made is deleted again, also what an
-earlier run that was killed has left: it carries a label.
+It measures the time from creating a PVC until it is Bound, from creating a pod and its PVC until the pod is Ready, and
+from creating `--burst` PVCs together until the last is Bound. Times come from API server watches, so polling adds no
+delay. All objects are labeled and deleted afterwards, including those left by a killed run.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ PATIENCE = 180.0
 
 @dataclass
 class Figures:
-    """Seconds. bound, ready: one per round; burst: of each round, until the last claim; sizes of the burst."""
+    """The measured seconds for each round, and the number of PVCs (`claims`) in a burst."""
 
     bound: list[float] = field(default_factory=list)
     ready: list[float] = field(default_factory=list)
@@ -59,7 +58,7 @@ def is_ready(item: Mapping[str, Any]) -> bool:
 
 
 class Watch:
-    """The first moment (monotonic clock) at which each named object fulfilled the condition."""
+    """Records the monotonic time at which each watched object first met a condition."""
 
     def __init__(self, condition: Callable[[Mapping[str, Any]], bool]) -> None:
         self._condition = condition
@@ -79,7 +78,11 @@ class Watch:
             self._changed.notify_all()
 
     def last(self, names: list[str], patience: float) -> float:
-        """The moment of the last of `names`. Raises RuntimeError when one has not come after `patience` seconds."""
+        """Wait until all named objects have met the condition, and return the latest time.
+
+        Raises:
+            RuntimeError: The timeout expired or the watch ended first.
+        """
         deadline = time.monotonic() + patience
         with self._changed:
             while True:
@@ -94,7 +97,7 @@ class Watch:
 
 
 def documents(read: Callable[[int], str]) -> Iterator[dict[str, Any]]:
-    """JSON documents of a stream without separators, each as soon as it is whole. read: "" at the end."""
+    """Yield each document from a stream of concatenated JSON as soon as it is complete. `read` returns "" at EOF."""
     decoder = json.JSONDecoder()
     buffer = ""
     while True:
@@ -149,6 +152,8 @@ def labelled(document: dict[str, Any]) -> dict[str, Any]:
 
 
 class Measurement:
+    """Runs the measurements and cleans up the objects that they create."""
+
     def __init__(self, box: Box, options: argparse.Namespace, say: Say) -> None:
         self._box, self._options, self._say = box, options, say
         self.figures = Figures(claims=options.burst)
@@ -216,9 +221,9 @@ def table(figures: Figures) -> Table:
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.kubernetes", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=5, help="of a claim and of a pod")
+    parser.add_argument("--rounds", type=int, default=5, help="number of single PVC and pod measurements")
     parser.add_argument("--bursts", type=int, default=1)
-    parser.add_argument("--burst", type=int, default=100, help="claims of a burst")
+    parser.add_argument("--burst", type=int, default=100, help="number of PVCs in a burst")
     parser.add_argument("--output", type=Path, default=Path("build/kubernetes.json"))
     options = parser.parse_args(argv)
     if options.burst < 1 or options.rounds < 0 or options.bursts < 0:
@@ -231,7 +236,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     box = Box()
     if not box.running():
-        sys.exit("bench: there is no box; start one with `make up`")
+        sys.exit("bench: the test cluster is not running; start it with `make up`")
     measurement = Measurement(box, options, progress())
     try:
         measurement.all()

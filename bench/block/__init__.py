@@ -1,1 +1,1 @@
-"""The block package."""
+"""Benchmarks for block volumes: throughput, latency, stalls during faults, rebuilds and resource usage."""

@@ -1,14 +1,14 @@
-"""Block volumes beside the raw disk they lie on: `python -m bench.block`, or `make bench`. Needs root and fio.
+"""Compare block volumes with the raw disk that stores them (`make bench`). Requires root and fio.
 
-Starts a playground of its own (three replicas, all on the disk of --dir), attaches a volume as a loop device over FUSE
-and another as NBD, and runs the same fio jobs on a file of that disk, on the device and through NBD. "bare" is the
-least that three replicas cost on this machine, "unsynced" the same without syncs: see `bench.block.baseline`. Prints one table
-and writes `build/bench.json`: {job: {"raw": …, "bare": …, "fuse": …, "nbd": …, "cpu_us": {process: …}}}, IOPS, or MiB/s
-for 1m.
+The benchmark starts a playground with three replicas on the disk of --dir, and runs the same fio jobs on these targets:
+- raw: a file on the disk. Its writes may reach only the disk's cache, so `raw_sync` repeats them with O_SYNC.
+- bare, unsynced: a minimal three-way replicator, with and without syncs (see `bench.block.baseline`).
+- fuse: a volume that is attached as a loop device over FUSE.
+- nbd: a volume that is served over NBD.
 
-cpu_us is CPU time per request of each process, user and system, during the run on FUSE ("cpu_us_nbd": through NBD).
-All values of a run come from one machine at one time; only their ratios mean something elsewhere. "raw" writes without
-a sync reach the disk's cache at most, while ours are on three replicas: "raw_sync" is the raw disk with O_SYNC.
+It prints a table and writes `build/bench.json` as {job: {target: value}}, in IOPS, or in MiB/s for the 1 MiB jobs.
+`cpu_us` and `cpu_us_nbd` give each process's CPU time per request on the fuse and nbd targets. Only ratios within one
+run are comparable across machines.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ TARGETS = ("raw", "bare", "unsynced", "fuse", "nbd")
 
 
 class Meter:
-    """CPU seconds of the cluster's processes, data processes of volumes included."""
+    """Reads the CPU time and memory of the cluster's processes, including the volumes' data processes."""
 
     def __init__(self, cluster: Rig) -> None:
         self._names = cluster.processes()
@@ -54,6 +54,8 @@ class Meter:
 
 
 class Bench:
+    """Runs the selected fio jobs on the selected targets and collects the results."""
+
     def __init__(self, options: argparse.Namespace, say: Callable[[str], None]) -> None:
         self.options = options
         self.say = say
@@ -82,7 +84,7 @@ class Bench:
         file.unlink()
 
     def _bare(self, directory: Path, target: str) -> None:
-        """What only reads does not sync: left out of "unsynced"."""
+        """Measure the baseline replicator. Read-only jobs are skipped for "unsynced", because they never sync."""
         with baseline.serve(directory, self.options.size, synced=target == "bare") as place:
             self.say(f"{target}: filling")
             fill("nbd", place, size=self.options.size, report=directory / "fill.json")
@@ -127,7 +129,7 @@ class Bench:
         self.say(f"{target} {job.key}: {result.value:,.0f} {job.unit}")
 
     def _run(self, job: Job, target: str, place: str, directory: Path, extra: tuple[str, ...] = ()) -> Result:
-        # What earlier jobs have left in the page cache would be written during this one.
+        # Flush first, so that writeback from earlier jobs does not disturb this one.
         subprocess.run(["sync", "-f", str(directory)], check=True, timeout=300)
         return run(
             job,
@@ -141,7 +143,7 @@ class Bench:
 
 
 def table(results: dict[str, dict[str, Any]], jobs: list[Job]) -> Table:
-    """Values, ratios of the same run, goals; µs of CPU per request, chunkservers together."""
+    """Format the results with their ratios, goals and CPU microseconds per request."""
     titles = [
         "JOB", "RAW", "RAW SYNC", "BARE", "UNSYNCED", "NBD", "/RAW", "/BARE", "AT LEAST", "AIM", "",
         "FUSE", "/RAW", "/NBD", "", "CPU µs/OP: VOLUME", "3 CHUNKSERVERS",
@@ -172,18 +174,23 @@ def table(results: dict[str, dict[str, Any]], jobs: list[Job]) -> Table:
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.block", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--runtime", type=float, default=5.0, help="seconds per job and target")
-    parser.add_argument("--size", type=parse_size, default=512 * MiB, help="area the jobs work on")
+    parser.add_argument("--size", type=parse_size, default=512 * MiB, help="size of the test area")
     parser.add_argument(
-        "--dir", type=Path, default=None, help="on the disk to measure; default: the temporary directory"
+        "--dir", type=Path, default=None, help="directory on the disk to measure (default: the temporary directory)"
     )
     parser.add_argument(
-        "--targets", type=output.some_of(TARGETS), default=",".join(TARGETS), help="some of " + ",".join(TARGETS)
+        "--targets",
+        type=output.some_of(TARGETS),
+        default=",".join(TARGETS),
+        help="comma-separated subset of " + ",".join(TARGETS),
     )
-    parser.add_argument("--jobs", type=output.some_of(KEYS), default="", help="some of the jobs, comma-separated")
+    parser.add_argument(
+        "--jobs", type=output.some_of(KEYS), default="", help="comma-separated jobs to run (default: all)"
+    )
     parser.add_argument("--output", type=Path, default=Path("build/bench.json"))
     parser.add_argument(
         "--record", type=Path, nargs="?", const=HISTORY, default=None, metavar="FILE",
-        help="add the figures to bench/history.jsonl, or to FILE",
+        help="append the results to bench/history.jsonl, or to FILE",
     )  # fmt: skip
     return parser.parse_args(argv)
 
@@ -194,7 +201,7 @@ def main() -> None:
     if "\tnbd" not in subprocess.run(["fio", "--enghelp"], capture_output=True, text=True).stdout:
         print("bench: this fio has no nbd engine; leaving out what needs it", file=sys.stderr)
         options.targets = [target for target in options.targets if target in ("raw", "fuse")]
-    # A polite end also takes the playground down.
+    # Treat SIGTERM like Ctrl-C, so that the playground is torn down.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     say = progress()
     bench = Bench(options, say)

@@ -1,11 +1,11 @@
-"""The least that three replicas cost on a machine: the target `bare` of `python -m bench.block`.
+"""A minimal three-way replicator that gives an upper bound for any replicated volume on this machine.
 
-Four processes do what every replicated volume must do and nothing else. The door speaks NBD on the node and passes
-requests on; the leader writes to its log, as do two followers, and answers when it and one of them have synced. There
-are no elections, no checksums, no fencing and no recovery, and all calls block. What these four do not reach is beyond
-the machine, not a matter of the product.
+This is the `bare` target of `python -m bench.block`. Four processes do only what every replicated volume must do. A
+frontend ("door") speaks NBD and forwards requests. The leader and two followers append writes to their logs, and the
+leader replies once it and one follower have synced. There are no elections, checksums, fencing or recovery, and all
+calls block. Performance that this code cannot reach is limited by the machine, not by Curve.
 
-`unsynced` is the same without the syncs: what the processors alone allow, and not durable.
+The `unsynced` target omits the syncs. It is not durable and shows what the CPUs alone allow.
 """
 
 from __future__ import annotations
@@ -30,12 +30,14 @@ from curve_storage.units import KiB, MiB
 
 _LOG = 64 * MiB
 _LARGE = 64 * KiB
-"""Bytes from which a write goes to its place at once, not to the log first."""
+"""Writes of at least this many bytes bypass the log and go directly to the data file."""
 _BUFFER = 16 * MiB
 _COUNT = Struct("<Q")
 
 
 class Request(NamedTuple):
+    """A parsed NBD request."""
+
     kind: int
     cookie: int
     offset: int
@@ -44,7 +46,7 @@ class Request(NamedTuple):
 
 
 class Requests:
-    """What arrives on a connection, as long as it lives."""
+    """Parses the stream of NBD requests on a connection."""
 
     def __init__(self, source: socket.socket) -> None:
         self._source = source
@@ -53,9 +55,13 @@ class Requests:
         self.raw = self._buffer[:0]
 
     def receive(self) -> list[Request]:
-        """The whole ones that are here now; `raw` is all of them as they came. Valid until the next call.
+        """Receive once, and return the complete requests in the buffer.
 
-        Raises EOFError when the connection has ended."""
+        The requests, and their wire bytes in `raw`, are valid until the next call.
+
+        Raises:
+            EOFError: The connection was closed.
+        """
         buffer = self._buffer
         if self._begin == self._end or self._end > _BUFFER // 2:
             rest = bytes(buffer[self._begin : self._end])
@@ -80,7 +86,7 @@ class Requests:
 
 
 class Replica:
-    """A log that goes round, and the data; both are written once before, so that a sync concerns no metadata."""
+    """A circular log and a data file. Both are written in full first, so that syncs need not update metadata."""
 
     def __init__(self, directory: Path, name: str, size: int, *, synced: bool = True) -> None:
         self._synced = synced
@@ -89,7 +95,7 @@ class Replica:
         self._end = 0
 
     def write(self, writes: list[Request]) -> None:
-        """Durable when it returns, if this replica syncs."""
+        """Write small requests to the log and large ones to the data file, syncing unless that is disabled."""
         small = [write.data for write in writes if write.length < _LARGE]
         for write in writes:
             if write.length >= _LARGE:
@@ -104,7 +110,7 @@ class Replica:
             self._end += size
 
     def settle(self, writes: list[Request]) -> None:
-        """Brings to their place what only the log has."""
+        """Copy the logged small writes to the data file."""
         for write in writes:
             if write.length < _LARGE:
                 os.pwrite(self._data, write.data, write.offset)
@@ -123,7 +129,7 @@ def _filled(path: Path, size: int) -> int:
 
 
 def follow(replica: Replica, leader: socket.socket) -> None:
-    """Answers with the number of writes that are durable here."""
+    """Run a follower, which acknowledges each batch with its total count of durable writes."""
     requests, count = Requests(leader), 0
     while True:
         writes = [request for request in requests.receive() if request.kind == nbd.Command.WRITE]
@@ -135,6 +141,7 @@ def follow(replica: Replica, leader: socket.socket) -> None:
 
 
 def lead(replica: Replica, door: socket.socket, followers: list[socket.socket]) -> None:
+    """Run the leader, which replies to a write once it is durable locally and on one follower."""
     requests, count, copied = Requests(door), 0, 0
     waiting: deque[tuple[int, bytes]] = deque()
     poll = select.epoll()
@@ -182,13 +189,14 @@ def _head(request: Request) -> bytes:
 
 
 def open_door(listener: socket.socket, leader: socket.socket, size: int) -> None:
-    """One connection after the other; a thread for each direction."""
+    """Run the NBD frontend, which relays one client at a time to the leader with a thread per direction."""
     clients: list[socket.socket] = []
 
     def answer() -> None:
         buffer = memoryview(bytearray(_BUFFER))
         while got := leader.recv_into(buffer):
-            with suppress(OSError):  # a client that went before its answers came
+            # The client may have disconnected before its replies arrived.
+            with suppress(OSError):
                 clients[-1].sendall(buffer[:got])
 
     threading.Thread(target=answer, daemon=True).start()
@@ -212,7 +220,7 @@ def open_door(listener: socket.socket, leader: socket.socket, size: int) -> None
 
 
 def _pair() -> tuple[socket.socket, socket.socket]:
-    """Two ends over TCP, as between nodes."""
+    """Return both ends of a loopback TCP connection, which stands in for a link between nodes."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         one = socket.create_connection(listener.getsockname())
         other, _ = listener.accept()
@@ -223,7 +231,10 @@ def _pair() -> tuple[socket.socket, socket.socket]:
 
 @contextmanager
 def serve(directory: Path, size: int, *, synced: bool = True) -> Iterator[str]:
-    """The four processes, with `size` bytes in `directory`, which `rig.workspace` has made; gives the NBD socket."""
+    """Run the four processes with a volume of `size` bytes, and yield the path of the NBD socket.
+
+    `directory` must come from `bench.harness.cluster.workspace`.
+    """
     place = str(directory / "bare.socket")
     with ExitStack() as stack:
         listener = stack.enter_context(socket.socket(socket.AF_UNIX))

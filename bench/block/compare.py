@@ -1,10 +1,11 @@
-"""Two commits alternately in one go: `python -m bench.block.compare A B --jobs write_4k_qd32`, or `make bench-compare`.
+"""Compare the block performance of two commits (`make bench-compare`).
 
-Each commit's product code is checked out to `build/compare-…` and run with this environment's packages and the present
-benchmark. Both clusters run all the time and are loaded in short turns, A B, B A, …: a shared machine changes its speed
-by a third within a minute, and that has to meet both. Printed per job: the median of the rounds' ratios B/A, where it
-lies with 95 % confidence, the least and the greatest.
-`--prepare` is a command to run in each checkout first (a build step).
+    python -m bench.block.compare A B --jobs write_4k_qd32
+
+Each commit is checked out to `build/compare-*` and runs with this environment's packages. Both clusters stay up and are
+loaded in short alternating runs (A B, B A, ...), because the speed of a shared machine can change by a third within a
+minute and must affect both equally. For each job the report shows the median ratio B/A, its 95% confidence interval,
+and the minimum and maximum. `--prepare` runs a build command in each checkout first.
 """
 
 from __future__ import annotations
@@ -34,12 +35,13 @@ from bench.harness.history import ROOT
 
 PREFIX = "compare-"
 SOURCES = ("storage_daemon", "operator", "csi")
-Round = tuple[Mapping[str, Any], Mapping[str, Any]]  # {job: {target: value}} of A and of B
+# The results of commits A and B in one round, each as {job: {target: value}}.
+Round = tuple[Mapping[str, Any], Mapping[str, Any]]
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """a, b: medians; ratios B/A per round."""
+    """The results of one job on one target: the median of each commit, and the ratio B/A of each round."""
 
     job: str
     target: str
@@ -53,14 +55,14 @@ class Comparison:
 
     @property
     def interval(self) -> tuple[float, float]:
-        """Of the median, with about 95 % confidence (by the sign test); all ratios when there are few."""
+        """The approximate 95% confidence interval of the median (sign test), or the full range for few rounds."""
         ordered, count = sorted(self.ratios), len(self.ratios)
         outside = max(0, int((count - 1.96 * math.sqrt(count)) / 2) - 1)
         return ordered[outside], ordered[-1 - outside]
 
 
 def compare(rounds: Sequence[Round], jobs: Sequence[str], targets: Sequence[str]) -> list[Comparison]:
-    """Rounds in which either has no figure are left out; a job without any is left out."""
+    """Compare the commits for each job and target, ignoring rounds in which either has no result."""
     found = []
     for job in jobs:
         for target in targets:
@@ -107,7 +109,7 @@ def resolve(name: str) -> str:
 
 @contextmanager
 def checkouts(build: Path, commits: Sequence[str], say: Say) -> Iterator[list[Path]]:
-    """Worktrees without a branch, removed afterwards, also those that a killed run left."""
+    """Yield a detached git worktree for each commit, and remove them afterwards, along with any stale ones."""
     build.mkdir(parents=True, exist_ok=True)
     with (build / f"{PREFIX}lock").open("w") as lock:
         try:
@@ -137,7 +139,7 @@ def _remove_all(build: Path, say: Say) -> None:
 
 
 def environment(place: Path) -> dict[str, str]:
-    """In which `curve_storage` is that of the checkout; everything else is as here."""
+    """Return an environment that imports Curve from the given checkout."""
     return {
         **os.environ,
         "PYTHONPATH": os.pathsep.join(str(place / source) for source in SOURCES),
@@ -146,7 +148,7 @@ def environment(place: Path) -> dict[str, str]:
 
 
 def verify(place: Path) -> None:
-    """Raises RuntimeError when another copy of the product would be measured."""
+    """Raise RuntimeError if `curve_storage` would be imported from outside the checkout."""
     done = subprocess.run(
         [sys.executable, "-c", "import curve_storage; print(curve_storage.__file__)"],
         env=environment(place),
@@ -161,7 +163,7 @@ def verify(place: Path) -> None:
 
 @contextmanager
 def side(place: Path, options: argparse.Namespace) -> Iterator[dict[str, str]]:
-    """The cluster of one checkout: {target: where fio finds it}. Raises RuntimeError."""
+    """Run a cluster from one checkout, and yield the device or socket path of each target."""
     # Each commit starts its cluster with its own harness, because module names differ between commits.
     worker = "bench.side" if (place / "bench" / "side.py").exists() else "bench.block.compare_worker"
     argv = [sys.executable, "-m", worker, *options.targets, *([f"--dir={options.dir}"] if options.dir else [])]
@@ -176,16 +178,18 @@ def side(place: Path, options: argparse.Namespace) -> Iterator[dict[str, str]]:
             raise RuntimeError(f"the cluster of {place.name} has not started:\n{log.read_text()[-2000:]}")
         yield dict(json.loads(ready))
     finally:
-        process.communicate(timeout=900)  # it takes its cluster down
+        # Closing its standard input makes the worker tear its cluster down.
+        process.communicate(timeout=900)
 
 
 def one_round(sides: Sequence[Mapping[str, str]], options: argparse.Namespace, report: Path, *, first: int) -> Round:
-    """first: the side that begins each pair."""
+    """Run every job on both clusters. `first` is the index of the cluster that goes first in each pair."""
     results: tuple[dict[str, Any], dict[str, Any]] = ({}, {})
     for job in (job for job in JOBS if job.key in options.jobs):
         for target in options.targets:
             for number in (first, 1 - first):
-                os.sync()  # what the other has left in the page cache would be written during this job
+                # Flush first, so that the other cluster's writeback does not disturb this job.
+                os.sync()
                 result = run(job, target, sides[number][target], size=SIZE, runtime=options.runtime, report=report)
                 results[number].setdefault(job.key, {})[target] = round(result.value, 1)
     return results
@@ -193,15 +197,15 @@ def one_round(sides: Sequence[Mapping[str, str]], options: argparse.Namespace, r
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.block.compare", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("a", help="a commit")
-    parser.add_argument("b", help="the commit compared with it")
+    parser.add_argument("a", help="the baseline commit")
+    parser.add_argument("b", help="the commit to compare with the baseline")
     parser.add_argument(
         "--jobs", type=output.some_of(KEYS), default="write_4k_qd1,write_4k_qd32,read_4k_qd1,read_4k_qd32"
     )
     parser.add_argument("--targets", type=output.some_of(("nbd", "fuse")), default="nbd", help="some of nbd,fuse")
     parser.add_argument("--rounds", type=int, default=30)
     parser.add_argument("--runtime", type=float, default=1.0, help="seconds per job and round")
-    parser.add_argument("--dir", type=Path, default=None, help="on the disk to measure")
+    parser.add_argument("--dir", type=Path, default=None, help="directory on the disk to measure")
     parser.add_argument("--prepare", default="", help="shell command to run in each checkout first")
     parser.add_argument("--output", type=Path, default=Path("build/compare.json"))
     options = parser.parse_args(argv)

@@ -1,6 +1,7 @@
-"""One side of `bench.block.compare`: a cluster of the code on PYTHONPATH with filled volumes, until standard input ends.
+"""Run one of the two clusters of `bench.block.compare` until standard input is closed.
 
-Prints one line of JSON when it is ready: {target: place}.
+The cluster uses the code on PYTHONPATH. When its volumes are filled, this prints one JSON line that maps each target to
+its device or socket path.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from bench.harness.cluster import passes, progress, rig, workspace
 from curve_storage.units import GiB, MiB
 
 SIZE: Final = 512 * MiB
-"""The area that jobs work on."""
+"""The size in bytes of the area that the jobs read and write."""
 
 
 def main() -> None:

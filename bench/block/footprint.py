@@ -1,9 +1,8 @@
-"""Memory and idle CPU of a cluster of three chunkservers: `python -m bench.block.footprint`. Needs root and fio.
+"""Measure the memory and idle CPU usage of a three-chunkserver cluster. Requires root and fio.
 
-Two clusters, one after the other. Memory of each chunkserver with 100 copysets: idle, then the highest
-seen while fio writes and reads through NBD (4 KiB at depth 32, then 1 MiB at depth 4). Idle CPU with 300 copysets: of
-every process of the cluster, over `--watch` seconds after it has come to rest. Copysets are those of the one pool:
-each has a replica on every chunkserver.
+The first cluster has 100 copysets. Each chunkserver's memory is measured when idle, and at its peak while fio writes
+and reads through NBD (4 KiB at depth 32, then 1 MiB at depth 4). The second cluster has 300 copysets. The CPU usage of
+all its processes is measured for `--watch` seconds once it is idle. Every copyset has a replica on every chunkserver.
 """
 
 from __future__ import annotations
@@ -33,7 +32,8 @@ from curve_storage.units import GiB, MiB, format_size, parse_size
 MB = 1_000_000
 IDLE = Goal(150 * MB, 100 * MB)
 LOADED = Goal(400 * MB, 300 * MB)
-IDLE_CPU = Goal(3.0, 1.0)  # per cent of a core, the whole cluster
+# Percent of one core, for the whole cluster.
+IDLE_CPU = Goal(3.0, 1.0)
 LOAD_JOBS = ("write_4k_qd32", "read_4k_qd32", "write_1m_qd4", "read_1m_qd4")
 POOL = "default"
 SETTLE = 120.0
@@ -41,7 +41,13 @@ SETTLE = 120.0
 
 @dataclass
 class Footprint:
-    """idle, loaded: bytes (rss, pss, private) by chunkserver; cpu: per cent of a core by process, idle."""
+    """The results of a run.
+
+    Attributes:
+        idle: The rss, pss and private bytes of each idle chunkserver.
+        loaded: The peaks of those values under load.
+        cpu: The idle CPU usage of each process, in percent of one core.
+    """
 
     copysets_memory: int
     copysets_cpu: int
@@ -60,7 +66,7 @@ def chunkserver_memory(cluster: Rig) -> dict[str, dict[str, int]]:
 
 
 def highest(a: dict[str, dict[str, int]], b: dict[str, dict[str, int]]) -> dict[str, dict[str, int]]:
-    """By name and kind; what only one has is kept."""
+    """Merge two memory readings, keeping the maximum of each value."""
     found = {name: dict(kinds) for name, kinds in a.items()}
     for name, kinds in b.items():
         mine = found.setdefault(name, {})
@@ -71,7 +77,7 @@ def highest(a: dict[str, dict[str, int]], b: dict[str, dict[str, int]]) -> dict[
 
 @contextmanager
 def watched(cluster: Rig, into: Footprint, every: float = 0.5) -> Iterator[None]:
-    """Notes the highest memory while the block runs."""
+    """Record the chunkservers' peak memory in `into` while the block runs."""
     done = threading.Event()
 
     def look() -> None:
@@ -89,7 +95,7 @@ def watched(cluster: Rig, into: Footprint, every: float = 0.5) -> Iterator[None]
 
 
 def add_copysets(cluster: Rig, wanted: int, say: Say) -> int:
-    """Adds a pool, so that there are `wanted` copysets in all; returns how many there are, all of them healthy."""
+    """Add a pool to reach `wanted` copysets, wait until all are healthy, and return their number."""
 
     async def work() -> int:
         client = MdsClient(cluster.playground.layout().mds_addresses, deadline=60.0)
@@ -121,7 +127,7 @@ def add_copysets(cluster: Rig, wanted: int, say: Say) -> int:
 
 
 def asleep(cluster: Rig) -> bool:
-    """Whether every replica of every chunkserver hibernates."""
+    """Return whether every Raft group on every chunkserver is hibernating."""
     layout = cluster.playground.layout()
     for name in sorted(name for name in cluster.processes().values() if name.startswith("chunkserver")):
         with urllib.request.urlopen(f"http://{layout.address(f'{name}.http')}/metrics", timeout=10) as reply:
@@ -132,17 +138,17 @@ def asleep(cluster: Rig) -> bool:
 
 
 def at_rest(cluster: Rig, say: Say, *, patience: float = SETTLE) -> None:
-    """Until leaders have moved to their places and all copysets sleep."""
+    """Wait until leader balancing has finished and all copysets hibernate, or warn after the timeout."""
     deadline = time.monotonic() + patience
     while not asleep(cluster):
         if time.monotonic() > deadline:
-            say("warning: the cluster did not come to rest; measured all the same")
+            say("warning: the cluster did not become idle; measuring anyway")
             return
         time.sleep(1.0)
 
 
 def cpu(cluster: Rig, seconds: float) -> dict[str, float]:
-    """Per cent of a core by process."""
+    """Measure the CPU usage of each process for `seconds`, in percent of one core."""
     names = cluster.processes()
     before, started = proc_stats.read(names), time.monotonic()
     time.sleep(seconds)
@@ -206,13 +212,13 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument("--memory-copysets", type=int, default=100)
     parser.add_argument("--cpu-copysets", type=int, default=300)
-    parser.add_argument("--watch", type=float, default=60.0, help="seconds over which idle CPU is taken")
-    parser.add_argument("--runtime", type=float, default=10.0, help="seconds of each job of the load")
-    parser.add_argument("--size", type=parse_size, default=512 * MiB, help="area of the load")
+    parser.add_argument("--watch", type=float, default=60.0, help="seconds over which to measure idle CPU usage")
+    parser.add_argument("--runtime", type=float, default=10.0, help="seconds per fio job")
+    parser.add_argument("--size", type=parse_size, default=512 * MiB, help="size of the test area")
     parser.add_argument(
         "--parts", type=output.some_of(("memory", "cpu")), default="memory,cpu", help="some of memory,cpu"
     )
-    parser.add_argument("--dir", type=Path, default=None, help="on the disk to measure")
+    parser.add_argument("--dir", type=Path, default=None, help="directory on the disk to measure")
     parser.add_argument("--output", type=Path, default=Path("build/footprint.json"))
     return parser.parse_args(argv)
 

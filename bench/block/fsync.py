@@ -1,8 +1,9 @@
-"""What the file system on a volume costs a database's log, and whether it keeps it: `python -m bench.block.fsync`.
+"""Measure the fsync rate and crash safety of file systems on a volume, using a database-like log.
 
-Appends records of 8 KiB, each with an fdatasync, on volumes that the CSI driver's code has formatted; the file systems
-take turns, and ratios are of turns of one round. Then each volume is fenced in the middle of that work, attached again,
-checked and mounted as the driver does it: every record that was synced must be there. Exit status 1 when one is not.
+The benchmark appends 8 KiB records, each followed by fdatasync, on volumes that were formatted by the CSI driver's
+code. The file systems alternate, and ratios compare runs of the same round. Each volume is then fenced in the middle of
+writing, and is reattached, checked and mounted as the driver would do it. The exit status is 1 if a synced record is
+missing.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ from curve_storage.units import GiB, KiB
 
 RECORD = 8 * KiB
 PER_FILE = 50
-"""Records; then the log goes on in a new file, as those of databases do."""
+"""Records per log file. Like a database, the log then continues in a new file."""
 KINDS = {"ext4": ("ext4", ""), "ext4-fast_commit": ("ext4", "-O fast_commit"), "xfs": ("xfs", "")}
-"""Name → fsType and mkfsOptions of a StorageClass."""
+"""The StorageClass parameters (fsType, mkfsOptions) of each tested file system."""
 
 
 class Log:
-    """On the file system `kind` of KINDS, at `folder`. synced: the number of records that it has promised to keep."""
+    """An append-only log on one of the file systems in `KINDS`. `synced` counts its durable records."""
 
     def __init__(self, kind: str, folder: Path) -> None:
         self.kind = kind
@@ -44,13 +45,13 @@ class Log:
         self.synced = 0
 
     def mount(self, device: str) -> None:
-        """Makes the file system, or checks it. Raises CurveError, CalledProcessError."""
+        """Format the device, or check its existing file system, and mount it."""
         asyncio.run(filesystem.prepare(device, *KINDS[self.kind], read_only=False, written=bool(self.synced)))
         self.folder.mkdir(exist_ok=True)
         subprocess.run(["mount", device, self.folder], check=True)
 
     def unmount(self) -> None:
-        """If it is mounted."""
+        """Unmount the file system, ignoring the error if it is not mounted."""
         subprocess.run(["umount", self.folder], capture_output=True, check=False)
 
     def _place(self, number: int) -> tuple[Path, int, bytes]:
@@ -58,7 +59,7 @@ class Log:
         return self.folder / str(file), index * RECORD, (number + 1).to_bytes(8) * (RECORD // 8)
 
     def append(self, seconds: float) -> float:
-        """For so long; records per second. Raises OSError."""
+        """Append and sync records for `seconds`, and return the rate in records per second."""
         before, started = self.synced, time.monotonic()
         while time.monotonic() - started < seconds:
             path, offset, record = self._place(self.synced)
@@ -75,7 +76,7 @@ class Log:
         return (self.synced - before) / (time.monotonic() - started)
 
     def crash(self, fence: Callable[[], object]) -> None:
-        """Appends until `fence`, which is called meanwhile, has cut the device off; unmounts what is left."""
+        """Call `fence` while appending, wait for the writes to fail, and unmount the file system."""
         with ThreadPoolExecutor(1) as pool:
             before, work = self.synced, pool.submit(self.append, 120)
             while self.synced < before + 10 and not work.done():
@@ -88,7 +89,7 @@ class Log:
         self.unmount()
 
     def missing(self) -> int:
-        """How many synced records are not there, or not as they were written."""
+        """Return the number of synced records that are missing or corrupt."""
         found = 0
         for path, offset, record in map(self._place, range(self.synced)):
             with suppress(OSError), path.open("rb") as file:
@@ -97,7 +98,7 @@ class Log:
 
 
 async def fence(cluster: Rig, path: str) -> None:
-    """Another node takes the volume, and gives it back."""
+    """Fence the volume's writer by force-attaching the volume to another node, then release it."""
     client, volume = MdsClient(cluster.playground.layout().mds_addresses), mds.VolumeRef(path=path)
     try:
         await client.namespace.AttachVolume(mds.AttachVolumeRequest(volume=volume, node="other", force=True))
@@ -107,7 +108,7 @@ async def fence(cluster: Rig, path: str) -> None:
 
 
 def after_crashes(cluster: Rig, log: Log, crashes: int) -> str:
-    """What was lost, in words; empty for nothing."""
+    """Crash and recover the volume `crashes` times, and describe the first data loss, or return ""."""
     path = f"/{log.kind}"
     for number in range(1, crashes + 1):
         log.crash(lambda: asyncio.run(fence(cluster, path)))
@@ -123,9 +124,9 @@ def after_crashes(cluster: Rig, log: Log, crashes: int) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--dir", type=Path, help="on the disk in question")
-    parser.add_argument("--rounds", type=int, default=15, help="of half a second for each file system")
-    parser.add_argument("--crashes", type=int, default=2, help="of each file system")
+    parser.add_argument("--dir", type=Path, help="directory on the disk to measure")
+    parser.add_argument("--rounds", type=int, default=15, help="number of rounds, each half a second per file system")
+    parser.add_argument("--crashes", type=int, default=2, help="number of crashes per file system")
     given = parser.parse_args()
     if given.rounds < 2:
         parser.error("--rounds must be 2 or more")

@@ -1,9 +1,11 @@
-"""Where each microsecond of a request goes: `python -m bench.block.profile --job write_4k_qd32 --target nbd`.
+"""Break down the CPU time of a block request by process, system call and function.
 
-The job runs four times on one attached volume, so that no measurement disturbs another: plain (CPU time and context
-switches from /proc, divided by fio's number of requests), with syscalls counted by perf, with C and kernel functions
-sampled by perf, with Python functions sampled by py-spy. µs of a function: its share of samples × the process's CPU
-time per request in the plain run; Python functions share the user time, and only what holds the interpreter counts.
+    python -m bench.block.profile --job write_4k_qd32 --target nbd
+
+The job runs four times on one volume, so that the measurements do not disturb each other: without a profiler (CPU time
+and context switches from /proc), with perf counting system calls, with perf sampling C and kernel functions, and with
+py-spy sampling Python functions. A function's cost is its share of the samples times the process's CPU time per request
+in the first run. Python functions divide up only the user time, and count only while they hold the GIL.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from curve_storage.units import GiB, MiB, parse_size
 
 @dataclass
 class Cost:
-    """Of one process; everything per request of fio. functions: µs per request."""
+    """The cost of one fio request in one process. `python_us` and `native_us` list microseconds per function."""
 
     user_us: float = 0.0
     system_us: float = 0.0
@@ -43,7 +45,11 @@ class Cost:
 
 @dataclass
 class Profile:
-    """load: fio itself; machine_us: CPU time per request of the whole machine, kernel threads included."""
+    """The profile of one job.
+
+    `load_us` is the CPU time per request of fio itself, and `machine_us` that of the whole machine including kernel
+    threads.
+    """
 
     job: str
     target: str
@@ -53,10 +59,13 @@ class Profile:
     machine_us: float
     load_us: float
     costs: dict[str, Cost]
-    slowed: dict[str, float]  # pass → IOPS under that profiler
+    # The throughput under each profiler, which shows its overhead.
+    slowed: dict[str, float]
 
 
 class Profiler:
+    """Runs one job under each profiler and combines the results."""
+
     def __init__(self, rig: Rig, place: str, options: argparse.Namespace, directory: Path, say: Say) -> None:
         self._rig, self._place, self._options, self._directory, self._say = rig, place, options, directory, say
         self._job = next(job for job in block_jobs.JOBS if job.key == options.job)
@@ -95,7 +104,7 @@ class Profiler:
         after: dict[Identity, proc_stats.Tally],
         costs: dict[str, Cost],
     ) -> dict[str, int]:
-        """One pid per name (a volume's spare does nothing), of processes that matter for a request."""
+        """Return the busiest PID for each process name with significant CPU usage, which excludes idle warm spares."""
         found: dict[str, tuple[float, int]] = {}
         for known, last in after.items():
             name = names[known]
@@ -206,12 +215,15 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--job", default="write_4k_qd32", choices=block_jobs.KEYS)
     parser.add_argument("--target", default="nbd", choices=["nbd", "fuse"])
     parser.add_argument("--runtime", type=float, default=6.0, help="seconds of each of the four runs")
-    parser.add_argument("--size", type=parse_size, default=512 * MiB, help="area the job works on")
-    parser.add_argument("--dir", type=Path, default=None, help="on the disk to measure")
+    parser.add_argument("--size", type=parse_size, default=512 * MiB, help="size of the test area")
+    parser.add_argument("--dir", type=Path, default=None, help="directory on the disk to measure")
     parser.add_argument("--top", type=int, default=12, help="functions per process")
     parser.add_argument("--hertz", type=int, default=997, help="samples per second of perf; py-spy takes a fifth")
     parser.add_argument(
-        "--least", type=float, default=0.5, help="µs per request below which a process is not looked at"
+        "--least",
+        type=float,
+        default=0.5,
+        help="skip processes that use fewer microseconds of CPU per request than this",
     )
     parser.add_argument(
         "--tools", type=output.some_of(("perf", "py-spy")), default="perf,py-spy", help="some of perf,py-spy"

@@ -1,9 +1,9 @@
-"""How long a lost replica takes to be rebuilt beside steady writes, and what it costs them: `python -m bench.block.rebuild`.
+"""Measure how long a replica takes to rebuild under steady writes, and how much it slows those writes.
 
-One copyset on four members in one process, with real files, logs and connections. First the writes alone, then the same
-writes while a new member takes the place of an old one. The log holds much less than is written during a copy: so the
-new member cannot catch up from it after the first, and each further copy has only what changed during the last. Scaled
-down: sizes and speeds are arguments, and only the ratios of one run mean something.
+One copyset runs on four members in one process, with real files, logs and connections. The writes first run alone, and
+then while a new member replaces an old one. The WAL holds much less than is written during one Raft snapshot transfer,
+so the new member cannot catch up from it. Each further snapshot contains only what changed during the previous one. The
+setup is scaled down, so only the ratios within one run are meaningful.
 """
 
 from __future__ import annotations
@@ -48,9 +48,18 @@ _FILL = 64 * KiB
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """chunks, written: how many, and bytes of content in each. copy: bytes per second of a copy. log: bytes that the
-    log holds. writes: 16 KiB each, per second, into the first `hot` chunks. alone: seconds without a rebuild; longest:
-    seconds after which it counts as endless."""
+    """The parameters of a run.
+
+    Attributes:
+        chunks: The number of chunks in the copyset.
+        written: The bytes of data in each chunk.
+        copy: The snapshot transfer rate in bytes per second.
+        log: The size of the WAL in bytes.
+        writes: The number of 16 KiB writes per second.
+        hot: The number of chunks that receive those writes.
+        alone: The seconds to measure without a rebuild.
+        longest: The seconds after which the rebuild is considered stuck.
+    """
 
     chunks: int = 24
     written: int = 4 * MiB
@@ -64,8 +73,14 @@ class Load:
 
 @dataclass(slots=True)
 class Result:
-    """seconds: of the rebuild, None when it did not end. copies: bytes of each. alone, beside: latencies of the writes
-    in seconds, without and with it."""
+    """The measurements of a run.
+
+    Attributes:
+        seconds: The duration of the rebuild, or None if it did not finish.
+        copies: The size in bytes of each snapshot that was sent.
+        alone: The write latencies in seconds without a rebuild.
+        during_rebuild: The write latencies in seconds during the rebuild.
+    """
 
     seconds: float | None = None
     copies: list[int] = field(default_factory=list)
@@ -139,7 +154,7 @@ def _failed(error: CurveError) -> None:
 
 
 class _Group:
-    """Implements consensus.api.Addresses."""
+    """The members of the copyset and a client that writes to it. It implements `consensus.api.Addresses`."""
 
     def __init__(self, root: Path, load: Load) -> None:
         self.load = load
@@ -168,7 +183,7 @@ class _Group:
             await asyncio.sleep(_RETRY)
 
     async def write(self, chunk: int, offset: int, data: bytes) -> None:
-        """As a client does: until it is acknowledged."""
+        """Write through the current leader, retrying until the write is acknowledged."""
         self._seq += 1
         meta = ChunkMeta(GROUP, chunk, 1, 1, 1, offset, len(data), 0, self._seq, 1)
         while True:
@@ -181,7 +196,7 @@ class _Group:
             await asyncio.sleep(_RETRY)
 
     async def steady(self, latencies: list[float], until: asyncio.Event) -> None:
-        """Writes at a fixed pace, each measured from the moment when it was due."""
+        """Issue writes at a fixed rate, and measure each one's latency from its scheduled start time."""
         data, due, under_way = bytes(16 * KiB), time.monotonic(), set[asyncio.Task[None]]()
 
         async def one(due: float) -> None:
@@ -199,7 +214,7 @@ class _Group:
 
 
 async def measure(root: Path, load: Load) -> Result:
-    """root: an empty directory on the disk to be used."""
+    """Run the benchmark in `root`, an empty directory on the disk to measure."""
     group = _Group(root, load)
     result = group.result
     try:
@@ -228,7 +243,7 @@ async def _during(group: _Group, latencies: list[float], work: object) -> None:
 
 
 async def _rebuild(group: _Group) -> None:
-    """The fourth member takes the place of one that does not lead."""
+    """Replace a follower with the fourth member, and record how long the membership change takes."""
     leader = await group.leader()
     gone = next(number for number in group.members if number not in (leader.number, 4))
     voters = tuple(number for number in group.members if number != gone)
@@ -261,12 +276,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     logs.configure("error")
     known = Load()
-    parser.add_argument("--chunks", type=int, default=known.chunks, help="how many the copyset has")
-    parser.add_argument("--copy", type=parse_size, default=known.copy, help="bytes per second of a copy")
-    parser.add_argument("--log", type=parse_size, default=known.log, help="bytes that the log holds")
-    parser.add_argument("--writes", type=int, default=known.writes, help="per second, of 16 KiB")
-    parser.add_argument("--hot", type=int, default=known.hot, help="how many of the chunks they go to")
-    parser.add_argument("--directory", type=Path, help="on the disk to be used")
+    parser.add_argument("--chunks", type=int, default=known.chunks, help="number of chunks in the copyset")
+    parser.add_argument(
+        "--copy", type=parse_size, default=known.copy, help="snapshot transfer rate in bytes per second"
+    )
+    parser.add_argument("--log", type=parse_size, default=known.log, help="size of the write-ahead log in bytes")
+    parser.add_argument("--writes", type=int, default=known.writes, help="16 KiB writes per second")
+    parser.add_argument("--hot", type=int, default=known.hot, help="number of chunks that receive the writes")
+    parser.add_argument("--directory", type=Path, help="directory on the disk to measure")
     arguments = vars(parser.parse_args())
     with tempfile.TemporaryDirectory(dir=arguments.pop("directory"), prefix="curve-rebuild-") as directory:
         load = Load(**arguments)

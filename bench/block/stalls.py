@@ -1,10 +1,9 @@
-"""How long I/O waits when a process dies: `python -m bench.block.stalls`. Needs root.
+"""Measure how long I/O stalls when a process dies or freezes. Requires root.
 
-A volume on a loop device over FUSE, eight threads with one 4 KiB request each at a time (70 % writes, O_DIRECT, random
-over the whole volume), and one fault after the other, each several times. Printed per fault, median and worst: the
-slowest single request that was under way from the fault until all threads go on, and the longest time in which nothing
-at all was completed. The slowest request is what the goals are compared with: it is the stricter of the two. What
-the return of the process costs (its restart, SIGCONT, leaders moving back) is a column of its own.
+Eight threads issue random 4 KiB requests (70% writes, O_DIRECT, one at a time each) to a volume on a loop device, while
+each fault is injected several times. For each fault the report shows the median and worst of two figures: the slowest
+request, and the longest period in which no request completed. Goals apply to the slowest request, which is the stricter
+measure. A separate column shows the stall caused by the process's return (restart, SIGCONT, and leaders moving back).
 """
 
 from __future__ import annotations
@@ -33,12 +32,16 @@ from curve_storage.units import GiB, MiB, parse_size
 from curve_storage.wire.messages import split_group
 from e2e.chaos.replica_check import chunks_of
 
-LONGEST = 120.0  # seconds after which a stall counts as for ever
+# Seconds after which a stall is treated as permanent.
+LONGEST = 120.0
 
 
 @dataclass(frozen=True)
 class Goal:
-    """Seconds: at least, aim. 0: not to be felt, that is within twice the slowest request before it, or 0.1 s."""
+    """The acceptable and the target stall in seconds.
+
+    Zero means unnoticeable: at most 0.1 s, or twice the slowest request before the fault if that is longer.
+    """
 
     least: float
     aim: float
@@ -66,8 +69,13 @@ NAMES = {
 
 @dataclass
 class Outcome:
-    """Of each round. before: slowest request of the calm before the fault; waits: from the fault until it is undone;
-    returns: from then on, until the cluster has been healthy for the time of the calm."""
+    """The measurements for one type of fault, with one entry per round.
+
+    Attributes:
+        before: The slowest request in the quiet period before the fault.
+        waits: The stalls between injecting the fault and undoing it.
+        returns: The stalls from then until the end of the next quiet period.
+    """
 
     fault: str
     before: list[float] = field(default_factory=list)
@@ -76,11 +84,13 @@ class Outcome:
 
 
 class Faults:
+    """Injects faults into a running cluster and undoes them."""
+
     def __init__(self, cluster: Rig, say: Say) -> None:
         self._rig, self._say = cluster, say
 
     def inject(self, fault: str) -> tuple[float, Callable[[], None]]:
-        """Returns the moment of the fault, and what undoes it; to be called when the wait has been seen."""
+        """Inject a fault, and return its time and a function that undoes it."""
         playground = self._rig.playground
         if fault == "kill data process":
             known = self._data_process()
@@ -106,7 +116,7 @@ class Faults:
         asyncio.run(self._rig.playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT))
 
     def settle(self) -> None:
-        """Until the cluster is healthy, and leads from more than one chunkserver again."""
+        """Restart any missing processes and wait until the cluster is healthy."""
         self._restart()
 
     def _attached(self) -> dict[str, object]:
@@ -128,7 +138,7 @@ class Faults:
             time.sleep(0.1)
 
     def _leading_chunkserver(self) -> str:
-        """Of the copyset on which the volume's first segment lies: that is where the probe reads and writes."""
+        """Return the name of the chunkserver that leads the copyset of the volume's first chunk."""
         path = str(self._attached()["path"])
 
         async def ask(cluster: Cluster) -> str:
@@ -169,7 +179,8 @@ def measure(cluster: Rig, device: str, options: argparse.Namespace, say: Say) ->
             for fault, outcome in outcomes.items():
                 began = time.monotonic()
                 probe.until_progress(began, LONGEST)
-                time.sleep(options.calm)  # the measured calm before the fault
+                # Measure normal latency before the fault.
+                time.sleep(options.calm)
                 usual = probe.waits(began, time.monotonic())
                 moment, undo = faults.inject(fault)
                 try:
@@ -223,10 +234,14 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
         "--faults", type=output.some_of(GOALS), default=",".join(GOALS), help=f"some of {', '.join(GOALS)}"
     )
     parser.add_argument("--threads", type=int, default=8)
-    parser.add_argument("--calm", type=float, default=3.0, help="seconds before each fault")
-    parser.add_argument("--stopped", type=float, default=10.0, help="seconds a stopped process stays so")
-    parser.add_argument("--size", type=parse_size, default=1024 * MiB, help="area of the load")
-    parser.add_argument("--dir", type=Path, default=None, help="on the disk to measure")
+    parser.add_argument(
+        "--calm", type=float, default=3.0, help="seconds of undisturbed I/O before and after each fault"
+    )
+    parser.add_argument(
+        "--stopped", type=float, default=10.0, help="seconds for which a process stays frozen by SIGSTOP"
+    )
+    parser.add_argument("--size", type=parse_size, default=1024 * MiB, help="size of the test area")
+    parser.add_argument("--dir", type=Path, default=None, help="directory on the disk to measure")
     parser.add_argument("--output", type=Path, default=Path("build/stalls.json"))
     options = parser.parse_args(argv)
     if options.rounds < 1:

@@ -1,1 +1,1 @@
-"""The fs package."""
+"""Benchmarks for the shared file system: application workloads and metaserver memory usage."""

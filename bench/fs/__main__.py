@@ -1,7 +1,7 @@
-"""The shared file system beside the machine's own: `python -m bench.fs [--rows creates,reads] [--scale 0.1]`.
+"""Compare the shared file system with a local one: `python -m bench.fs [--rows creates,reads] [--scale 0.1]`.
 
-Each job runs on what it is compared with, and in a mount of a playground whose store is a directory of the same disk.
-The daemons run in compiled form, as in the image. Only the ratios mean something. The goals are meant for scale 1.
+Each job runs on its baseline, and on a mount of a playground whose object store is a directory on the same disk. The
+daemons run compiled, as in the container image. Only the ratios are meaningful, and the goals apply at scale 1.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from curve_storage.units import GiB, KiB, MiB
 
 _MOUNT_MEMORY = 150
 _SPARE_WITHIN = 3.0
-"""Seconds after which a data process that was used up has its next spare."""
+"""Seconds that the volume host needs to start a new warm spare after a takeover."""
 
 
 @dataclass(frozen=True)
 class Row:
-    """goal: the least ratio that is wanted; the highest where less is better."""
+    """One result. `goal` is the minimum ratio to the baseline, or the maximum if `less_is_better`."""
 
     what: str
     beside: str
@@ -58,6 +58,8 @@ class Row:
 
 
 class Bench:
+    """The file system benchmarks. Each name in `ROWS` is a method that yields its results."""
+
     def __init__(self, cluster: Rig, directory: Path, options: argparse.Namespace) -> None:
         self._cluster = cluster
         self._directory = directory
@@ -112,7 +114,7 @@ class Bench:
         for turn in range(5):
             for folder, rates in ((self._local, theirs), (self._ours, ours)):
                 os.sync()
-                # Pages that were just freed are much cheaper than others: both get such.
+                # Recently freed pages are much cheaper to allocate, so give both file systems the same advantage.
                 jobs.small_writes(self._local / "freed", self._scaled(64))
                 (self._local / "freed").unlink()
                 rates.append(jobs.small_writes(folder / f"small{turn}", self._scaled(64)))
@@ -123,7 +125,8 @@ class Bench:
         paths = self._ours / "read", self._local / "read"
         for path in paths:
             jobs.writes(path, self._scaled(512))
-        for mode, kind in ((0o644, "cached"), (0o444, "cached, read-only")):  # the second kind is passed through
+        # Read-only files are served through FUSE passthrough.
+        for mode, kind in ((0o644, "cached"), (0o444, "cached, read-only")):
             paths[0].chmod(mode)
             for name, size in (("1 MiB", MiB), ("4 KiB", 4 * KiB)):
                 ours, theirs = (jobs.cached_reads(path, size) for path in paths)
@@ -143,18 +146,19 @@ class Bench:
         return self._program(f"pip install {self._options.package}", command)
 
     def _program(self, what: str, command: list[str]) -> Iterator[Row]:
-        jobs.program(command, self._local)  # what it reads is cached from here on
+        # Warm the page cache with the program's input.
+        jobs.program(command, self._local)
         self._commands[what] = command
         self._rates[what] = jobs.program(command, self._ours)
         yield Row(what, "local", "1/min", self._rates[what], jobs.program(command, self._local), 0.4)
 
     def beside(self, system: str) -> Iterator[Row]:
-        """The programs that have run so far."""
+        """Run the programs that were measured so far on another storage system, and compare the rates."""
         for what, theirs in peers.rates(system, self._commands, self._directory).items():
             yield Row(what, system, "1/min", self._rates[what], theirs, 3)
 
     def ceiling(self) -> Iterator[Row]:
-        """What is left of the goals for any FUSE file system: see `libfuse`. With the programs that have run so far."""
+        """Measure libfuse's in-memory example, which bounds what any FUSE file system can achieve."""
         count = min(self._scaled(20_000), libfuse.MOST_FILES)
 
         def creates(at_once: int, place: Path) -> float:
@@ -198,7 +202,7 @@ class Bench:
         yield Row(f"a mount that has read {count:,} files", "its limit", "MiB", resident, _MOUNT_MEMORY, 1, True)
 
     async def _data_process(self, path: Path | None) -> int:
-        """None: of the volume."""
+        """Return the PID of the data process for a mount, or for the block volume if `path` is None."""
         if path is None:
             return int(json.loads(self._cluster.curve("volume", "attachments", "-o", "json"))[0]["pid"])
         async with volume_host(self._cluster.playground.layout().host_socket) as host:
@@ -226,17 +230,21 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.fs", description=__doc__)
     parser.add_argument("--rows", type=output.some_of(ROWS), default=ROWS, help=f"some of {','.join(ROWS)}")
     parser.add_argument("--scale", type=float, default=1.0, help="factor for numbers of files and sizes")
-    parser.add_argument("--package", default="mypy", help="an installed one, for pip")
+    parser.add_argument("--package", default="mypy", help="installed package to use for the pip benchmark")
     parser.add_argument(
-        "--peers", type=output.some_of(peers.PACKAGES), default=[], help="gluster,cephfs: git, tar and pip there, too"
+        "--peers",
+        type=output.some_of(peers.PACKAGES),
+        default=[],
+        help="also run git, tar and pip on these systems: gluster,cephfs",
     )
-    parser.add_argument("--pure", action="store_true", help="the daemons as pure Python")
-    parser.add_argument("--dir", type=Path, help="on the disk to be measured; default: that of temporary files")
+    parser.add_argument("--pure", action="store_true", help="run the daemons as pure Python instead of compiled")
+    parser.add_argument("--dir", type=Path, help="directory on the disk to measure (default: the temporary directory)")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "files.json")
     options = parser.parse_args()
     require("git", "tar")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    os.chdir(ROOT)  # `-m bench…` in a peer's sandbox finds its modules here
+    # The peers' sandboxes import `bench` from the working directory.
+    os.chdir(ROOT)
     if not options.pure:
         subprocess.run(["make", "-s", "compiled"], check=True)
         os.environ["PYTHONPATH"] = str(ROOT / "build" / "compiled")

@@ -1,8 +1,10 @@
-"""What a metaserver's replica costs with many files: `python -m bench.fs.metaserver_memory --files 10000000`.
+"""Measure the memory of one metaserver replica with many files.
 
-One replica with the default cache gets its commands as from the log, and its checkpoints at its own pace: each file is
-made in a mount's journal, and has one record. The daemon's modules are loaded; its log, which is bounded, and its
-connections are not there.
+    python -m bench.fs.metaserver_memory --files 10000000
+
+The replica uses the default cache size and checkpoint interval, and applies commands as if they came from Raft. Each
+file is created through a write-behind journal and has one slice. The daemon's modules are loaded, but its WAL (which is
+bounded) and its connections are not included.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from curve_storage.fs.protocol.model import ROOT, Inode, Objects, Record
 from curve_storage.units import GiB, KiB, MiB
 
 GOAL = GiB
-"""Resident bytes with ten million files."""
+"""The limit on resident bytes with ten million files."""
 _IN_A_DIRECTORY = 1000
 _IN_A_BATCH = 250
 _LOOKUPS = 200_000
@@ -40,7 +42,7 @@ _RANDOM_INODES = 100_000
 
 
 def peak() -> int:
-    """The most bytes that this process has had resident."""
+    """Return the peak resident memory of this process in bytes."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KiB
 
 
@@ -49,7 +51,7 @@ def name(number: int) -> bytes:
 
 
 async def fill(replica: Machine, files: int) -> list[int]:
-    """The directories."""
+    """Create the files, and return the inode numbers of their directories."""
     rng, numbers, directories, logged = random.Random(1), itertools.count(1), [], 0
 
     def do(command: r.Command, session: int = 1) -> r.Reply:
@@ -93,7 +95,7 @@ async def fill(replica: Machine, files: int) -> list[int]:
 
 
 def look_up(replica: Machine, directories: list[int], files: int) -> None:
-    """At random: that fills the cache."""
+    """Look up random files in order to fill the cache."""
     rng = random.Random(2)
     for _ in range(min(_LOOKUPS, files)):
         number = rng.randrange(files)
@@ -101,7 +103,7 @@ def look_up(replica: Machine, directories: list[int], files: int) -> None:
 
 
 async def copy(replica: Machine) -> tuple[int, float]:
-    """Bytes of its dump, and the longest that other requests have to wait while that is made, seconds of CPU."""
+    """Take a Raft snapshot, and return its size and the longest time (CPU seconds) that it blocked the event loop."""
     longest = 0.0
 
     async def beside() -> None:
@@ -123,7 +125,7 @@ async def copy(replica: Machine) -> tuple[int, float]:
 
 
 def encode_inodes() -> tuple[int, float]:
-    """Bytes and seconds for a dump of random inodes: the founding document's measurement."""
+    """Encode random inodes in the dump format, and return the size in bytes and the CPU seconds taken."""
     bits = random.Random(3).getrandbits
     inodes = [
         Inode(bits(32), bits(16), bits(16), bits(16), 1, bits(61), bits(61), bits(61), bits(32))
@@ -160,7 +162,9 @@ async def measure(folder: Path, files: int) -> bool:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.fs.metaserver_memory", description=__doc__)
     parser.add_argument("--files", type=int, default=200_000)
-    parser.add_argument("--directory", type=Path, help="on a disk, not in memory; default: that for temporary files")
+    parser.add_argument(
+        "--directory", type=Path, help="directory on a real disk, not tmpfs (default: the temporary directory)"
+    )
     arguments = parser.parse_args()
     if arguments.files < 1:
         parser.error("--files: at least 1")

@@ -1,1 +1,1 @@
-"""The harness package."""
+"""Code that the benchmarks share: cluster setup, workloads, goals, measurement tools and output."""

@@ -1,4 +1,4 @@
-"""The fio jobs of the block benchmark, and what is read from fio's report."""
+"""Define and run the fio jobs of the block benchmarks, and parse their reports."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Job:
-    """unit: what `value` counts, IOPS or MiB/s. synced: writes where each must be durable; a target whose write is not
-    durable by itself (a raw disk) is measured with O_SYNC too."""
+    """A fio job. `unit` is IOPS or MiB/s, and `writes` is true if the job writes."""
 
     key: str
     arguments: tuple[str, ...]
@@ -21,7 +20,7 @@ class Job:
 
 
 JOBS: tuple[Job, ...] = (
-    # A flush after each write: durable everywhere, whatever the target means by "written".
+    # Flushing after each write makes it durable on every target, whatever an acknowledgment means there.
     Job("write_4k_qd1", ("--rw=randwrite", "--bs=4k", "--iodepth=1", "--fsync=1"), writes=True),
     Job("write_4k_qd16", ("--rw=randwrite", "--bs=4k", "--iodepth=16"), writes=True),
     Job("write_4k_qd32", ("--rw=randwrite", "--bs=4k", "--iodepth=32"), writes=True),
@@ -36,8 +35,13 @@ KEYS = tuple(job.key for job in JOBS)
 
 @dataclass(frozen=True)
 class Result:
-    """value: IOPS or MiB/s, reads and writes together; operations: requests of the whole run; latencies in µs;
-    load_us: CPU time of fio itself per request."""
+    """The result of one fio run. Latencies are in microseconds.
+
+    Attributes:
+        value: IOPS or MiB/s, for reads and writes together.
+        operations: The total number of requests.
+        load_us: The CPU time of fio itself per request.
+    """
 
     value: float
     operations: int
@@ -49,7 +53,10 @@ class Result:
 
 
 def target_arguments(target: str, place: str) -> list[str]:
-    """target: raw | fuse | file (a file or block device), nbd | bare | unsynced (a Unix socket), rbd ("pool/image")."""
+    """Return the fio options for a target.
+
+    `place` is a Unix socket for nbd, bare and unsynced, "pool/image" for rbd, and otherwise a file or block device.
+    """
     if target in ("nbd", "bare", "unsynced"):
         return ["--ioengine=nbd", f"--uri=nbd+unix:///?socket={place}"]
     if target == "rbd":
@@ -61,7 +68,7 @@ def target_arguments(target: str, place: str) -> list[str]:
 def run(
     job: Job, target: str, place: str, *, size: int, runtime: float, report: Path, extra: tuple[str, ...] = ()
 ) -> Result:
-    """Raises RuntimeError with fio's own words when it fails."""
+    """Run a fio job and return its result, or raise RuntimeError with fio's error message."""
     argv = [
         "fio", f"--name={job.key}", f"--size={size}", "--randrepeat=1", "--refill_buffers", "--group_reporting",
         "--numjobs=1", "--lat_percentiles=1", "--clat_percentiles=0", "--output-format=json", f"--output={report}",
@@ -75,7 +82,7 @@ def run(
 
 
 def fill(target: str, place: str, *, size: int, report: Path, passes: int = 1) -> None:
-    """Writes the whole area, so that every job finds data; passes: see `rig.passes`."""
+    """Write the whole test area `passes` times, so that every job finds data (see `cluster.passes`)."""
     argv = [
         "fio", "--name=fill", f"--size={size}", f"--loops={passes}", "--rw=write", "--bs=1M", "--iodepth=4",
         "--refill_buffers", "--end_fsync=1", "--output-format=json", f"--output={report}",

@@ -1,8 +1,7 @@
-"""A cluster to measure: a playground of its own, volumes attached to it, and its processes by name.
+"""Start a playground cluster for a benchmark, and clean up after benchmarks that were killed.
 
-Everything lies in one directory `curve-bench-*` that its maker holds locked. A benchmark that was killed leaves its
-directory unlocked: the next one takes such playgrounds down, by their mark, ends processes that carry the directory's
-name as their mark, and only then makes its own.
+Each run keeps its files in a `curve-bench-*` directory and holds a lock on it. An unlocked directory therefore belongs
+to a killed run. The next benchmark stops that run's playgrounds and marked processes before it starts.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ Say = Callable[[str], None]
 
 
 def progress(prefix: str = "") -> Say:
-    """Lines on stderr with the seconds since now."""
+    """Return a function that prints messages to stderr with the seconds elapsed since this call."""
     started = time.monotonic()
 
     def say(text: str) -> None:
@@ -41,7 +40,7 @@ def progress(prefix: str = "") -> Say:
 
 
 def require(*programs: str) -> None:
-    """Ends the program when it is not root's or lacks one of `programs`."""
+    """Exit with an error unless this process is root and all `programs` are installed."""
     missing = [] if os.geteuid() == 0 else ["root"]
     missing += [program for program in programs if shutil.which(program) is None]
     if missing:
@@ -50,7 +49,7 @@ def require(*programs: str) -> None:
 
 @contextmanager
 def workspace(parent: Path | None, say: Say) -> Iterator[Path]:
-    """A directory for one run, removed with everything in it. parent None: the directory for temporary files."""
+    """Yield a locked directory for one run below `parent` (default: the temporary directory), then delete it."""
     root = parent if parent is not None else Path(tempfile.gettempdir())
     sweep(root, say)
     directory = Path(tempfile.mkdtemp(prefix=PREFIX, dir=root))
@@ -63,23 +62,25 @@ def workspace(parent: Path | None, say: Say) -> Iterator[Path]:
 
 
 def mark_of(directory: Path) -> str:
-    """What processes of other systems, started for the run in `directory`, carry in their environment."""
+    """Return the environment marker that identifies the helper processes of the run in `directory`."""
     return directory.name
 
 
 def sweep(root: Path, say: Say) -> list[Path]:
-    """Takes down what killed benchmarks have left in `root`; returns the directories that are gone."""
+    """Remove the processes and directories that killed benchmarks left in `root`, and return those directories."""
     gone = []
     for directory in sorted(root.glob(f"{PREFIX}*")):
         try:
             owner = (directory / _LOCK).open("r+")
         except OSError:
-            continue  # made by something else
+            # This directory was not created by a benchmark.
+            continue
         with owner:
             try:
                 fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                continue  # a benchmark that runs
+                # This benchmark is still running.
+                continue
             say(f"removing what a killed benchmark has left in {directory}")
             end(marked(mark_of(directory)))
             for made in sorted(directory.glob("playground*")):
@@ -91,19 +92,21 @@ def sweep(root: Path, say: Say) -> list[Path]:
 
 
 def passes(size: int) -> int:
-    """How often an area of `size` bytes is written until the chunkservers' logs have all their files. Up to then a disk
-    writes twice what is appended: once in its life, and that is not what the jobs are to measure."""
+    """Return how many times `size` bytes must be written until the chunkservers have created all WAL segments.
+
+    Until then the disk writes everything twice. That is a one-time cost, which the jobs should not measure.
+    """
     return -(-LogConfig().max_size // size)
 
 
 class Rig:
-    """A running playground. Use `rig(...)`."""
+    """A running playground cluster, as yielded by `benchmark_cluster`."""
 
     def __init__(self, playground: Playground) -> None:
         self.playground = playground
 
     def curve(self, *arguments: str) -> str:
-        """Output of the `curve` command. Raises RuntimeError with its words when it fails."""
+        """Run the `curve` CLI and return its output, or raise RuntimeError with its error message."""
         layout = self.playground.layout()
         environment = {
             **os.environ,
@@ -122,7 +125,7 @@ class Rig:
         return done.stdout.strip()
 
     def attach(self, target: str, gibibytes: int, path: str | None = None) -> str:
-        """Creates and attaches a volume; target: fuse | nbd. Returns the loop device, or the NBD socket."""
+        """Create and attach a volume, and return its loop device (target "fuse") or NBD socket (target "nbd")."""
         path = path or f"/bench-{target}"
         self.curve("volume", "create", path, "--size", f"{gibibytes}Gi")
         return self.curve("volume", "attach", path, *(("--nbd",) if target == "nbd" else ()))
@@ -133,7 +136,7 @@ class Rig:
         self.curve("volume", "delete", path, "--force")
 
     def processes(self) -> dict[Identity, str]:
-        """Names as the playground has them; a volume's data process and its spare are both "volume"."""
+        """Return the name of each process. Data processes and their warm spares are all named "volume"."""
         state = self.playground.layout().state
         noted = {state.identity(name): name for name in state.processes}
         return {known: noted.get(known, "volume") for known in self.playground.processes()}
@@ -141,9 +144,9 @@ class Rig:
 
 @contextmanager
 def rig(directory: Path, say: Say, *, pool_size: int, volumehost: bool = True) -> Iterator[Rig]:
-    """A healthy cluster of three chunkservers in `directory`/playground, down again afterwards."""
+    """Run a healthy three-chunkserver cluster in `directory`/playground for the duration of the block."""
     playground = Playground(directory / "playground", say)
-    # The log that a chunkserver has by default, not the small one of a playground.
+    # Use the production WAL size instead of the playground's smaller default.
     options = PlaygroundOptions(pool_size=pool_size, log_size=LogConfig().max_size, volumehost=volumehost)
     try:
         asyncio.run(playground.up(options, timeout=UP_TIMEOUT))

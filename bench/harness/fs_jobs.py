@@ -1,4 +1,4 @@
-"""What `bench.fs` does in a directory, whichever file system that is on. Results are rates per second."""
+"""The workloads of `bench.fs`, which run in a directory on any file system."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ def rate(count: float, work: Callable[[], object]) -> float:
 
 
 def make(folder: Path, count: int, *, sync: str = "never", content: bytes = b"") -> tuple[float, float]:
-    """A new directory of files: when that began and ended. sync: the directory, "never", at the "end", after "each"."""
+    """Create a directory with `count` files, and return the start and end times.
+
+    `sync` says when to fsync the directory: "never", at the "end", or after "each" file.
+    """
     began = time.monotonic()
     folder.mkdir(parents=True)
     directory = os.open(folder, os.O_DIRECTORY)
@@ -55,10 +58,14 @@ def make(folder: Path, count: int, *, sync: str = "never", content: bytes = b"")
 
 
 def creates(folder: Path, count: int, at_once: int, sync: str) -> float:
-    """Each process has a directory: the kernel makes one file at a time in each."""
+    """Return the rate of file creation in parallel processes.
+
+    Each process has its own directory, because the kernel serializes creation within a directory.
+    """
     each = max(1, count // at_once)
     folder.mkdir()
-    gc.collect()  # a child that collects what is left of gRPC waits for ever for its thread
+    # Collect before forking. A child that collects leftover gRPC objects would wait forever for gRPC's thread.
+    gc.collect()
     with ProcessPoolExecutor(at_once, multiprocessing.get_context("fork")) as pool:
         jobs = [pool.submit(make, folder / str(number), each, sync=sync) for number in range(at_once)]
         starts, ends = zip(*(job.result() for job in jobs), strict=True)
@@ -66,7 +73,7 @@ def creates(folder: Path, count: int, at_once: int, sync: str) -> float:
 
 
 def tree(folder: Path, count: int) -> None:
-    """Of small files."""
+    """Create a directory tree with `count` small files."""
     folder.mkdir()
 
     def part(first: int) -> None:
@@ -77,12 +84,12 @@ def tree(folder: Path, count: int) -> None:
 
 
 def read_tree(folder: Path) -> int:
-    """How many files it has."""
+    """Read every file in a directory tree, and return the number of non-empty files."""
     return sum(bool(Path(parent, name).read_bytes()) for parent, _, names in os.walk(folder) for name in names)
 
 
 def synced_writes(device: str, count: int) -> float:
-    """Of 4 KiB, one at a time. The first pass allocates."""
+    """Return the rate of serial, durable 4 KiB writes, after a first pass that allocates the space."""
     file = os.open(device, os.O_WRONLY | os.O_DIRECT | os.O_DSYNC)
     try:
         with mmap.mmap(-1, 4 * KiB) as aligned:
@@ -95,14 +102,14 @@ def synced_writes(device: str, count: int) -> float:
 
 
 def listing(folder: Path, count: int) -> float:
-    """`ls -l`, after the kernel has forgotten names and attributes of all file systems."""
+    """Return the files per second that `ls -l` lists after the kernel's dentry and inode caches are dropped."""
     os.sync()
     Path("/proc/sys/vm/drop_caches").write_text("2")
     return rate(count, lambda: run("ls", "-l", folder))
 
 
 def writes(path: Path, mebibytes: int) -> float:
-    """MiB, with the close."""
+    """Return the MiB/s of writing a file in 1 MiB blocks, including the close."""
     data = os.urandom(MiB)
 
     def write() -> None:
@@ -114,7 +121,7 @@ def writes(path: Path, mebibytes: int) -> float:
 
 
 def small_writes(path: Path, mebibytes: int) -> float:
-    """MiB in writes of 4 KiB to a new file, without the close."""
+    """Return the MiB/s of 4 KiB writes to a new file, excluding the close."""
     data = os.urandom(4 * KiB)
 
     def write() -> None:
@@ -126,7 +133,7 @@ def small_writes(path: Path, mebibytes: int) -> float:
 
 
 def puts(folder: Path, mebibytes: int) -> float:
-    """MiB into a store, in objects as a mount makes them."""
+    """Return the MiB/s of uploading to a directory object store, with the object size that a mount uses."""
     store, block = DirectoryStore(folder), os.urandom(BLOCK)
     numbers = iter(range(mebibytes * MiB // BLOCK))
 
@@ -142,7 +149,7 @@ def puts(folder: Path, mebibytes: int) -> float:
 
 
 def cached_reads(path: Path, size: int) -> float:
-    """MiB in the best of some passes, each with its open."""
+    """Return the best MiB/s of several passes that open a file and read it in blocks of `size` bytes."""
     buffer = bytearray(size)
 
     def read() -> None:
@@ -158,13 +165,13 @@ def run(*command: str | Path) -> None:
 
 
 def program(command: list[str], place: Path) -> float:
-    """Runs a minute. It gets a new directory there as its last argument."""
+    """Run a command with a new directory below `place` as its last argument, and return its runs per minute."""
     target = tempfile.mkdtemp(dir=place)
     return rate(60, lambda: run(*command, target))
 
 
 def longest_wait(path: Path | str, fault: Callable[[], object], seconds: float) -> float:
-    """Of durable writes of 4 KiB, one at a time, during the fault and for so long after it."""
+    """Return the longest latency of serial, durable 4 KiB writes during `fault` and for `seconds` after it."""
     file, waits, end = os.open(path, os.O_WRONLY | os.O_DIRECT | os.O_DSYNC), [], threading.Event()
 
     def write() -> None:
@@ -186,7 +193,7 @@ def longest_wait(path: Path | str, fault: Callable[[], object], seconds: float) 
 
 
 def source_archive(path: Path, share: float) -> Path:
-    """Of this share of the sources of Python's library."""
+    """Create a tar archive of the given fraction of the Python standard library's sources."""
     root = Path(sysconfig.get_path("stdlib"))
     sources = sorted(each for each in root.rglob("*.py") if "site-packages" not in each.parts)
     with tarfile.open(path, "w") as archive:
@@ -196,7 +203,7 @@ def source_archive(path: Path, share: float) -> Path:
 
 
 def wheel(folder: Path, package: str) -> Path:
-    """Of a package that is installed, so that no network is measured."""
+    """Build a wheel from an installed package, so that the pip benchmark needs no network."""
     found = importlib.metadata.distribution(package)
     path = folder / f"{found.name.replace('-', '_')}-{found.version}-py3-none-any.whl"
     with zipfile.ZipFile(path, "w") as archive:

@@ -1,4 +1,4 @@
-"""What the jobs are to reach on the test machine of two cores, and whether they do."""
+"""Performance goals for the two-core reference machine, and their evaluation."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Goal:
-    """Of one job through NBD, in the job's unit."""
+    """The acceptable and the target value of a measurement, in that measurement's unit."""
 
     least: float
     aim: float
@@ -22,11 +22,12 @@ GOALS = {
     "write_1m_qd4": Goal(500, 700),
     "read_1m_qd4": Goal(1_500, 2_000),
 }
-FUSE_OF_NBD = Goal(0.7, 0.9)  # the same job through loop over FUSE, as a share
+# The throughput of a loop device over FUSE as a fraction of the same job over NBD.
+FUSE_OF_NBD = Goal(0.7, 0.9)
 
 
 def word(goal: Goal | None, value: float | None) -> str:
-    """aim | met | missed, "" where there is nothing to compare. Higher is better."""
+    """Rate a value where higher is better as "aim", "met" or "missed", or "" if there is nothing to compare."""
     if goal is None or value is None:
         return ""
     if value >= goal.aim:
@@ -35,12 +36,12 @@ def word(goal: Goal | None, value: float | None) -> str:
 
 
 def word_at_most(goal: Goal, value: float) -> str:
-    """The same where lower is better."""
+    """Rate a value where lower is better as "aim", "met" or "missed"."""
     if value <= goal.aim:
         return "aim"
     return "met" if value <= goal.least else "missed"
 
 
 def short(value: float) -> str:
-    """2000 → 2k, 500 → 500"""
+    """Format a number compactly, such as 2000 as "2k"."""
     return f"{value / 1000:g}k" if value >= 1000 else f"{value:g}"

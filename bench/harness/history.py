@@ -1,4 +1,4 @@
-"""`bench/history.jsonl`: one line per recorded run, with the machine, the commit, the figures and their ratios."""
+"""Read and append to `bench/history.jsonl`, which has the machine, commit and results of each recorded run."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PRODUCT = ("storage_daemon", "operator", "csi", "pyproject.toml", "requirements
 
 
 def facts() -> dict[str, Any]:
-    """Of this machine."""
+    """Describe this machine's hardware, kernel, Python version and current load."""
     cpu = cpu_model(Path("/proc/cpuinfo").read_text())
     pages = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return {
@@ -41,7 +41,7 @@ def cpu_model(cpuinfo: str) -> str:
 
 
 def commit() -> dict[str, Any]:
-    """changed: the product's files differ from that commit."""
+    """Return the current commit, and whether Curve's sources have uncommitted changes."""
     git = ["git", "-C", str(ROOT)]
     head = subprocess.run([*git, "rev-parse", "HEAD"], capture_output=True, text=True)
     if head.returncode:
@@ -51,8 +51,7 @@ def commit() -> dict[str, Any]:
 
 
 def ratios(found: Mapping[str, Any]) -> dict[str, float]:
-    """Of one job: nbd/raw and fuse/raw (for writes beside the raw disk with O_SYNC, where that was measured),
-    nbd/bare, fuse/nbd."""
+    """Return one job's ratios nbd/raw, fuse/raw, nbd/bare and fuse/nbd, using `raw_sync` for raw where available."""
     disk = found.get("raw_sync") or found.get("raw")
     shares = {}
     for key, above, below in (
@@ -73,7 +72,10 @@ def entry(
     *,
     moment: float | None = None,
 ) -> dict[str, Any]:
-    """results: as in `build/bench.json`, by job. disk: what disk and machine did in the same run."""
+    """Build a history entry from results in the format of `build/bench.json`.
+
+    Its `disk` field holds the raw disk and baseline figures of the same run.
+    """
     values: dict[str, dict[str, float]] = {}
     disk: dict[str, float] = {}
     shares: dict[str, dict[str, float]] = {}
@@ -102,7 +104,7 @@ def append(file: Path, line: Mapping[str, Any]) -> None:
 
 
 def read(file: Path) -> list[dict[str, Any]]:
-    """All lines, the oldest first. Raises ValueError that names the line which cannot be read."""
+    """Return all entries, oldest first, or raise ValueError with the number of an invalid line."""
     found: list[dict[str, Any]] = []
     if not file.exists():
         return found
@@ -122,7 +124,7 @@ def read(file: Path) -> list[dict[str, Any]]:
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m bench.harness.history",
-        description="One line per recorded run: NBD, its share of the raw disk, and of the least three replicas cost.",
+        description="Show the recorded runs: NBD throughput, relative to the raw disk and to the minimal replicator.",
     )
     parser.add_argument("--last", type=int, default=20, help="how many runs")
     return parser.parse_args(argv)

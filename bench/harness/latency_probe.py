@@ -1,4 +1,4 @@
-"""A steady load of single 4 KiB requests on a block device that keeps the time of each, to see how long any waited."""
+"""Run a steady 4 KiB load on a block device and time every request, in order to measure stalls."""
 
 from __future__ import annotations
 
@@ -13,13 +13,20 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 BLOCK = 4096
-Span = tuple[float, float]  # start and end of a request, seconds of the monotonic clock
+# The start and end of a request, in seconds of the monotonic clock.
+Span = tuple[float, float]
 
 
 @dataclass(frozen=True)
 class Wait:
-    """Seconds. standstill: the longest time in which nothing was completed; slowest: the longest single request;
-    usual: the median request; requests: how many."""
+    """Latency statistics for a period, in seconds.
+
+    Attributes:
+        standstill: The longest time in which no request completed.
+        slowest: The longest request.
+        usual: The median request.
+        requests: The number of requests.
+    """
 
     standstill: float
     slowest: float
@@ -28,7 +35,7 @@ class Wait:
 
 
 def waits(spans: Iterable[Span], start: float, end: float) -> Wait:
-    """Of requests that were under way in [start, end]; those not done by then are given with that end."""
+    """Compute latency statistics for the requests that were in flight between `start` and `end`."""
     touching = [span for span in spans if span[1] >= start and span[0] <= end]
     ends = sorted(min(span[1], end) for span in touching)
     marks = [start, *(mark for mark in ends if mark >= start), end]
@@ -38,9 +45,10 @@ def waits(spans: Iterable[Span], start: float, end: float) -> Wait:
 
 
 class Probe:
-    """Threads that read and write random blocks of `device` with O_DIRECT, one request each at a time.
+    """Threads that issue random direct I/O (70% writes) to the first `size` bytes of a device.
 
-    size: bytes of the area; share of writes: 70 %. An I/O error ends a thread and is raised by `stop` and `check`."""
+    Each thread has one request in flight. An I/O error stops its thread, and is raised by `stop` and `check`.
+    """
 
     def __init__(self, device: str, size: int, *, threads: int = 8, seed: int = 1) -> None:
         self._device, self._blocks = device, size // BLOCK
@@ -58,7 +66,7 @@ class Probe:
             thread.start()
 
     def stop(self, timeout: float) -> None:
-        """Raises TimeoutError when a request does not end in `timeout` seconds, OSError for a failed one."""
+        """Stop the threads. Raise TimeoutError if a request is stuck for `timeout` seconds, or OSError if one failed."""
         self._stop.set()
         deadline = time.monotonic() + timeout
         for thread in self._threads:
@@ -72,7 +80,7 @@ class Probe:
             raise self._errors[0]
 
     def until_progress(self, since: float, timeout: float) -> None:
-        """Until every thread has completed a request that it began after `since`."""
+        """Wait until every thread has completed a request that started after `since`."""
         deadline = time.monotonic() + timeout
         while True:
             self.check()
@@ -88,7 +96,8 @@ class Probe:
 
     def _work(self, number: int, rng: random.Random) -> None:
         spans: list[Span] = self._spans[number]
-        buffer = mmap.mmap(-1, BLOCK)  # aligned, as O_DIRECT wants it
+        # O_DIRECT needs a page-aligned buffer.
+        buffer = mmap.mmap(-1, BLOCK)
         buffer[:] = rng.randbytes(BLOCK)
         descriptor = -1
         try:

@@ -1,4 +1,4 @@
-"""What the benchmarks take and leave alike: lists of names as arguments, a table on the console, figures as JSON."""
+"""Argument parsing, console tables and JSON output that the benchmarks share."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rich.table import Table
 
 
 def some_of(known: Collection[str]) -> Callable[[str], list[str]]:
-    """The type of an argument: names out of `known`, comma-separated, none where it is empty."""
+    """Return an argparse type that parses a comma-separated, possibly empty, subset of `known`."""
 
     def parse(text: str) -> list[str]:
         names = [name for part in text.split(",") if (name := part.strip())]
@@ -27,7 +27,7 @@ def some_of(known: Collection[str]) -> Callable[[str], list[str]]:
 
 
 def columns(titles: Sequence[str], *, left: Collection[str]) -> Table:
-    """An empty table; columns not named in `left` are figures, aligned to the right."""
+    """Return an empty table whose columns are right-aligned unless they are listed in `left`."""
     out = Table(box=None, pad_edge=False, header_style="bold", show_edge=False)
     for title in titles:
         out.add_column(title, justify="left" if title in left else "right", no_wrap=True)
@@ -35,7 +35,7 @@ def columns(titles: Sequence[str], *, left: Collection[str]) -> Table:
 
 
 def console(width: int) -> Console:
-    """width: characters, where the output is no terminal."""
+    """Return a console that is `width` characters wide when standard output is not a terminal."""
     return Console(width=None if sys.stdout.isatty() else width, highlight=False)
 
 

@@ -1,4 +1,4 @@
-"""What processes have used, from /proc: CPU time, context switches, memory."""
+"""Read the CPU time, context switches and memory of processes from /proc."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 @dataclass(frozen=True)
 class Tally:
-    """Since the start of a process (or, after `-`, of an interval): seconds of CPU, numbers of context switches."""
+    """CPU seconds and context switch counts of a process. Subtracting two readings gives an interval's usage."""
 
     user: float = 0.0
     system: float = 0.0
@@ -43,19 +43,19 @@ class Tally:
 
 
 def parse_stat(text: str) -> tuple[float, float]:
-    """User and system seconds of all threads, from /proc/PID/stat (fields 14 and 15 of proc(5))."""
+    """Return the user and system CPU seconds from /proc/PID/stat (fields 14 and 15 in proc(5))."""
     fields = text[text.rindex(")") + 2 :].split()
     return int(fields[11]) / _TICKS, int(fields[12]) / _TICKS
 
 
 def parse_switches(text: str) -> tuple[int, int]:
-    """Voluntary and involuntary switches of one thread, from /proc/PID/task/TID/status."""
+    """Return a thread's voluntary and involuntary context switches from /proc/PID/task/TID/status."""
     values = dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
     return int(values["voluntary_ctxt_switches"]), int(values["nonvoluntary_ctxt_switches"])
 
 
 def of(pid: int) -> Tally:
-    """Raises OSError when the process is gone. Switches are those of living threads."""
+    """Return a process's usage, or raise OSError if it has exited. Switches of exited threads are not counted."""
     root = Path(f"/proc/{pid}")
     user, system = parse_stat((root / "stat").read_text())
     voluntary = involuntary = 0
@@ -70,7 +70,7 @@ def of(pid: int) -> Tally:
 
 
 def read(processes: Mapping[Identity, str]) -> dict[Identity, Tally]:
-    """Of those that live."""
+    """Return the usage of each process that is still running."""
     found = {}
     for known in processes:
         if alive(known):
@@ -84,7 +84,7 @@ def read(processes: Mapping[Identity, str]) -> dict[Identity, Tally]:
 def spent(
     before: Mapping[Identity, Tally], after: Mapping[Identity, Tally], names: Mapping[Identity, str]
 ) -> dict[str, Tally]:
-    """By name; processes of one name are added up, those not in both readings left out."""
+    """Return the usage between two readings, summed by name. Processes missing from either reading are ignored."""
     found: dict[str, Tally] = {}
     for known, last in after.items():
         if known in before:
@@ -94,14 +94,15 @@ def spent(
 
 
 def machine_busy(text: str | None = None) -> float:
-    """CPU seconds of all cores that were not idle since boot, from the first line of /proc/stat."""
+    """Return the non-idle CPU seconds of all cores since boot, from /proc/stat."""
     line = (text if text is not None else Path("/proc/stat").read_text()).splitlines()[0]
-    fields = [int(value) for value in line.split()[1:9]]  # user nice system idle iowait irq softirq steal
+    # The fields are user, nice, system, idle, iowait, irq, softirq and steal.
+    fields = [int(value) for value in line.split()[1:9]]
     return (sum(fields) - fields[3] - fields[4]) / _TICKS
 
 
 def memory(pid: int) -> dict[str, int]:
-    """Bytes: rss (resident), pss (shared pages by their share), private (what ending the process would free)."""
+    """Return a process's resident (rss), proportional (pss) and private memory in bytes."""
     found = {"rss": 0, "pss": 0, "private": 0}
     for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:]:
         key, _, rest = line.partition(":")

@@ -1,6 +1,6 @@
-"""Profilers attached to running processes while a job runs: perf (kernel and C), py-spy (Python), and what they print.
+"""Attach perf (kernel and C) and py-spy (Python) to running processes, and parse their output.
 
-perf samples threads on a CPU, py-spy threads that run Python: shares of samples are shares of CPU time.
+Both sample only threads that are running, so a function's share of the samples is its share of CPU time.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-# Counted one by one; anything else is in the total only.
+# These system calls are counted individually. All others appear only in the total.
 SYSCALLS = (
     "read", "write", "readv", "writev", "pread64", "pwrite64", "preadv", "pwritev", "preadv2", "pwritev2",
     "recvfrom", "sendto", "recvmsg", "sendmsg", "epoll_wait", "epoll_pwait", "epoll_ctl", "poll", "ppoll", "select",
@@ -30,7 +30,7 @@ _END = 60.0
 
 
 def tools_missing() -> list[str]:
-    """A sentence for each part of the profile that cannot be made here."""
+    """Return a message for each profiler that is not installed."""
     found = []
     if shutil.which("perf") is None:
         found.append("no perf: no counts of syscalls, no C and kernel functions (Debian: linux-perf)")
@@ -46,7 +46,7 @@ def py_spy() -> str | None:
 
 @dataclass
 class Attached:
-    """Profilers running, one per process name; `stop` ends them and waits for their reports."""
+    """A set of running profilers. `stop` interrupts them and waits until they have written their reports."""
 
     running: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
@@ -63,7 +63,7 @@ class Attached:
 
 
 def count_syscalls(pids: Mapping[str, int], directory: Path) -> Attached:
-    """perf stat on the tracepoints, counted in the kernel; read with `parse_perf_stat(syscall_report(…))`."""
+    """Start `perf stat` on the system call tracepoints. Read the result with `syscall_report` and `parse_perf_stat`."""
     events = ["raw_syscalls:sys_enter"]
     for name in SYSCALLS:
         if Path(f"/sys/kernel/tracing/events/syscalls/sys_enter_{name}").is_dir() or not _tracefs():
@@ -83,7 +83,7 @@ def syscall_report(directory: Path, name: str) -> Path:
 
 
 def sample_native(pids: Mapping[str, int], directory: Path, hertz: int) -> Attached:
-    """perf record on the CPU clock, all processes in one file."""
+    """Start `perf record` on the CPU clock, with one output file for all processes."""
     attached = Attached()
     argv = [
         "perf", "record", "-q", "-F", str(hertz), "-e", "cpu-clock", "-o", str(directory / "perf.data"),
@@ -105,8 +105,10 @@ def native_samples(directory: Path) -> str:
 
 
 def sample_python(pids: Mapping[str, int], directory: Path, hertz: int) -> Attached:
-    """py-spy without stopping the process; samples it could not read are left out. Only threads that hold the
-    interpreter's lock count: waits in the kernel would look like work."""
+    """Start py-spy without pausing the processes. Samples that it cannot read are dropped.
+
+    Only threads that hold the GIL are sampled, because time blocked in the kernel would otherwise look like work.
+    """
     attached = Attached()
     program = py_spy()
     assert program is not None
@@ -130,7 +132,7 @@ def python_report(directory: Path, name: str) -> Path:
 
 
 def parse_perf_stat(text: str) -> dict[str, int]:
-    """Counts by syscall, and "all", from `perf stat -x,`; events the kernel does not have are left out."""
+    """Parse `perf stat -x,` output into counts by system call plus "all", skipping unsupported events."""
     found = {}
     for line in text.splitlines():
         fields = line.split(",")
@@ -148,7 +150,7 @@ _SAMPLE = re.compile(r"^\s*(\d+)\s+[0-9a-f]+\s+(.*?)\s*\(([^()]*(?:\([^()]*\))?[
 
 
 def parse_perf_script(text: str, names: Mapping[int, str]) -> dict[str, Counter[str]]:
-    """Samples by process name and symbol; a symbol of the kernel ends in " [kernel]", one of a library in its name."""
+    """Count samples by process name and symbol. Each symbol is suffixed with "[kernel]" or its library's name."""
     found: dict[str, Counter[str]] = {}
     for line in text.splitlines():
         matched = _SAMPLE.match(line)
@@ -163,7 +165,7 @@ def parse_perf_script(text: str, names: Mapping[int, str]) -> dict[str, Counter[
 
 
 def parse_stacks(text: str) -> Counter[str]:
-    """Self samples by function from py-spy's raw format: "outer (file.py);inner (file.py) COUNT"."""
+    """Count samples by innermost function in py-spy's raw format: "outer (file.py);inner (file.py) COUNT"."""
     found: Counter[str] = Counter()
     for line in text.splitlines():
         stack, _, count = line.rpartition(" ")
@@ -173,7 +175,7 @@ def parse_stacks(text: str) -> Counter[str]:
 
 
 def shares(samples: Counter[str], most: int) -> list[tuple[str, float]]:
-    """The most frequent with their share of all samples, 0 to 1."""
+    """Return the most frequent entries, each with its fraction of all samples."""
     total = sum(samples.values())
     return [(name, count / total) for name, count in samples.most_common(most)] if total else []
 
@@ -188,7 +190,7 @@ def _tracefs() -> bool:
 
 
 def _until_counting(attached: Attached) -> None:
-    """Until every perf holds its events open; one that has ended already says so in its log."""
+    """Wait until every perf process has opened its events or exited."""
     deadline = time.monotonic() + _ATTACH
     for process in attached.running.values():
         while time.monotonic() < deadline and process.poll() is None:

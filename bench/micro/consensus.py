@@ -1,6 +1,6 @@
-"""Costs of the raft core on this machine: a proposal through three members in one process, and ticking idle groups.
+"""Measure the CPU cost of the Raft core: proposals in a three-member group, and ticking idle groups.
 
-Run: python bench/micro/consensus.py
+Run it with `python -m bench.micro.consensus`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ TARGETS = {"batch 1": 30.0, "batch 64": 3.0, "tick": 0.5}
 
 
 class NoStorage:
-    """Everything stays in the members' windows here."""
+    """Log storage that must never be read, because all entries stay in the members' in-memory windows."""
 
     def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
         raise AssertionError(f"entries {low}…{high} left the window")
@@ -34,7 +34,7 @@ def group(config: RaftConfig, number: int = 1) -> list[Raft]:
 
 
 def settle(members: list[Raft], now: float) -> None:
-    """Delivers and persists until nobody has anything left to do."""
+    """Deliver messages and acknowledge persistence until no member has work left."""
     busy = True
     while busy:
         busy = False
@@ -64,7 +64,7 @@ def elect(members: list[Raft]) -> tuple[Raft, float]:
 
 
 def proposals(batch: int, total: int) -> float:
-    """µs of CPU per proposal for all three members together."""
+    """Return the CPU microseconds per proposal, summed over all three members."""
     members = group(RaftConfig())
     leader, now = elect(members)
     commands = [(b"x" * 72, b"y" * 4096)] * batch
@@ -81,7 +81,7 @@ def proposals(batch: int, total: int) -> float:
 
 
 def ticking(count: int, rounds: int, interval: float) -> tuple[float, float]:
-    """Share of a core in percent: groups that are idle but awake, and asleep (host skips those)."""
+    """Return the percent of a core needed to tick `count` idle groups, when awake and when hibernating."""
     groups = [group(RaftConfig(), number)[0] for number in range(count)]
     now = 0.0
     started = time.process_time()

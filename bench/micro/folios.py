@@ -1,8 +1,7 @@
-"""What the size of earlier writes costs later ones: `python -m bench.micro.folios [--dir DIR]`.
+"""Measure how the size of earlier writes affects later small writes: `python -m bench.micro.folios`.
 
-The kernel keeps a large write in large pages (folios) and looks through a whole one at each small write into it.
-Fills a file of a chunk's size in pieces of several sizes, then writes 4 KiB blocks at random, without syncs: µs per MiB
-filled and per block.
+The kernel caches a large write in large folios, and scans a whole folio for each small write into it. This benchmark
+fills chunk-sized files with writes of several sizes, and then times random unsynced 4 KiB writes.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ BLOCKS = 4000
 
 
 def measure(folder: Path, piece: int) -> tuple[float, float]:
-    """(µs per MiB filled, µs per random block)"""
+    """Return the microseconds per MiB filled in writes of `piece` bytes, and per random 4 KiB write afterwards."""
     data = os.urandom(MiB)
     filled = written = 0.0
     for number in range(FILES):
@@ -49,7 +48,7 @@ def measure(folder: Path, piece: int) -> tuple[float, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="on the file system in question")
+    parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="directory on the file system to measure")
     with tempfile.TemporaryDirectory(prefix="curve-folios-", dir=parser.parse_args().dir) as folder:
         print(f"{'PIECE':>10}  {'µs per MiB filled':>18}  {'µs per random 4 KiB':>20}")
         for piece in (4 * KiB, 16 * KiB, 32 * KiB, 64 * KiB, 128 * KiB, 256 * KiB, MiB):

@@ -1,9 +1,9 @@
-"""Requests per second and CPU per request of the data-plane protocol, beside a bare echo on the same event loop.
+"""Compare the request rate and CPU cost of the data-plane protocol with a plain echo server.
 
-    python bench/micro/wire.py [--seconds 2] [--json FILE]
+    python -m bench.micro.wire [--seconds 2] [--json FILE]
 
-Client and server are two processes over loopback TCP. The bare echo moves the same bytes without framing, checks or
-futures per request: what remains above it is the protocol's own cost.
+The client and the server are two processes that communicate over loopback TCP. The echo server moves the same bytes on
+the same event loop without framing, checks or a future per request, so the difference is the protocol's own cost.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server
 
 META = bytes(64)
-JOBS = (  # name, message type, request payload, reply payload, in flight
+# Each job is (name, message type, request payload bytes, reply payload bytes, requests in flight).
+JOBS = (
     ("ping 64 B", MessageType.CHUNK_INFO, 0, 0, 1),
     ("ping 64 B", MessageType.CHUNK_INFO, 0, 0, 64),
     ("write 4 KiB", MessageType.CHUNK_WRITE, 4 * KiB, 0, 1),
@@ -44,7 +45,7 @@ def cpu() -> float:
 
 
 class Echo(asyncio.BufferedProtocol):
-    """Reads `request` bytes, writes `reply` bytes, for as many requests as arrive."""
+    """A server that writes `reply` bytes for every `request` bytes that it reads."""
 
     def __init__(self, request: int, reply: int) -> None:
         self._buffer = bytearray(256 * KiB)
@@ -66,7 +67,7 @@ class Echo(asyncio.BufferedProtocol):
 
 
 class EchoClient(Echo):
-    """Keeps `depth` requests in flight."""
+    """An echo client that keeps `depth` requests in flight."""
 
     def __init__(self, request: int, reply: int, depth: int) -> None:
         super().__init__(reply, request)
@@ -111,7 +112,7 @@ async def serve_echo(pipe: Connection, request: int, reply: int) -> None:
 
 
 async def answer_cpu(pipe: Connection) -> None:
-    """Sends the CPU seconds used so far whenever asked; ends when told "stop"."""
+    """Reply to each message on the pipe with this process's CPU seconds, until "stop" arrives."""
     loop = asyncio.get_running_loop()
     while await loop.run_in_executor(None, pipe.recv) != "stop":
         pipe.send(cpu())

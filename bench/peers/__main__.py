@@ -1,9 +1,8 @@
-"""This system and others with three replicas, same jobs, same disk, one run: `python -m bench.peers`. Needs root.
+"""Compare Curve with Ceph and GlusterFS, using the same fio jobs on the same disk. Requires root.
 
-Installs the Debian packages of Ceph and GlusterFS where they are missing (no daemon of theirs is started by that),
-sets each up in a sandbox (`bench.peers.sandbox`), runs the jobs of `bench.harness.block_jobs`, and takes it down again. Prints
-one table with ratios and writes `build/peers.json`. A run that was killed leaves no process; its data is removed by the
-next run.
+Missing Debian packages are installed without starting their daemons. Each system then runs with three replicas in a
+sandbox (`bench.peers.sandbox`). The results are printed and written to `build/peers.json`. A killed run leaves no
+processes, and the next run deletes its data.
 """
 
 from __future__ import annotations
@@ -28,7 +27,8 @@ from curve_storage.units import MiB, parse_size
 
 PACKAGES = {"ceph": ceph.PACKAGES, "gluster": gluster.PACKAGES, "gluster-strict": gluster.PACKAGES}
 PROGRAMS = {"ceph": ceph.PROGRAMS, "gluster": gluster.PROGRAMS, "gluster-strict": gluster.PROGRAMS}
-_SETUP = 600.0  # seconds a peer may take beside its jobs
+# Seconds allowed for a peer's setup and teardown, in addition to its jobs.
+_SETUP = 600.0
 
 
 def run_peer(system: str, options: argparse.Namespace, directory: Path) -> dict[str, Any]:
@@ -46,7 +46,7 @@ def run_peer(system: str, options: argparse.Namespace, directory: Path) -> dict[
 
 
 def run_curve(options: argparse.Namespace, directory: Path, say: Say) -> dict[str, Any]:
-    """Also the raw disk."""
+    """Run the block benchmark on Curve and on the raw disk."""
     given = ["--runtime", str(options.runtime), "--size", str(options.size), "--jobs", ",".join(options.jobs)]
     bench = block.Bench(block.parse_arguments(given), say)
     bench.all(directory)
@@ -59,9 +59,11 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
         "--systems", type=output.some_of(SYSTEMS), default=",".join(SYSTEMS), help=f"some of {', '.join(SYSTEMS)}"
     )
     parser.add_argument("--runtime", type=float, default=5.0, help="seconds per job and system")
-    parser.add_argument("--size", type=parse_size, default=512 * MiB, help="area the jobs work on")
-    parser.add_argument("--jobs", type=output.some_of(KEYS), default="", help="some of the jobs, comma-separated")
-    parser.add_argument("--dir", type=Path, default=None, help="on the disk to measure")
+    parser.add_argument("--size", type=parse_size, default=512 * MiB, help="size of the test area")
+    parser.add_argument(
+        "--jobs", type=output.some_of(KEYS), default="", help="comma-separated jobs to run (default: all)"
+    )
+    parser.add_argument("--dir", type=Path, default=None, help="directory on the disk to measure")
     parser.add_argument("--output", type=Path, default=Path("build/peers.json"))
     return parser.parse_args(argv)
 
@@ -72,7 +74,8 @@ def main() -> None:
     install({package for system in options.systems for package in PACKAGES.get(system, ())})
     require("fio", "unshare", *{program for system in options.systems for program in PROGRAMS.get(system, ())})
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    os.chdir(ROOT)  # `-m bench…` in the sandbox finds its modules here
+    # The sandboxed processes import `bench` from the working directory.
+    os.chdir(ROOT)
     say = progress()
     results: dict[str, dict[str, Any]] = {}
     versions: dict[str, str] = {}

@@ -1,7 +1,7 @@
-"""Ceph: one monitor, three OSDs (bluestore in files of the disk under test), a pool of size 3, an RBD image.
+"""Set up Ceph with one monitor, three file-backed BlueStore OSDs, a pool of size 3 and an RBD image.
 
-The image is reached by fio's own rbd engine, without a cache in the client: a write is answered when all three OSDs
-have it in their log, so every write is durable. Authentication and TLS are off, which is to the peer's advantage.
+fio accesses the image through its rbd engine without a client cache. A write is acknowledged once all three OSDs have
+logged it, so every write is durable. Authentication and TLS are disabled, which favors Ceph.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _OSDS = 3
 
 
 def configuration(directory: Path, fsid: str, *, disk: int) -> str:
-    """ceph.conf. disk: bytes of each OSD's file."""
+    """Return the text of ceph.conf. `disk` is the size in bytes of each OSD's file."""
     sections: dict[str, dict[str, object]] = {
         "global": {
             "fsid": fsid,
@@ -58,7 +58,8 @@ def configuration(directory: Path, fsid: str, *, disk: int) -> str:
             "osd pool default pg num": 32,
             "osd pool default pgp num": 32,
             "osd pool default pg autoscale mode": "off",
-            "osd crush chooseleaf type": 0,  # all three on one host
+            # Allow all three replicas on one host.
+            "osd crush chooseleaf type": 0,
             "osd class update on start": "true",
             "osd objectstore": "bluestore",
             "bluestore block size": disk,
@@ -79,13 +80,15 @@ def configuration(directory: Path, fsid: str, *, disk: int) -> str:
 
 
 class Ceph:
+    """A single-host Ceph cluster in a directory."""
+
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._file = directory / "ceph.conf"
         self._daemons = Daemons(directory / "log")
 
     def up(self, size: int) -> str:
-        """A cluster with an image of at least `size` bytes; returns "pool/image"."""
+        """Start the cluster, create an image of at least `size` bytes, and return "pool/image"."""
         conf = self._start(size)
         command(self._ceph("osd", "pool", "create", POOL, "32", "32", "replicated"), timeout=90)
         command(self._ceph("osd", "pool", "application", "enable", POOL, "rbd"), timeout=90)
@@ -94,7 +97,7 @@ class Ceph:
         return f"{POOL}/{IMAGE}"
 
     def mounted(self) -> Path:
-        """A cluster with CephFS and one metadata server. By ceph-fuse: not every kernel has the faster client."""
+        """Start the cluster with CephFS, and return a ceph-fuse mount. Not every kernel has the faster native client."""
         conf, mount = self._start(GiB), self._directory / "mnt"
         for pool in ("metadata", "data"):
             command(self._ceph("osd", "pool", "create", pool, "32", "32", "replicated"), timeout=90)
@@ -107,12 +110,13 @@ class Ceph:
         return mount
 
     def _start(self, size: int) -> list[str]:
-        """Monitor and OSDs; returns the arguments by which programs find them."""
+        """Start the monitor and the OSDs, and return the options that point Ceph's tools at them."""
         fsid = str(uuid.uuid4())
         for part in ("run", "mon"):
             (self._directory / part).mkdir(parents=True, exist_ok=True)
         self._file.write_text(configuration(self._directory, fsid, disk=3 * GiB + 2 * size))
-        os.environ["CEPH_CONF"] = str(self._file)  # fio's engine finds it here
+        # fio's rbd engine finds the cluster through this variable.
+        os.environ["CEPH_CONF"] = str(self._file)
         conf = ["-c", str(self._file)]
         monmap = str(self._directory / "monmap")
         command(["monmaptool", "--create", "--addv", "a", "[v2:127.0.0.1:3300]", "--fsid", fsid, monmap])

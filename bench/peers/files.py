@@ -1,4 +1,4 @@
-"""Programs in another shared file system with three replicas, for `bench.fs`. Each peer runs in a sandbox."""
+"""Run the programs of `bench.fs` on another shared file system with three replicas, inside a sandbox."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _TIMEOUT = 1800.0
 
 
 def rates(system: str, commands: dict[str, list[str]], directory: Path) -> dict[str, float]:
-    """See `files_jobs.program`; by the keys of `commands`. directory: of the run. Raises RuntimeError."""
+    """Return the runs per minute of each named command on `system`. `directory` is the benchmark's workspace."""
     install(PACKAGES[system])
     report = directory / f"{system}.json"
     arguments = ["-m", "bench.peers.files", system, str(directory / system), json.dumps(commands), str(report)]

@@ -1,7 +1,7 @@
-"""GlusterFS: one glusterd, a volume of three bricks (replica 3) in directories of the disk under test, a FUSE mount.
+"""Set up GlusterFS with one glusterd, a replica 3 volume on local directories, and a FUSE mount.
 
-Two ways. "gluster": as it comes, writes are answered from the page caches of the bricks. "gluster-strict": O_DIRECT
-reaches the bricks and nothing is written behind, which comes nearer to what our acknowledgement means.
+In the default configuration ("gluster"), writes are acknowledged from the bricks' page caches. "gluster-strict" passes
+O_DIRECT to the bricks and disables write-behind, which is closer to Curve's durability guarantee.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ PACKAGES = {
     "fio": "load",
 }
 PROGRAMS = ("glusterd", "gluster", "glusterfs")
-ADDRESS = "127.0.0.2"  # a peer at 127.0.0.1 is refused as localhost
+# GlusterFS rejects 127.0.0.1 as a brick address.
+ADDRESS = "127.0.0.2"
 VOLUME = "bench"
 STRICT = {
     "performance.write-behind": "off",
@@ -32,7 +33,7 @@ STRICT = {
 
 
 def configuration(directory: Path) -> str:
-    """glusterd.vol"""
+    """Return the text of glusterd.vol."""
     options = {
         "working-directory": directory / "work",
         "run-directory": directory / "run",
@@ -50,19 +51,22 @@ def configuration(directory: Path) -> str:
 
 
 class Gluster:
+    """A single-host GlusterFS cluster in a directory."""
+
     def __init__(self, directory: Path, *, strict: bool = False) -> None:
         self._directory, self._strict = directory, strict
         self._mount = directory / "mnt"
         self._daemons = Daemons(directory / "log")
 
     def up(self, size: int) -> str:
-        """Returns the path of a file to be made on the mount."""
+        """Start and mount the volume, and return the path for a test file on it."""
         return str(self.mounted() / "file")
 
     def mounted(self) -> Path:
         for part in ("work", "run", "mnt", "brick1", "brick2", "brick3"):
             (self._directory / part).mkdir(parents=True, exist_ok=True)
-        for system in ("/var/log/glusterfs", "/run/gluster"):  # its programs write there whatever they are told
+        # GlusterFS writes to these directories regardless of its configuration.
+        for system in ("/var/log/glusterfs", "/run/gluster"):
             os.makedirs(system, exist_ok=True)
             command(["mount", "-t", "tmpfs", "tmpfs", system])
         file = self._directory / "glusterd.vol"

@@ -1,4 +1,4 @@
-"""The Debian packages of a peer, without its daemons being started."""
+"""Install another storage system's Debian packages without starting its daemons."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ def install(wanted: Collection[str]) -> None:
     if not packages.missing(wanted):
         return
     if _POLICY.exists() and _POLICY.read_text() == _POLICY_TEXT:
-        _POLICY.unlink()  # a killed run of ours
+        # This policy file was left by a killed run.
+        _POLICY.unlink()
     made = not _POLICY.exists()
     if made:
         _POLICY.write_text(_POLICY_TEXT)

@@ -1,5 +1,8 @@
-"""What FUSE itself allows on this machine: libfuse's example in C, on files in memory. It keeps nothing and tells
-nobody, so no file system that answers the same requests of the kernel is much faster."""
+"""Mount libfuse's C passthrough example on tmpfs, as an upper bound for FUSE performance on this machine.
+
+The example neither persists nor replicates anything, so no file system that handles the same kernel requests can be
+much faster.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from bench.peers.installation import install
 from bench.peers.sandbox import die_with_parent
 
 MOST_FILES = 15_000
-"""It keeps a descriptor of each."""
+"""The most files to create, because the example keeps a file descriptor open for each."""
 _SOURCE = Path("/usr/share/doc/libfuse3-dev/examples/passthrough_ll.c")
 _START = 10.0
 
@@ -30,7 +33,7 @@ def _start() -> None:
 
 @contextmanager
 def mounted(directory: Path) -> Iterator[Path]:
-    """A new one below this directory. Raises RuntimeError, CalledProcessError."""
+    """Build the example if necessary, and yield a new mount of it below `directory`."""
     program = directory / "passthrough_ll"
     if not program.exists():
         install({"libfuse3-dev", "gcc"})

@@ -1,4 +1,4 @@
-"""One peer, inside its sandbox: up, fill, the jobs, down. Started by `python -m bench.peers`, not by hand."""
+"""Start, benchmark and stop one storage system inside its sandbox. Only `python -m bench.peers` runs this."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of a run with peers."""
+"""Format the results of a comparison with other storage systems."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MEANING = {
 
 
 def against(results: Mapping[str, Any], peer: str) -> float | None:
-    """Ours through NBD as a multiple of the peer's."""
+    """Return Curve's NBD result as a multiple of a peer's, or None if either is missing."""
     ours, theirs = results.get("nbd"), results.get(peer)
     return round(ours / theirs, 2) if ours and theirs else None
 
@@ -40,7 +40,7 @@ def table(results: Mapping[str, Mapping[str, Any]], jobs: Sequence[Job], systems
 
 
 def durability(systems: Sequence[str], versions: Mapping[str, str]) -> str:
-    """What an acknowledged write means in each system: figures of different promises are not the same."""
+    """Describe what an acknowledged write means in each system, because the guarantees affect the results."""
     return "\n".join(
         f"{system}{f' ({versions[system]})' if system in versions else ''}: {MEANING[system]}" for system in systems
     )

@@ -1,7 +1,7 @@
-"""A place of its own for the daemons of a peer: network (loopback only), mounts and processes in new namespaces.
+"""Run another storage system's daemons in private network, mount and PID namespaces.
 
-Nothing of it can outlive its maker: the first process of the PID namespace dies with `unshare`, `unshare` with this
-program (PR_SET_PDEATHSIG), and the kernel ends a PID namespace, its mounts and its network with that first process.
+Nothing in the sandbox can outlive the benchmark. `unshare` dies with the benchmark (PR_SET_PDEATHSIG), PID 1 dies with
+`unshare`, and the kernel then destroys the namespaces.
 """
 
 from __future__ import annotations
@@ -26,8 +26,7 @@ def die_with_parent() -> None:
 
 
 def run_inside(arguments: Sequence[str], *, mark: str, timeout: float) -> None:
-    """`python ARGUMENTS` in a sandbox; its output goes where ours goes. Raises RuntimeError when it fails or takes
-    longer than `timeout` seconds."""
+    """Run `python ARGUMENTS` in a new sandbox, and raise RuntimeError if it fails or exceeds `timeout` seconds."""
     unshare = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child=SIGKILL", "--mount-proc"]
     process = subprocess.Popen(
         [*unshare, sys.executable, *arguments],
@@ -47,7 +46,7 @@ def run_inside(arguments: Sequence[str], *, mark: str, timeout: float) -> None:
 
 
 def inside() -> None:
-    """To be called first in a sandbox. Exits when this is none: what follows mounts over directories of the system."""
+    """Set up loopback in the sandbox. Exit if this is no sandbox, because callers mount over system directories."""
     if os.environ.get(_INSIDE) != "1" or os.getpid() != 1:
         sys.exit("this runs in a sandbox only: use `python -m bench.peers`")
     for command in (["ip", "link", "set", "lo", "up"],):
@@ -55,7 +54,7 @@ def inside() -> None:
 
 
 class Daemons:
-    """Processes of a peer, with their output in `logs`."""
+    """The daemons of one storage system, with their output in the directory `logs`."""
 
     def __init__(self, logs: Path) -> None:
         self._logs = logs
@@ -69,7 +68,7 @@ class Daemons:
             )
 
     def until(self, what: str, done: Callable[[], bool], timeout: float) -> None:
-        """Raises RuntimeError with the last lines of all logs when a daemon ends, or after `timeout` seconds."""
+        """Wait for `done`. Raise RuntimeError with the end of each log if a daemon fails or the timeout expires."""
         deadline = time.monotonic() + timeout
         while not done():
             ended = [name for name, process in self._running.items() if process.poll() not in (None, 0)]
@@ -98,7 +97,7 @@ class Daemons:
 
 
 def command(argv: Sequence[str], *, timeout: float = 60.0) -> str:
-    """Output of a program. Raises RuntimeError with its words when it fails."""
+    """Run a program and return its output, or raise RuntimeError with its error message."""
     try:
         done = subprocess.run(list(argv), capture_output=True, text=True, timeout=timeout)
     except subprocess.TimeoutExpired:

@@ -1,1 +1,1 @@
-"""The scale package."""
+"""Scalability benchmark for the MDS, the etcd records and the block client's segment map."""

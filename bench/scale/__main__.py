@@ -1,5 +1,8 @@
-"""Scale: `python -m bench.scale`. CPU seconds and memory of one MDS, by default with 10,020 chunkservers and 1,002,000
-copysets; bytes in etcd; memory of a client. All of it is the product's code; only network and etcd are left out."""
+"""Measure the CPU and memory of one MDS in a large simulated cluster: `python -m bench.scale`.
+
+The default cluster has 10,020 chunkservers and 1,002,000 copysets. The sizes of etcd records and the memory of a client
+are reported too. Everything runs Curve's real code, except for the network and etcd.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +78,7 @@ def schedule(cluster: BigCluster, show: Callable[[Row], None]) -> None:
 
 
 async def lose_one(cluster: BigCluster, show: Callable[[Row], None]) -> None:
-    """One chunkserver is silent for good: its copysets are given to others, as many at a time as may be copied."""
+    """Measure scheduling after one chunkserver fails permanently and its copysets must be rebuilt elsewhere."""
     lost = frozenset({7})
     await cluster.pass_time(700, silent=lost)
     for what in ("first", "next"):
@@ -88,7 +91,9 @@ async def lose_one(cluster: BigCluster, show: Callable[[Row], None]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.scale", description=__doc__)
-    parser.add_argument("--size", choices=SIZES, default="large", help="chunkservers: 300, 1,020 or 10,020")
+    parser.add_argument(
+        "--size", choices=SIZES, default="large", help="cluster size: 300, 1,020 or 10,020 chunkservers"
+    )
     parser.add_argument("--output", type=Path, help="also write the figures there, as JSON")
     arguments = parser.parse_args()
     size = SIZES[arguments.size]

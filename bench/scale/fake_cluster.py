@@ -1,5 +1,4 @@
-"""A metadata server of any size in this process: its real tables and decision code, chunkservers that are only their
-reports."""
+"""An in-process MDS with its real tables and schedulers, fed by synthetic chunkserver heartbeats."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ CAPACITY = 16 * TiB
 
 
 class Forgetful:
-    """The store's side of a commit, measured: nothing is kept."""
+    """A metadata store that counts commits and their bytes but stores nothing."""
 
     def __init__(self) -> None:
         self.commits = 0
@@ -51,6 +50,8 @@ class Forgetful:
 
 
 class Signer:
+    """A token signer that issues fixed-size dummy tokens."""
+
     def sign(self, scope: str, *, epoch: int, rights: str, expires: float) -> bytes:
         return b"x" * 120
 
@@ -59,13 +60,15 @@ class Signer:
 
 
 class Nobody:
+    """A chunkserver transport that returns an empty reply to every call."""
+
     async def call(self, address: str, type: int, meta: bytes, timeout: float) -> bytes:
         return b""
 
 
 @dataclass
 class Cost:
-    """seconds: of CPU of this process."""
+    """An accumulator for this process's CPU seconds."""
 
     seconds: float = 0.0
 
@@ -78,14 +81,14 @@ def cpu(cost: Cost) -> Iterator[None]:
 
 
 def resident() -> int:
-    """Bytes of this process in memory now."""
+    """Return the current resident memory of this process in bytes."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return pages * resource.getpagesize()
 
 
 @dataclass
 class Size:
-    """`zones` zones of `per_zone` chunkservers with `replicas` replicas each."""
+    """The size of a cluster: `zones` zones, `per_zone` chunkservers in each, and `replicas` replicas on each."""
 
     zones: int
     per_zone: int
@@ -101,7 +104,7 @@ class Size:
 
 
 class BigCluster:
-    """`term` knows the cluster as after reading it from etcd; `report` makes what chunkservers would send."""
+    """An MDS leader whose tables are populated as if they had been loaded from etcd."""
 
     def __init__(self, size: Size, seed: int = 1) -> None:
         self.size = size
@@ -143,7 +146,7 @@ class BigCluster:
             tables.put(CopysetRecord(pool=key[0], id=key[1], members=members, established=True))
 
     def _places(self) -> Iterator[tuple[int, ...]]:
-        """Three members in three zones, every chunkserver in equally many, every one leading equally many."""
+        """Yield the members of each copyset, from three different zones, with replicas and leaders spread evenly."""
         zones = list(range(self.size.zones))
         leads = [[0] * (self.size.chunkservers + 1) for _ in range(POOLS)]
         order = [list(range(self.size.per_zone)) for _ in zones]
@@ -169,10 +172,10 @@ class BigCluster:
     def address(chunkserver: int) -> str:
         return f"10.{chunkserver >> 16}.{chunkserver >> 8 & 255}.{chunkserver & 255}:8200"
 
-    # ---- what chunkservers send
+    # Simulated heartbeats
 
     def report(self, chunkserver: int, *, full: bool, changed: int = 0) -> bytes:
-        """A heartbeat as on the wire. changed: how many of its copysets are in it when it is not full."""
+        """Return a serialized heartbeat. An incremental heartbeat reports `changed` random copysets."""
         tables = self.term.core.tables
         keys = sorted(tables.copysets_of.get(chunkserver, ()))
         if not full:
@@ -201,13 +204,13 @@ class BigCluster:
         ).SerializeToString()
 
     async def beat(self, data: bytes) -> pb.HeartbeatReply:
-        """What the heartbeat service does with a request, up to the reply's bytes."""
+        """Process a heartbeat as the gRPC service would, including parsing and serializing the reply."""
         reply = await take_report(self.term, pb.HeartbeatRequest.FromString(data))
         reply.SerializeToString()
         return reply
 
     async def pass_time(self, seconds: float, silent: frozenset[int] = frozenset()) -> None:
-        """Everybody goes on beating meanwhile, but for the silent."""
+        """Advance the clock, while all chunkservers except those in `silent` keep sending heartbeats."""
         for _ in range(int(seconds // 4)):
             self.clock.advance(4)
             for number, state in self.term.core.monitor.servers.items():
@@ -217,8 +220,7 @@ class BigCluster:
     async def everybody(
         self, *, full: bool, changed: int = 0, silent: frozenset[int] = frozenset(), number: int = 0
     ) -> tuple[Cost, int]:
-        """One round of heartbeats, of the first `number` chunkservers or of all: its cost at the MDS, and the bytes of
-        the replies."""
+        """Process a heartbeat from the first `number` chunkservers (default: all), and return the cost and reply bytes."""
         cost, sent = Cost(), 0
         end = (number or self.size.chunkservers) + 1
         for start in range(1, end, 100):

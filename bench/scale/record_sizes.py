@@ -1,4 +1,4 @@
-"""How much is kept per volume and per segment: in etcd, and by a client that has the volume open."""
+"""Measure the size of etcd records, and the memory that a client needs for a volume's segment map."""
 
 from __future__ import annotations
 
@@ -32,8 +32,10 @@ def stored(record: Record) -> int:
 
 
 def record_bytes() -> dict[str, int]:
-    """Bytes of key and value of typical records late in a large cluster's life. etcd adds its own overhead per
-    revision and page, and keeps old revisions until it compacts."""
+    """Return the key and value bytes of typical records in a large, long-lived cluster.
+
+    This excludes etcd's own overhead per revision and page, and the old revisions that it keeps until compaction.
+    """
     rng = random.Random(1)
     number = 1_000_000
     copysets = [rng.randrange(1, COPYSETS) for _ in range(CHUNKS_PER_SEGMENT)]
@@ -70,8 +72,7 @@ def record_bytes() -> dict[str, int]:
 
 
 def client_memory(allocated: int) -> int:
-    """Bytes of a block client's table of a volume with all of its `allocated` bytes written, as replies filled it:
-    resident memory, in a process of its own."""
+    """Return the resident bytes of a segment map for `allocated` bytes, measured in a separate process."""
     command = [sys.executable, "-m", "bench.scale.record_sizes", str(allocated)]
     return int(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
 
@@ -81,7 +82,8 @@ def fill(allocated: int) -> int:
     segments = SegmentMap(ManualClock(), exclusive=True)
     before = 0
     for index in range(allocated // SEGMENT_SIZE):
-        if index == 1:  # the first reply loads what every reply needs
+        # Start measuring after the first reply, which triggers one-time allocations.
+        if index == 1:
             before = resident()
         first = (index + 1) * CHUNKS_PER_SEGMENT
         reply = pb.GetSegmentReply(

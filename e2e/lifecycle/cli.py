@@ -54,7 +54,7 @@ def main() -> None:
         if box.running() and not given.again:
             raise FailedPrecondition(
                 "a test cluster is already running",
-                where="year",
+                where="lifecycle test",
                 todo="Run `make down` first: the lifecycle test needs a new cluster.",
             )
         if not box.running():

@@ -24,7 +24,7 @@ def up(progress: Progress) -> None:
     status = installation.cluster().get("status", {})
     print(
         f"""
-Curve runs on {len(box.nodes())} Kubernetes nodes ({len(processes)} processes of the box), in namespace {NAMESPACE}.
+Curve runs on {len(box.nodes())} Kubernetes nodes ({len(processes)} supervised processes), in namespace {NAMESPACE}.
   cluster     {status.get("health", "?")}: {status.get("message", "")}
   claim       Bound after {result.bound:.1f} s, pod with a new volume Ready after {result.ready:.1f} s
   data        written on {result.writer_node}, read back on {result.reader_node}, sha256 {result.read[:16]}…

@@ -81,7 +81,7 @@ class Box:
         if complaints:
             raise Aborted(
                 "; ".join(complaints),
-                where="box",
+                where="test cluster",
                 todo="Stop the processes that use these resources, then run `down` again.",
             )
 
@@ -132,7 +132,7 @@ class Box:
         """Return the environment variables for kubectl and helm, or raise FailedPrecondition if the cluster is down."""
         if not self.kubeconfig.exists():
             raise FailedPrecondition(
-                "the test cluster is not running", where="box", todo="Run `python -m e2e.testcluster up`."
+                "the test cluster is not running", where="test cluster", todo="Run `python -m e2e.testcluster up`."
             )
         return {"KUBECONFIG": str(self.kubeconfig)}
 
@@ -211,7 +211,7 @@ class Box:
             if complaints := sweep(self._given, state):
                 raise Aborted(
                     "; ".join(complaints),
-                    where="box",
+                    where="test cluster",
                     todo="Stop the processes that use these resources, then run `down`.",
                 )
 
@@ -306,7 +306,7 @@ class Box:
         state = self._file.load()
         if state is None or state.supervisor_pid() is None:
             raise FailedPrecondition(
-                "the test cluster is not running", where="box", todo="Run `python -m e2e.testcluster up`."
+                "the test cluster is not running", where="test cluster", todo="Run `python -m e2e.testcluster up`."
             )
         return state
 

@@ -22,7 +22,9 @@ MANIFESTS = Path(__file__).resolve().parent / "manifests"
 def box_name(given: str) -> str:
     """Validate $CURVE_BOX_NAME, and raise ConfigError if its resources could be confused with another cluster's."""
     if not re.fullmatch(r"curve-box(-[a-z]+)?", given):
-        raise ConfigError(f"not a name for a box: {given!r}", where="CURVE_BOX_NAME", todo="Use curve-box-LETTERS.")
+        raise ConfigError(
+            f"invalid test cluster name: {given!r}", where="CURVE_BOX_NAME", todo="Use curve-box-LETTERS."
+        )
     return given
 
 

@@ -23,7 +23,7 @@ def check(places: Places, room: int = 0) -> None:
     """Raise a CurveError with a remedy if a prerequisite is missing. `extra_space` is the bytes that workloads need."""
     if os.geteuid() != 0:
         raise PermissionDenied(
-            "the test cluster needs root to create namespaces and mounts", where="box", todo="Run it as root."
+            "the test cluster needs root to create namespaces and mounts", where="test cluster", todo="Run it as root."
         )
     for device in ("/dev/fuse", "/dev/loop-control"):
         if not Path(device).exists():
@@ -39,7 +39,7 @@ def check(places: Places, room: int = 0) -> None:
     free = shutil.disk_usage(places.cache).free
     needed = FREE_SPACE + room
     if free < needed:
-        of_pods = f", {room / GiB:.0f} of them for what will run in the box" if room else ""
+        of_pods = f", {room / GiB:.0f} of them for the workloads" if room else ""
         raise NoSpace(
             f"{free / GiB:.1f} GiB free, {needed / GiB:.0f} GiB are needed{of_pods}",
             where=str(places.cache),

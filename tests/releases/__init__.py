@@ -1,0 +1,1 @@
+"""Source archives of earlier releases, and helpers that run them in mixed-version tests."""

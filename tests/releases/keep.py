@@ -1,7 +1,7 @@
-"""Keeps what daemons and operator of a release need to run, for the tests with several versions.
+"""Archive the daemon and operator sources of a release for the mixed-version tests.
 
-`python tests/releases/keep.py v0.2.0 0.2.0` once for each release; then commit the archive that it writes:
-CI needs no history for it.
+Run `python tests/releases/keep.py v0.2.0 0.2.0` once per release and commit the archive, so that CI does not need the
+git history.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ PACKAGES = {"storage_daemon": "curve_storage", "operator": "curve_operator"}
 
 
 def keep(commit: str, name: str) -> Path:
-    """Writes NAME.tar.xz from the commit. The same commit gives the same bytes. Raises CalledProcessError."""
+    """Write NAME.tar.xz reproducibly from a commit, or raise CalledProcessError if git cannot export it."""
     kept = io.BytesIO()
     with tarfile.open(fileobj=kept, mode="w") as archive:
         for source, package in PACKAGES.items():
@@ -37,7 +37,7 @@ def keep(commit: str, name: str) -> Path:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Keeps a release for the tests with several versions")
+    parser = argparse.ArgumentParser(description="Archive a release for the mixed-version tests.")
     parser.add_argument("commit", help="commit or tag of the release")
     parser.add_argument("name", help="its version, such as 0.2.0")
     arguments = parser.parse_args()

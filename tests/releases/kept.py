@@ -1,11 +1,11 @@
-"""Earlier releases, for tests: their source for processes of their own, or as a second package in this process.
+"""Load earlier releases in tests, either in subprocesses or as a second package in this process.
 
-    environment = os.environ | {"PYTHONPATH": str(source("0.1.0"))}      # python -m curve_storage.chunkserver.main
-    daemon = package("0.1.0", "chunkserver.daemon").ChunkServer          # beside curve_storage.chunkserver.daemon
+    environment = os.environ | {"PYTHONPATH": str(source("0.1.0"))}    # for a subprocess
+    daemon = package("0.1.0", "chunkserver.daemon").ChunkServer        # in this process
 
-In this process the package of release 0.1.0 is called `curve_storage_0_1_0`. Its modules are its own, but for `errors`:
-that is the present one, so that what either version raises is caught by the other's name. Protobuf messages of the
-release live in a pool of their own: the two can exchange bytes, not objects.
+In this process, release 0.1.0 is imported as `curve_storage_0_1_0`. It shares only the `errors` module with the current
+code, so that each version can catch the other's exceptions. Its protobuf messages are in a separate descriptor pool, so
+the two versions can exchange bytes but not message objects.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _POOL = "_descriptor_pool.Default()"
 
 
 def releases() -> list[str]:
-    """Oldest first."""
+    """Return the versions of all archived releases, oldest first."""
     return sorted((path.name.removesuffix(".tar.xz") for path in HERE.glob("*.tar.xz")), key=_numbers)
 
 
@@ -52,7 +52,7 @@ def _numbers(name: str) -> list[tuple[int, str]]:
 
 
 def source(release: str) -> Path:
-    """The folder with the release's `curve_storage` and `curve_operator`, unpacked once per archive and user."""
+    """Return the directory with a release's packages, unpacking its archive on first use."""
     archive = HERE / f"{release}.tar.xz"
     found = archive.stat()
     home = Path(tempfile.gettempdir()) / f"curve-releases-{os.getuid()}"
@@ -63,13 +63,14 @@ def source(release: str) -> Path:
             shutil.unpack_archive(archive, unpacked)
             try:
                 os.rename(shutil.copytree(unpacked, f"{unpacked}.whole"), folder)
-            except OSError:  # another test was faster
+            # Another test process unpacked the archive first.
+            except OSError:
                 shutil.rmtree(f"{unpacked}.whole", ignore_errors=True)
     return folder
 
 
 def package(release: str, module: str = "") -> Any:
-    """A module of the release, such as `consensus.engine`; without one, the package itself."""
+    """Import a module of a release, such as `consensus.engine`, or its top-level package if none is given."""
     alias = f"{PACKAGE}_{re.sub('[.-]', '_', release)}"
     if not any(isinstance(finder, _Finder) and finder.alias == alias for finder in sys.meta_path):
         sys.meta_path.insert(0, _Finder(alias, source(release)))
@@ -83,6 +84,8 @@ def counterpart(release: str, module: str) -> Any:
 
 
 class _Finder(importlib.abc.MetaPathFinder):
+    """Finds the modules of a release under its aliased package name."""
+
     def __init__(self, alias: str, root: Path) -> None:
         self.alias = alias
         self._root = root / PACKAGE
@@ -107,7 +110,7 @@ class _Finder(importlib.abc.MetaPathFinder):
 
 
 class _Loader(importlib.machinery.SourceFileLoader):
-    """Compiles the release's source with the package's new name in it; nothing of it is cached on the disk."""
+    """Compiles a release's source with its package name replaced by the alias, without caching bytecode."""
 
     def __init__(self, alias: str, fullname: str, path: str) -> None:
         super().__init__(fullname, path)

@@ -1,5 +1,6 @@
-"""Work of a test run that takes what others leave of the processors: what only computes goes on beside tests that wait
-for real processes. Its output is printed when it has ended.
+"""Run a CPU-bound test stage at the lowest priority while other stages wait for real processes.
+
+The stage's output is captured, and printed when it has finished.
 """
 
 from __future__ import annotations
@@ -15,15 +16,16 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 LEAST = 19
-"""The lowest priority, of a process and of its session (`sched(7)`, autogroup)."""
+"""The nice value for the lowest priority, applied to the process and its autogroup (see sched(7))."""
 CLEANUP = 240.0
-_DEATH_SIGNAL = 1  # prctl(2)
+# This is PR_SET_PDEATHSIG in prctl(2).
+_DEATH_SIGNAL = 1
 
 T = TypeVar("T")
 
 
 class Background(Generic[T]):
-    """Starts `work` in a process of its own; as a context it ends it, if it has not ended by then."""
+    """Runs `work` in a child process. As a context manager, it terminates the child if it is still running."""
 
     def __init__(self, work: Callable[[], T], output: Path) -> None:
         self._output = output
@@ -45,7 +47,7 @@ class Background(Generic[T]):
             self._process.join()
 
     def result(self) -> T:
-        """Waits for the end and prints the output. Raises RuntimeError when it came to no result."""
+        """Wait for the child, print its output and return its result, or raise RuntimeError if it returned none."""
         try:
             found: T = self._receiver.recv()
         except EOFError as error:
@@ -59,7 +61,8 @@ class Background(Generic[T]):
 def _run(work: Callable[[], Any], output: Path, sender: Any, parent: int) -> None:
     os.setsid()
     os.nice(LEAST)
-    with contextlib.suppress(OSError):  # where there are no autogroups, the process's own priority counts
+    # On kernels without autogroups, the process's own nice value is enough.
+    with contextlib.suppress(OSError):
         Path(f"/proc/{os.getpid()}/autogroup").write_text(str(LEAST))
     ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGTERM)
     if os.getppid() != parent:

@@ -18,7 +18,7 @@ from curve_storage.errors import DeadlineExceeded
 from tests.support.waiting import WaitTimeout
 
 MOST = 10
-"""More late tests than that in one stage are no accident: then none has a second try."""
+"""The most failed tests in one stage that are retried. More timeouts than this are unlikely to be accidental."""
 
 TIMEOUTS = (WaitTimeout, DeadlineExceeded, subprocess.TimeoutExpired, TimeoutError)
 """The exceptions after which a test is retried."""
@@ -30,8 +30,13 @@ _ERROR = re.compile(r"^(?:E +|[ +]*\| (?=\S))(.*)$", re.MULTILINE)
 
 @dataclass(frozen=True)
 class Failure:
-    """test: as pytest takes it on its command line; why: everything that the errors say, without the source;
-    timed_out: whether every error of the test was a timeout."""
+    """A failed test.
+
+    Attributes:
+        test: The pytest node ID.
+        why: The messages of all its errors, without source lines.
+        timed_out: Whether every error was a timeout.
+    """
 
     test: str
     why: str
@@ -55,7 +60,8 @@ def is_timeout(error: BaseException) -> bool:
         return False
     earlier = error.__cause__ or error.__context__
     explains = error.__suppress_context__
-    while isinstance(earlier, asyncio.CancelledError):  # asyncio.timeout() ends a wait by cancelling it
+    # asyncio.timeout() interrupts a wait by cancelling it.
+    while isinstance(earlier, asyncio.CancelledError):
         earlier, explains = earlier.__context__, False
     if earlier is None or (explains and not isinstance(earlier, AssertionError)):
         return True
@@ -63,9 +69,11 @@ def is_timeout(error: BaseException) -> bool:
 
 
 def _has_timeout_type(error: BaseException) -> bool:
-    if isinstance(error, pytest.fail.Exception):  # pytest-timeout has no exception type of its own
+    # pytest-timeout has no exception type of its own.
+    if isinstance(error, pytest.fail.Exception):
         return str(error).endswith("from pytest-timeout.")
-    if isinstance(error, OSError) and error.errno is not None:  # ETIMEDOUT from a system call is an I/O error
+    # ETIMEDOUT from a system call is an I/O error, not a slow machine.
+    if isinstance(error, OSError) and error.errno is not None:
         return False
     return isinstance(error, TIMEOUTS)
 
@@ -78,7 +86,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 
 def objection(failures: list[Failure]) -> str:
-    """Why these failures of one stage have no second try; empty when they have one."""
+    """Return the reason why a stage's failures must not be retried, or "" if they may be."""
     if not failures:
         return "the report names no failed test"
     if len(failures) > MOST:
@@ -90,7 +98,7 @@ def objection(failures: list[Failure]) -> str:
 
 
 def read_report(report: Path, root: Path) -> tuple[list[Failure], set[str]]:
-    """What failed, each test once and in order, and what passed, by `pytest --junitxml` in the folder `root`."""
+    """Return the failures, in order, and the passed tests from a JUnit report of a pytest run in `root`."""
     failed: dict[str, list[str]] = {}
     others: dict[str, bool] = {}
     kinds: dict[str, set[str | None]] = {}
@@ -99,7 +107,8 @@ def read_report(report: Path, root: Path) -> tuple[list[Failure], set[str]]:
         if bad := [result for result in case if result.tag in ("failure", "error")]:
             failed.setdefault(test, []).extend(_said(result.text or result.get("message", "")) for result in bad)
             recorded = {entry.get("value") for entry in case.iter("property") if entry.get("name") == _PROPERTY}
-            kinds.setdefault(test, set()).update(recorded or {None})  # a crashed worker records nothing
+            # A crashed worker records no property, which counts as a failure other than a timeout.
+            kinds.setdefault(test, set()).update(recorded or {None})
         else:
             others[test] = case.find("skipped") is None
     passed = {test for test, ran in others.items() if ran and test not in failed}
@@ -107,13 +116,15 @@ def read_report(report: Path, root: Path) -> tuple[list[Failure], set[str]]:
 
 
 def _said(text: str) -> str:
-    """What the errors of a traceback say, as pytest prints it: also the first ones, which the cleanup's may hide, and
-    those in a group of exceptions. The report's own `message` has the last one alone, and cuts it short."""
+    """Extract all error messages from a pytest traceback, including chained errors and exception groups.
+
+    The report's `message` attribute has only the last error, and truncates it.
+    """
     return "\n".join(line[1] for line in _ERROR.finditer(text)) or text
 
 
 def _node(classname: str, name: str, root: Path) -> str:
-    """`tests.real.test_a.TestB` and `test_c[d]` → `tests/integration/test_a.py::TestB::test_c[d]`."""
+    """Convert a JUnit class and test name into a pytest node ID, such as `tests/test_a.py::TestB::test_c[d]`."""
     words = classname.split(".")
     for length in range(len(words), 0, -1):
         file = "/".join(words[:length]) + ".py"

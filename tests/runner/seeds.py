@@ -1,7 +1,7 @@
-"""Which new seeds of the simulations CI runs: they follow from the code, so that they can be run before CI does.
+"""Derive the new simulation seeds for a CI run from the source code.
 
-The same code has the same seeds, and each change of it new ones. How many is fixed: a faster machine does not go on to
-seeds that nobody has run.
+The same code always gets the same seeds, so a developer can run them before CI does, and every change gets new ones.
+Their number is fixed, so that a faster machine does not reach seeds that nobody has tried.
 """
 
 from __future__ import annotations
@@ -12,15 +12,17 @@ from pathlib import Path
 
 KINDS = ("consensus", "log", "copyset", "cluster", "files")
 COUNT = 120
-"""Of each kind. Some minutes with two workers on a machine with two cores."""
+"""Seeds per kind of simulation in a full run. They take a few minutes with two workers on two cores."""
 IN_TURN = 40
-"""The first of them: so many where tests take turns."""
+"""Seeds per kind of simulation in a sharded run. These are the first seeds of the full run."""
 CODE = ("storage_daemon/curve_storage", "tests/simulation")
 
 
 def base(root: Path, folders: Sequence[str] = CODE) -> int:
-    """What the seeds are drawn from: a hash over names and contents of the Python files below these folders of the
-    checkout `root`. Not git's own, which knows neither uncommitted changes nor a checkout without its history."""
+    """Return a base seed by hashing the names and contents of the Python files in the given directories.
+
+    The git commit would not do: it ignores uncommitted changes, and a checkout may have no history.
+    """
     digest = hashlib.sha256()
     files = [path for folder in folders for path in (root / folder).rglob("*.py")]
     for name, path in sorted((path.relative_to(root).as_posix(), path) for path in files):
@@ -29,6 +31,6 @@ def base(root: Path, folders: Sequence[str] = CODE) -> int:
 
 
 def arguments(base: int, count: int = COUNT) -> list[str]:
-    """Of `python`: runs exactly these seeds, in this order."""
+    """Return the `python` arguments that run exactly these seeds, in order."""
     kinds = [word for kind in KINDS for word in ("--kind", kind)]
     return ["-m", "tests.simulation.run_seeds", *kinds, "--new", str(count), "--base", str(base)]

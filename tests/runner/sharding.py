@@ -1,11 +1,13 @@
-"""Slow tests of which there are many take turns: a run of `make test` has every n-th of them.
+"""A pytest plugin that shards slow tests, so that each `make test` runs only one in n of them.
 
-`@pytest.mark.turns(n)` says so: at a function of each of its cases, as `pytestmark` of a module of all its tests
-together, which then share their fixtures. `suite.Stage.turns` says it of the modules of a stage that have no mark.
-Whose turn it is follows from the code: the same code has the same tests, and each change of it others. What a change
-touches runs out of turn; after n the mark may name more files and folders that do so.
+On a function, `@pytest.mark.turns(n)` shards its parametrized cases. As a module's `pytestmark`, it keeps the module's
+tests together so that they can share fixtures. `suite.Stage.turns` sets n for the unmarked modules of a stage.
 
-Only `tests/runner/suite.py` leaves anything out: `pytest` with the name of a file runs all of it.
+The shard is derived from a hash of the code, so the same code always runs the same tests, and each change selects
+again. Tests that the change affects always run. The mark can list additional files and directories after n whose
+changes force the test to run.
+
+Only `tests.runner.suite` enables sharding. Running `pytest` directly runs every selected test.
 """
 
 from __future__ import annotations
@@ -24,26 +26,31 @@ import pytest
 from tests.runner import seeds
 
 VARIABLE = "CURVE_TEST_TURN"
-"""Names the file that `Turn.save` wrote for one run of pytest."""
+"""The environment variable with the path of the file that `Shard.save` wrote for this pytest run."""
 CODE = ("storage_daemon", "operator", "csi", "e2e", "tests")
 TESTS = ("tests", "e2e/tests")
 LARGE_CHANGE = 60
-"""A change of more files than this touches nearly every slow test, and CI has no time to run all of them."""
+"""The most changed files that still force affected tests to run. A larger change affects too many for CI."""
 LANDED = 5
-"""So many commits are taken for one change where the history does not say which are new."""
+"""The number of recent commits that count as the change when the checkout is on the main branch."""
 
 
 @dataclass(frozen=True)
 class Turn:
-    """number: whose turn it is; changed: files of the change, from the checkout's root; every: n of the tests without a
-    mark."""
+    """The selection of slow tests for one run.
+
+    Attributes:
+        number: Selects the shard, modulo the number of shards.
+        changed: The changed files, relative to the repository root.
+        every: The number of shards for tests without a mark.
+    """
 
     number: int
     changed: tuple[str, ...]
     every: int = 1
 
     def save(self, path: Path) -> None:
-        """For the plugin below, which lists beside it what it has left out."""
+        """Write the shard to a file for the pytest plugin, and delete the previous list of deselected tests."""
         path.write_text(json.dumps(asdict(self)))
         left_by(path).unlink(missing_ok=True)
 
@@ -53,10 +60,12 @@ class Turn:
         return Turn(found["number"], tuple(found["changed"]), found["every"])
 
     def touches(self, test: str, named: Sequence[str] = ()) -> bool:
-        """Whether the change is one of the test file, of what it shares with its neighbours, of the product's part
-        that its folder is named after (`curve_storage/fuse` for `tests/integration/fuse`), or of what its mark has named.
+        """Return whether the change affects a test file, which must then run regardless of its shard.
 
-        A large change runs nothing out of turn."""
+        A test is affected by changes to itself, to helpers in its directory, to the product package with the same name
+        as its directory (`curve_storage/fuse` for `tests/integration/fuse`), and to the paths in `named`. A change of
+        more than `LARGE_CHANGE` files affects nothing.
+        """
         if len(self.changed) > LARGE_CHANGE:
             return False
         folder = PurePosixPath(test).parent
@@ -76,18 +85,21 @@ class Turn:
 
 
 def left_by(path: Path) -> Path:
+    """Return the path of the file that lists the tests deselected for the shard saved at `path`."""
     return path.with_suffix(".left")
 
 
 def now(root: Path) -> Turn | None:
-    """The turn of the checkout `root`; None when nothing says what its change touches: then everything runs."""
+    """Return the shard for a checkout, or None if its changes are unknown and all tests must run."""
     files = changed(root)
     return None if files is None else Turn(seeds.base(root, CODE), tuple(files))
 
 
 def changed(root: Path) -> list[str] | None:
-    """Files in which the checkout differs from the commit where its change began: where it left the remote's main
-    branch, or LANDED commits ago when it is that branch. None without git or without that much history."""
+    """Return the files changed since the branch left the remote main branch, or None if git cannot tell.
+
+    On the main branch itself, the last `RECENT_COMMITS` commits count as the change.
+    """
     try:
         head = _git(root, "rev-parse", "HEAD")
         begin = ""
@@ -103,7 +115,7 @@ def changed(root: Path) -> list[str] | None:
 
 
 def _git(root: Path, *arguments: str, missing: str | None = None) -> str:
-    """What git says of the checkout, whoever owns it and whatever hook this runs in; `missing` where it fails."""
+    """Run git regardless of the checkout's owner and of inherited GIT_ variables. Return `missing` on failure, if set."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
     command = ["git", "-c", f"safe.directory={root}", *arguments]
     done = subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True, check=missing is None)
@@ -111,8 +123,13 @@ def _git(root: Path, *arguments: str, missing: str | None = None) -> str:
 
 
 class Case(NamedTuple):
-    """unit: what the mark is at, with all its tests; every: n of the mark, None without one; named: files and folders
-    that the mark names."""
+    """A collected test, as seen by sharding.
+
+    Attributes:
+        unit: The ID of the marked test or module. Tests of the same unit run together.
+        every: The number of shards from the mark, or None without a mark.
+        named: The paths that the mark lists.
+    """
 
     file: str
     unit: str
@@ -121,8 +138,11 @@ class Case(NamedTuple):
 
 
 def deal(tests: Sequence[Case], turn: Turn) -> list[bool]:
-    """Which of the tests run now. Units of equal n are dealt out in their order like cards, so that a run has a fair
-    share of what lies together, and n turns have everything."""
+    """Return, for each test, whether it runs in this shard.
+
+    Units with the same n are assigned round-robin, so that each shard samples neighboring tests evenly and n shards
+    cover everything.
+    """
     places: dict[int, dict[str, int]] = defaultdict(dict)
     run = []
     for test in tests:
@@ -133,7 +153,7 @@ def deal(tests: Sequence[Case], turn: Turn) -> list[bool]:
 
 
 def _case(item: pytest.Item) -> Case:
-    """Raises UsageError for a mark that says no n, or names what is not there."""
+    """Read a test's `turns` mark, and raise UsageError if it has no valid n or lists a path that does not exist."""
     file = item.path.relative_to(item.config.rootpath).as_posix()
     node, mark = next(item.iter_markers_with_node("turns"), (item, None))
     if mark is None:
@@ -155,5 +175,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     left = [item for item, mine in zip(items, run, strict=True) if not mine]
     items[:] = [item for item, mine in zip(items, run, strict=True) if mine]
     config.hook.pytest_deselected(items=left)
-    if os.environ.get("PYTEST_XDIST_WORKER", "gw0") == "gw0":  # every worker finds the same
+    # Every xdist worker computes the same list, so only one writes it.
+    if os.environ.get("PYTEST_XDIST_WORKER", "gw0") == "gw0":
         left_by(path).write_text("".join(f"{item.nodeid}\n" for item in left))

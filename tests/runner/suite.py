@@ -1,6 +1,7 @@
-"""What CI runs, stage by stage: `make test`. Goes on after a failed stage, and ends with one line of totals.
+"""Run the test suite stage by stage (`make test`), continuing after failures, and print the totals.
 
-Slow tests of which there are many take turns (`turns.py`), unless `--all` is said."""
+Slow tests are sharded (see `sharding`) unless `--all` is given.
+"""
 
 from __future__ import annotations
 
@@ -28,19 +29,26 @@ ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build"
 CLEANUP = 120.0
 SECOND_TRY = 1800.0
-"""Seconds for the second try of a stage's failed tests, on top of the stage's own limit."""
+"""Seconds allowed for retrying a stage's failed tests, in addition to the stage's own limit."""
 COMPILED = {"PYTHONPATH": str(BUILD / "compiled"), "CURVE_EXPECT_COMPILED": "1"}
 SIM_SECONDS = float(os.environ.get("SIM_SECONDS", "1200"))
-"""After so long no new seed is begun. Usually their number ends them: `new_seeds.COUNT`."""
+"""Seconds after which no further seed is started. Normally all `seeds.COUNT` seeds finish earlier."""
 
 
 @dataclass(frozen=True)
 class Stage:
-    """limit: seconds after which the stage is ended; workers: processes, 0 for stages that own the machine; whole:
-    a worker runs all tests of a file; seeds: new seeds of the simulations follow the tests; compiled: with the hot
-    modules that `make compiled` made, in place of their pure form; again: what fails may have a second try; turns: of
-    the files whose tests do not say it themselves each n-th has its turn; beside: it only computes, in simulated time,
-    and takes what the stages after it leave of the processors."""
+    """One stage of the test suite.
+
+    Attributes:
+        limit: Seconds after which the stage is aborted.
+        workers: The number of xdist workers, or 0 for stages that need the whole machine.
+        whole: Whether all tests of a file run on the same worker.
+        seeds: Whether new simulation seeds run after the tests.
+        compiled: Whether to use the compiled modules from `make compiled`.
+        retry_timeouts: Whether tests that fail with a timeout are retried.
+        turns: The number of shards for test files that have no `turns` mark.
+        in_background: Whether the stage runs at low priority alongside later stages. It must not depend on real time.
+    """
 
     name: str
     what: str
@@ -73,7 +81,7 @@ STAGES = (
     Stage("unit", "fast tests, without root", ("tests/unit",), 1500, 2),
     Stage(
         "sim",
-        "simulations, crash sweeps, planted mistakes, new seeds",
+        "simulations, crash sweeps, mutation tests, new seeds",
         ("tests/simulation",),
         4200,
         2,
@@ -92,6 +100,8 @@ STAGES = (
 
 @dataclass
 class Outcome:
+    """The exit status, duration and test counts of one stage."""
+
     stage: Stage
     code: int
     seconds: float
@@ -99,13 +109,13 @@ class Outcome:
     failed: int = 0
     skipped: int = 0
     late: int = 0
-    """Failed, and passed at the second try."""
+    """The number of tests that passed only on retry."""
     left: int = 0
-    """Tests and new seeds whose turn it was not."""
+    """The number of tests and new seeds that sharding left out."""
 
 
 def start(command: list[str], environment: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
-    """A child that heeds SIGINT, also when this program was started in the background, which ignores it (nohup, CI)."""
+    """Start a child that handles SIGINT, even if this process ignores it because it runs under nohup or in CI."""
     return subprocess.Popen(command, cwd=ROOT, preexec_fn=_heed_interrupts, env=environment)
 
 
@@ -114,7 +124,7 @@ def _heed_interrupts() -> None:
 
 
 def end(process: subprocess.Popen[bytes]) -> None:
-    """SIGINT, by which pytest lets fixtures end what they started; after CLEANUP seconds without mercy."""
+    """Interrupt pytest so that its fixtures can clean up, and kill it after `CLEANUP_TIMEOUT` seconds."""
     process.send_signal(signal.SIGINT)
     try:
         process.wait(CLEANUP)
@@ -125,7 +135,10 @@ def end(process: subprocess.Popen[bytes]) -> None:
 
 
 def finish(process: subprocess.Popen[bytes], what: str, limit: float) -> int:
-    """Its exit status; 124 when it was ended after `limit` seconds. If this program is ended, the child goes first."""
+    """Wait for a child and return its exit status, or 124 if it was stopped after `limit` seconds.
+
+    If this process is interrupted, it stops the child first.
+    """
     try:
         return process.wait(limit)
     except subprocess.TimeoutExpired:
@@ -138,15 +151,18 @@ def finish(process: subprocess.Popen[bytes], what: str, limit: float) -> int:
 
 
 def _terminated(number: int, frame: FrameType | None) -> None:
-    signal.signal(number, signal.SIG_IGN)  # once is enough: the cleanup is on its way
+    # Ignore further signals, so that they do not interrupt the cleanup.
+    signal.signal(number, signal.SIG_IGN)
     raise SystemExit(128 + number)
 
 
 def run_tests(
     stage: Stage, what: str, tests: Sequence[str], limit: float, turn: Path | None = None
 ) -> tuple[int, Path]:
-    """Exit status of pytest, and where its report is, unless it came to none. what: names the run; turn: file of a
-    saved `Turn`, None for all tests."""
+    """Run pytest, and return its exit status and the path of its JUnit report, which may not exist.
+
+    `what` names the run. `shard` is the file of a saved `Shard`, or None to run all tests.
+    """
     report = BUILD / f"test-{what}.xml"
     report.unlink(missing_ok=True)
     command = [sys.executable, "-m", "pytest", "-q", *tests, f"--junitxml={report}", "--durations=10"]
@@ -161,7 +177,7 @@ def run_tests(
 
 
 def run(stage: Stage, turn: Turn | None = None) -> Outcome:
-    """turn: None for all tests."""
+    """Run one stage, including its retries and new seeds. With no shard, all tests run."""
     print(f"\n==== {stage.name}: {stage.what}", flush=True)
     saved = BUILD / f"turn-{stage.name}.json" if turn else None
     if turn and saved:
@@ -179,7 +195,8 @@ def run(stage: Stage, turn: Turn | None = None) -> Outcome:
             outcome.skipped += skipped
             outcome.passed += int(suite.get("tests", 0)) - failed - skipped
     if code != 0 and outcome.failed == 0:
-        outcome.failed = 1  # the stage itself: ended, or no test was found
+        # Count the stage itself as a failure: it was aborted or found no tests.
+        outcome.failed = 1
     if stage.again and code == 1 and report.exists():
         try_again(outcome, report)
     if stage.seeds and code in (0, 1):
@@ -188,12 +205,12 @@ def run(stage: Stage, turn: Turn | None = None) -> Outcome:
 
 
 def try_again(outcome: Outcome, report: Path) -> None:
-    """The failed tests of a stage once more, alone and with fixtures made anew, unless `second_try` objects."""
+    """Rerun a stage's failed tests in a new, serial pytest process, if the retry policy allows it."""
     failures, _ = retry.read_report(report, ROOT)
     if objection := retry.objection(failures):
-        print(f"\n{outcome.stage.name}: no second try: {objection}", flush=True)
+        print(f"\n{outcome.stage.name}: not retrying: {objection}", flush=True)
         return
-    print(f"\n==== {outcome.stage.name}: a second try for what failed")
+    print(f"\n==== {outcome.stage.name}: retrying the failed tests")
     for failure in failures:
         print(f"failed first: {failure.test}: {failure.line}", flush=True)
     started = time.monotonic()
@@ -208,7 +225,7 @@ def try_again(outcome: Outcome, report: Path) -> None:
 
 
 def run_new_seeds(outcome: Outcome, count: int = new_seeds.COUNT) -> None:
-    """count: of each kind."""
+    """Run `count` new seeds for each kind of simulation, and add the result to `outcome`."""
     started = time.monotonic()
     base = new_seeds.base(ROOT)
     arguments = new_seeds.arguments(base, count)
@@ -217,7 +234,8 @@ def run_new_seeds(outcome: Outcome, count: int = new_seeds.COUNT) -> None:
         flush=True,
     )
     process = start([sys.executable, *arguments, "--seconds", f"{SIM_SECONDS:.0f}"])
-    code = finish(process, "new seeds", SIM_SECONDS + 600)  # lives that have begun go to their end
+    # Allow extra time for simulations that have already started.
+    code = finish(process, "new seeds", SIM_SECONDS + 600)
     outcome.seconds += time.monotonic() - started
     outcome.code = outcome.code or code
     outcome.passed += code == 0
@@ -226,13 +244,13 @@ def run_new_seeds(outcome: Outcome, count: int = new_seeds.COUNT) -> None:
 
 
 def run_all(stages: Sequence[Stage], turn: Turn | None) -> list[Outcome]:
-    """One after the other, except those that may run beside the others; outcomes in the order of `stages`."""
+    """Run the stages in sequence, except for background stages, and return the outcomes in stage order."""
     outcomes: dict[str, Outcome] = {}
     with ExitStack() as waiting:
         started = []
         for number, stage in enumerate(stages):
             if stage.beside and stages[number + 1 :]:
-                print(f"\n==== {stage.name}: beside the stages that follow; its output comes at the end", flush=True)
+                print(f"\n==== {stage.name}: running in the background; its output is printed at the end", flush=True)
                 work = functools.partial(run, stage, turn)
                 started.append(waiting.enter_context(Background(work, BUILD / f"{stage.name}.log")))
             else:
@@ -245,30 +263,30 @@ def numbers(outcomes: Sequence[Outcome]) -> str:
     passed, failed, skipped, late = (
         sum(getattr(outcome, key) for outcome in outcomes) for key in ("passed", "failed", "skipped", "late")
     )
-    return f"{passed} passed, {failed} failed, {skipped} skipped" + f", {late} passed at the second try" * (late > 0)
+    return f"{passed} passed, {failed} failed, {skipped} skipped" + f", {late} passed on retry" * (late > 0)
 
 
 def left(outcome: Outcome) -> str:
-    """How many wait for their turn, and what runs them now."""
+    """Return the summary suffix with the number of tests in other shards and the command that runs them."""
     command = f"python -m tests.runner.suite --all {outcome.stage.name}"
-    return f", {outcome.left} left for another turn: {command}" if outcome.left else ""
+    return f", {outcome.left} in other shards: {command}" if outcome.left else ""
 
 
 def present_turn() -> Turn | None:
-    """Says whose turn it is, and what runs in spite of it."""
+    """Determine this checkout's shard, print it, and return it."""
     turn = turns.now(ROOT)
     if turn is None:
-        print("git does not say what the change touches: every test runs, in turn or not", flush=True)
+        print("cannot determine the changed files from git; running all tests without sharding", flush=True)
     else:
-        touched = f"those that the change of {len(turn.changed)} files touches"
-        print(f"turn {turn.number}: a part of the slow tests, and {touched}", flush=True)
+        touched = f"those affected by the {len(turn.changed)} changed files"
+        print(f"shard {turn.number}: a subset of the slow tests, plus {touched}", flush=True)
     return turn
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.runner.suite", description=__doc__)
     parser.add_argument("stages", nargs="*", default=[stage.name for stage in STAGES])
-    parser.add_argument("--all", action="store_true", help="also the tests whose turn it is not")
+    parser.add_argument("--all", action="store_true", help="run all slow tests instead of one shard")
     arguments = parser.parse_args()
     wanted = arguments.stages
     known = {stage.name: stage for stage in STAGES}

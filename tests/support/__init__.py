@@ -1,0 +1,1 @@
+"""Fakes, fixtures and test data that several test packages share."""

@@ -1,4 +1,4 @@
-"""A certificate authority for tests: CA, server and client certificates as PEM files."""
+"""A certificate authority for tests that writes CA, server and client certificates as PEM files."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ _DAY = datetime.timedelta(days=1)
 
 
 class Authority:
+    """A self-signed CA that is valid for one day."""
+
     def __init__(self, name: str = "curve test CA") -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
@@ -36,7 +38,7 @@ class Authority:
         )
 
     def issue(self, directory: Path, name: str, trust: Authority | None = None) -> TlsFiles:
-        """Writes (or atomically replaces) ca.crt, tls.crt and tls.key in `directory`; `trust`: the CA to put there."""
+        """Atomically write ca.crt, tls.crt and tls.key to `directory`. ca.crt holds `trust`, or else this CA."""
         directory.mkdir(parents=True, exist_ok=True)
         key = ec.generate_private_key(ec.SECP256R1())
         now = datetime.datetime.now(datetime.UTC)

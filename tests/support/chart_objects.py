@@ -1,4 +1,4 @@
-"""What Helm makes of the charts."""
+"""Render the Helm charts into Kubernetes objects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cases that give every value of the charts something other than its default, and the way to render many at once."""
+"""Test cases that set every chart value to a non-default, and a way to render many cases in one Helm run."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ WRITTEN = Path(__file__).parents[1] / "unit" / "charts" / "every_value"
 
 
 def written(chart: str) -> list[Any]:
-    """Values, each document a case of its own."""
+    """Return the hand-written values for a chart, with one case per YAML document."""
     return list(yaml.safe_load_all((WRITTEN / f"{chart}.yaml").read_text()))
 
 
 def edited() -> list[Any]:
-    """Values of curve-cluster: each edit of a cluster that is a sound spec as well."""
+    """Return curve-cluster values for each entry of `cluster_edits.EDITS` that yields a valid spec."""
     specs = [edit.applied() for edit in EDITS]
     specs = [{**spec, "storage": {"useAllNodes": False, **spec["storage"]}} for spec in specs]
     metadata = {"name": "curve", "namespace": NAMESPACE, "uid": "u"}
@@ -42,7 +42,7 @@ def cases(chart: str) -> list[Any]:
 
 
 def render_each(chart: str, values: Sequence[Any]) -> list[str]:
-    """The manifests for each of `values`, by one run of Helm: as so many aliases of the chart below another one."""
+    """Render a chart once for each set of values, in a single Helm run that uses aliased subcharts."""
     aliases = [f"case{number:04}" for number in range(len(values))]
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder, "charts", chart)

@@ -1,6 +1,8 @@
-"""What becomes of a healthy CurveCluster when one field of its spec changes: the API server refuses it, or it is safe.
+"""The expected result of changing each spec field of a healthy CurveCluster or CurveFilesystem.
 
-Every field has an entry; a unit test finds those without one, and a real API server is asked whether it agrees."""
+Each change is either rejected by the API server or safe. A unit test checks that every field has an entry, and an
+integration test checks the entries against a real API server.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,13 @@ BASE: dict[str, Any] = {
 
 @dataclass(frozen=True)
 class Edit:
-    """value: what the field is set to, in BASE (a list whole). refused: words of the refusal; empty: safe, by `why`."""
+    """A change to one field of the `BASE` spec.
+
+    Attributes:
+        value: The new value. A list is replaced as a whole.
+        refused: Part of the expected rejection message, or "" if the change is accepted.
+        why: The reason why an accepted change is safe.
+    """
 
     field: str
     value: Any
@@ -32,7 +40,7 @@ class Edit:
         return {**BASE, "metaserver": {}} if self.field.startswith("metaserver.") else BASE
 
     def applied(self) -> dict[str, Any]:
-        """The spec after the edit."""
+        """Return the spec after the edit."""
         path = self.field.split("[")[0].split(".")
 
         def put(node: dict[str, Any], parts: list[str]) -> dict[str, Any]:
@@ -47,11 +55,11 @@ def _safe(why: str, **fields: Any) -> Iterator[Edit]:
         yield Edit(name.replace("__", "."), value, why=why)
 
 
-ROLLED = "daemons take it one failure domain at a time; the first that does not come back stops it"
-MORE = "disks that are added are prepared; those taken out keep running, because data live there"
-ONCE = "read only when the pool is made"
-UNUSED = "nothing acts on it"
-PROBLEM = "the operator says that it contradicts the rest, and changes nothing"
+ROLLED = "rolled out one failure domain at a time, stopping at the first daemon that does not become ready"
+MORE = "added disks are prepared; removed disks keep running because they still hold data"
+ONCE = "read only when the pool is created"
+UNUSED = "the field has no effect"
+PROBLEM = "the operator reports that it conflicts with the rest of the spec and changes nothing"
 PLACEMENT = {
     "nodeSelector": {"disk": "yes"},
     "tolerations": [{"operator": "Exists"}],
@@ -61,7 +69,7 @@ PLACEMENT = {
 ONE_NODE: dict[str, Any] = {"node": "n0", "zone": "a"}
 OLD_CONFIG = "chunkserver.config: a chunkserver's name"
 
-BACKUP = "the CronJob follows; the backups that were made stay"
+BACKUP = "the CronJob is updated and existing backups are kept"
 S3_CONNECTION = {
     "caBundle": "pem",
     "addressingStyle": "virtual",
@@ -200,4 +208,4 @@ FILESYSTEM_EDITS: dict[str, tuple[Any, Any, str]] = {
     "quota.size": ({}, {"quota": {"size": "500Gi"}}, ""),
     "quota.files": ({}, {"quota": {"files": 10**10}}, ""),
 }
-"""Of a CurveFilesystem, by field: the spec before, the spec after, and words of the refusal; empty: it is accepted."""
+"""For each CurveFilesystem field: the old spec, the new spec, and part of the rejection message ("" if accepted)."""

@@ -1,4 +1,4 @@
-"""A Kubernetes without nodes: etcd, API server and controllers on loopback, and kubelets that only say so."""
+"""A Kubernetes control plane without nodes: etcd, the API server and controllers on loopback, plus fake kubelets."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ UNTHROTTLED = ("--kube-api-qps=1000", "--kube-api-burst=1000")
 
 
 def program(name: str) -> Path:
-    """$CURVE_<NAME>, the cache of `make tools`, PATH; without it the test is skipped."""
+    """Find a program through $CURVE_<NAME>, the `make tools` cache or PATH, and skip the test if it is missing."""
     cache = Path(os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve")
     for candidate in (os.environ.get(f"CURVE_{name.upper().replace('-', '_')}"), cache / "bin" / name):
         if candidate and Path(candidate).exists():
@@ -56,10 +56,10 @@ def program(name: str) -> Path:
 
 
 class ControlPlane:
-    """Use as a context manager. `kubeconfig` is the administrator's."""
+    """A context manager that runs the control plane. `kubeconfig` grants administrator access."""
 
     def __init__(self, folder: Path, *, flags: Sequence[str] = ()) -> None:
-        """flags: more for the API server."""
+        """Prepare a control plane in a directory. `flags` are additional API server options."""
         self._flags = flags
         self.kubeconfig = folder / "kubeconfig"
         self._folder = folder
@@ -79,7 +79,8 @@ class ControlPlane:
         try:
             etcd = f"http://{self._etcd.endpoints[0]}"
             command = control_plane.apiserver(server, credentials, etcd=etcd, address="127.0.0.1", port=port)
-            # nobody looks for this API server, and no controller takes the taint off a new node
+            # No pod needs the API server's endpoints, and no controller runs that would remove a new node's not-ready
+            # taint.
             extra = ["--endpoint-reconciler-type=none", "--disable-admission-plugins=TaintNodesByCondition"]
             self._start("kube-apiserver", [*command, "--bind-address=127.0.0.1", *extra, *self._flags])
             self._wait(lambda: self.kubectl("get", "--raw", "/readyz").returncode == 0)
@@ -95,19 +96,20 @@ class ControlPlane:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for process in self._processes.values():  # all of it is thrown away, and an API server ends slowly
+        # Kill the processes, because their data is discarded and the API server shuts down slowly.
+        for process in self._processes.values():
             process.kill()
         for process in self._processes.values():
             process.wait()
         self._etcd.stop()
 
     def kubectl(self, *arguments: str, text: str | None = None) -> subprocess.CompletedProcess[str]:
-        """text: standard input."""
+        """Run kubectl with `text` as standard input, without checking its exit status."""
         command = [program("kubectl"), f"--kubeconfig={self.kubeconfig}", *arguments]
         return subprocess.run(command, input=text, capture_output=True, text=True, timeout=90, check=False)
 
     def make(self, *documents: Mapping[str, Any] | str) -> None:
-        """Applies objects, given as such or as YAML."""
+        """Apply Kubernetes objects, given as dictionaries or YAML strings."""
         text = "\n---\n".join(each if isinstance(each, str) else json.dumps(each) for each in documents)
         done = self.kubectl("apply", "--server-side", "-f", "-", text=text)
         assert done.returncode == 0, done.stderr
@@ -129,7 +131,10 @@ class ControlPlane:
 
 @asynccontextmanager
 async def kubelets(kube: Kube) -> AsyncIterator[None]:
-    """Every pod runs and is ready at once, but for an MDS, which nobody could ask anything, and images named bad."""
+    """Mark the operator's pods as running and ready while the block runs.
+
+    MDS pods are skipped because nothing would answer their RPCs, and so are pods whose image name contains "bad".
+    """
 
     async def pretend() -> None:
         while True:
@@ -143,7 +148,8 @@ async def kubelets(kube: Kube) -> AsyncIterator[None]:
         stamp = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         ready = {"type": "Ready", "status": "True", "lastTransitionTime": stamp}
         status = {"status": {"phase": "Running", "conditions": [ready]}}
-        with suppress(NotFound):  # deleted meanwhile
+        # The pod may have been deleted in the meantime.
+        with suppress(NotFound):
             await kube.patch("v1", "Pod", metadata["name"], metadata["namespace"], status, subresource="status")
 
     task = asyncio.create_task(pretend())

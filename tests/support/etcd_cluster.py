@@ -1,4 +1,4 @@
-"""A real etcd of N members on loopback, for tests."""
+"""Run a real etcd cluster on loopback for tests."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ from tests.support.ports import free_ports
 
 
 class EtcdMissing(Exception):
+    """No etcd binary was found."""
+
     pass
 
 
 def find_etcd() -> str:
-    """The etcd binary: CURVE_ETCD, then PATH, then the cache of `make tools`."""
+    """Return the path of the etcd binary, from $CURVE_ETCD, PATH or the `make tools` cache."""
     named = os.environ.get("CURVE_ETCD")
     if named:
         if not os.access(named, os.X_OK):
@@ -38,9 +40,10 @@ def find_etcd() -> str:
 
 
 class EtcdCluster:
-    """Use as a context manager. Members are numbered from 0; faults by kill, pause, resume, start.
+    """A context manager for an etcd cluster whose members, numbered from 0, can be killed, paused and restarted.
 
-    extra: flags for the next starts."""
+    `extra` holds additional flags for subsequent starts.
+    """
 
     def __init__(self, directory: Path, members: int = 1, *, extra: tuple[str, ...] = ()) -> None:
         self.directory = directory
@@ -73,7 +76,7 @@ class EtcdCluster:
         self.stop()
 
     def start(self, member: int) -> None:
-        """Starts a member, or starts it again with its data."""
+        """Start a member, or restart it with its existing data."""
         name = f"etcd{member}"
         peers = ",".join(f"etcd{n}=http://127.0.0.1:{port}" for n, port in enumerate(self._peer_ports))
         client = f"http://127.0.0.1:{self._client_ports[member]}"
@@ -124,7 +127,7 @@ class EtcdCluster:
         return (self.directory / f"etcd{member}.log").read_text(errors="replace")[-2000:]
 
     def leader(self) -> int:
-        """The member that leads etcd's own raft group."""
+        """Wait until etcd has a leader, and return that member's number."""
         deadline = time.monotonic() + 60
         while time.monotonic() < deadline:
             for member, port in enumerate(self._client_ports):

@@ -1,6 +1,7 @@
-"""A whole cluster on the control plane without nodes: pods that only say they run, and an MDS that only answers.
+"""A fake Curve cluster for operator tests, with fake kubelets and a fake MDS on a control plane without nodes.
 
-The operator is the real one, in this process or as its program, and speaks gRPC with TLS to that MDS."""
+The operator is real. It runs in the test process or as a subprocess, and talks to the fake MDS over gRPC with TLS.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +33,7 @@ from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
 
 LONG_AGO = "2020-01-01T00:00:00Z"
-"""Since when pods are ready, so that nobody waits for them to catch up."""
+"""The time at which fake pods became ready, far enough back that the operator never waits for them to catch up."""
 COPYSETS = 24
 PROGRAM = """
 import sys
@@ -41,17 +42,17 @@ host = sys.argv.pop(1)
 settings.Settings.mds_host = lambda self, index: host
 main.main()
 """
-"""The operator of any release, with the MDS's address in the place of the cluster's DNS."""
+"""A script that runs the operator of any release, with the fake MDS's address instead of cluster DNS."""
 
 
 class PretendedMds:
-    """whole False: a copyset lacks a copy. What is drained is empty, and retired, at once."""
+    """A fake MDS that retires a drained daemon immediately. Set `whole` to False to report a degraded copyset."""
 
     def __init__(self) -> None:
         self.whole = True
         self.level = LEVEL
         self.daemons: dict[str, pb.ChunkServer] = {}
-        """By the uid of their StatefulSet: a new one has an empty disk."""
+        """The registered daemons by StatefulSet UID, because a recreated StatefulSet stands for an empty disk."""
         self._pools: dict[str, pb.Pool] = {}
 
     def register(self, uid: str, address: str, config: Mapping[str, Any], *, meta: bool) -> None:
@@ -112,9 +113,13 @@ class PretendedMds:
 
 
 class PretendedCluster:
-    """The CurveCluster `curve` of a namespace. host: where its MDS listens.
+    """The CurveCluster named `curve` in a namespace, with fake kubelets and a fake MDS.
 
-    restarts: (role, node or pod) of the pods that were away together, each time. may_start: pods of this role do."""
+    Attributes:
+        host: The address on which the fake MDS listens.
+        restarts: For each restart, the (component, node or pod) pairs that were unavailable at the same time.
+        may_start: Decides whether pods of a component are allowed to start.
+    """
 
     def __init__(self, kube: Kube, namespace: str, folder: Path) -> None:
         self.kube, self.namespace, self.folder = kube, namespace, folder
@@ -138,7 +143,10 @@ class PretendedCluster:
     async def until(
         self, done: Callable[[Any], Any], step: Callable[[], Awaitable[Any]] | None = None, seconds: float = 120
     ) -> Any:
-        """The status, once it is of the present spec and so. step: what to do in the place of waiting."""
+        """Wait until the status is for the current generation and satisfies `done`, then return it.
+
+        If `step` is given, it is awaited between polls instead of sleeping.
+        """
         deadline = time.monotonic() + seconds
         while True:
             await (step() if step else asyncio.sleep(0.3))
@@ -151,12 +159,12 @@ class PretendedCluster:
                 raise WaitTimeout(shown)
 
     async def forget_gone(self) -> None:
-        """A pod that comes after fewer were wanted is no restart, though it has the same name."""
+        """Forget deleted pods, so that scaling up again is not recorded as a restart of a pod with the same name."""
         there = {_identity(pod) for pod in await self.kube.list("v1", "Pod", self.namespace)}
         self._ran = {each: domain for each, domain in self._ran.items() if each in there}
 
     async def kubelets(self) -> None:
-        """A pod starts when it is seen for the second time: so those are seen together that went together."""
+        """Start pending pods forever. Each waits one extra poll, so that pods deleted together are seen together."""
         seen: set[str] = set()
         while True:
             await asyncio.sleep(0.05)
@@ -168,13 +176,16 @@ class PretendedCluster:
                     continue
                 self.restarts.append(self.away | missing)
             for pod in due:
-                with suppress(NotFound, Aborted):  # deleted meanwhile
+                # The pod may have been deleted in the meantime.
+                with suppress(NotFound, Aborted):
                     await self._start(pod)
             seen = {pod["metadata"]["uid"] for pod in pods}
 
     async def _missing(self) -> set[tuple[str, str]] | None:
-        """Those that have run, are wanted and do not run, also if they are not made anew yet. None: Kubernetes has
-        yet to act on a StatefulSet, which may take more away."""
+        """Return the failure domains of the desired pods that ran before but are not running or not yet recreated.
+
+        Return None while a StatefulSet change is still unprocessed, because it may take down more pods.
+        """
         before = await self.kube.list("apps/v1", "StatefulSet", self.namespace)
         pods = await self.kube.list("v1", "Pod", self.namespace, fields="status.phase=Running")
         after = await self.kube.list("apps/v1", "StatefulSet", self.namespace)
@@ -191,7 +202,8 @@ class PretendedCluster:
     async def _start(self, pod: Mapping[str, Any]) -> None:
         metadata, role = pod["metadata"], component_of(pod)
         self._started += 1
-        address = f"127.99.{self._started >> 8}.{self._started & 255}"  # where nobody listens
+        # Nothing listens on this address.
+        address = f"127.99.{self._started >> 8}.{self._started & 255}"
         if role in ("chunkserver", "metaserver"):
             files = await self.kube.get("v1", "ConfigMap", metadata["labels"][names.LABEL_DAEMON], self.namespace)
             if files is None:
@@ -209,7 +221,7 @@ class PretendedCluster:
         self._ran[_identity(pod)] = _domain(pod)
 
     async def serve(self) -> None:
-        """With the certificate that the operator has made."""
+        """Serve the fake MDS with the certificate that the operator issues, until cancelled."""
         while not (secret := await self.kube.get("v1", "Secret", "curve-mds-tls", self.namespace)):
             await asyncio.sleep(0.1)
         for name, text in secret["data"].items():
@@ -230,7 +242,7 @@ class PretendedCluster:
 
     @asynccontextmanager
     async def operator(self, identity: str, image: str, source: Path | None = None) -> AsyncIterator[Operator]:
-        """The program, for this namespace. source: of another release."""
+        """Run the operator as a subprocess for this namespace. `source` selects the code of another release."""
         (port,) = free_ports(1)
         options = {"image": image, "identity": identity, "http": f"127.0.0.1:{port}"}
         options |= {"namespace": self.namespace, "lease-namespace": self.namespace}
@@ -242,16 +254,19 @@ class PretendedCluster:
             yield Operator(process, port)
         finally:
             with suppress(ProcessLookupError):
-                process.send_signal(signal.SIGTERM)  # it gives its Lease back
+                # SIGTERM makes the operator release its Lease.
+                process.send_signal(signal.SIGTERM)
             await process.wait()
 
 
 class Operator:
+    """An operator subprocess and its HTTP port."""
+
     def __init__(self, process: asyncio.subprocess.Process, port: int) -> None:
         self.process, self.port = process, port
 
     async def goes_on(self) -> None:
-        """For two more seconds."""
+        """Assert that the operator is still running two seconds from now."""
         await asyncio.sleep(2)
         assert self.process.returncode is None, "the operator has ended"
 
@@ -269,7 +284,7 @@ def _domain(pod: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def settled(status: Any) -> bool:
-    """Healthy, with every daemon as it is wanted."""
+    """Return whether a status shows a healthy cluster in which every daemon is ready and no rollout is active."""
     running, _, wanted = status["ready"].partition("/")
     conditions = {item["type"]: item for item in status["conditions"]}
     busy = conditions["Progressing"]["status"] == "True" and not status["waitingFor"]
@@ -278,7 +293,7 @@ def settled(status: Any) -> bool:
 
 @asynccontextmanager
 async def pretended(plane: ControlPlane, kube: Kube, folder: Path) -> AsyncIterator[PretendedCluster]:
-    """In a namespace of its own."""
+    """Run a fake cluster in a new namespace for the duration of the block."""
     cluster = PretendedCluster(kube, f"pretended-{names.short_hash(str(folder))}", folder)
     plane.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": cluster.namespace}})
     async with asyncio.TaskGroup() as group:

@@ -1,6 +1,7 @@
-"""A kubelet without containers: the operator's pods as real processes on loopback, with the files that it gave them.
+"""A fake kubelet that runs the operator's pods as local processes, without containers.
 
-Paths of a pod lead into folders of the test, and each pod has an address of its own in 127.0.0.0/8."""
+Paths inside a pod are mapped to test directories, and each pod gets its own address in 127.0.0.0/8.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ from tests.support.etcd_cluster import find_etcd
 
 
 class RunningPods:
-    """Of one namespace. Call `sync` as often as a kubelet would look, and `close` at the end."""
+    """Runs the pods of one namespace. Call `sync` periodically, and `close` at the end."""
 
     def __init__(self, kube: Kube, namespace: str, folder: Path) -> None:
         self.folder = folder
@@ -40,16 +41,17 @@ class RunningPods:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._serving: list[str] = []
         self.dead: set[str] = set()
-        """Members of etcd whose node is gone."""
+        """The etcd members whose node is simulated as lost."""
 
     def address(self, pod: str) -> str:
         return self._addresses.setdefault(pod, f"{self._network}.{len(self._addresses) + 1}")
 
     def behind(self, service: str) -> str:
-        """The address of a pod of the Deployment of this name, else of the first of such a StatefulSet."""
+        """Return the address of a ready pod of the named Deployment, or else of the named StatefulSet's first pod."""
         return self.address(next((name for name in self._serving if name.startswith(f"{service}-")), f"{service}-0"))
 
     async def sync(self) -> None:
+        """Start and stop processes to match the pods, and update the pods' readiness."""
         selector = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
         pods = {pod["metadata"]["uid"]: pod for pod in await self._kube.list("v1", "Pod", self._namespace, selector)}
         for uid in self._processes.keys() - pods.keys():
@@ -57,7 +59,8 @@ class RunningPods:
         self._serving = [pod["metadata"]["name"] for pod in pods.values() if ready_since(pod)]
         for uid, pod in pods.items():
             name = pod["metadata"]["name"]
-            with suppress(NotFound):  # it was deleted meanwhile, or its files are not there yet
+            # The pod may have been deleted, or its Secrets and ConfigMaps may not exist yet.
+            with suppress(NotFound):
                 if component_of(pod) == "etcd":
                     await self._member(pod)
                     continue
@@ -71,14 +74,14 @@ class RunningPods:
                     self._serving.append(name)
 
     def empty(self, member: str) -> None:
-        """As when the node of a member of etcd is installed anew."""
+        """Stop an etcd member and delete its data, as if its node had been reinstalled."""
         for uid, process in list(self._processes.items()):
             if f"--name={member}" in str(process.args).replace("'", " ").split():
                 self._end(uid)
         shutil.rmtree(self.folder / f"{member}-0-data")
 
     async def _member(self, pod: Mapping[str, Any]) -> None:
-        """etcd may end, and is started again at the next look."""
+        """Sync an etcd pod. Unlike other daemons it may exit, and is then restarted by the next sync."""
         uid, name = pod["metadata"]["uid"], pod["metadata"]["name"]
         process, dead = self._processes.get(uid), name.removesuffix("-0") in self.dead
         if process is None and not dead:
@@ -125,7 +128,7 @@ class RunningPods:
         }
 
     async def _project(self, pod: Mapping[str, Any]) -> None:
-        """Its Secrets and ConfigMaps, as they are now."""
+        """Write the current contents of a pod's Secrets and ConfigMaps to its directory."""
         mounts = {each["name"]: each["mountPath"] for each in pod["spec"]["containers"][0]["volumeMounts"]}
         for volume in pod["spec"]["volumes"]:
             whole = [{"secret": {"name": volume["secret"]["secretName"]}}] if "secret" in volume else []

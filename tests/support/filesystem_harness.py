@@ -1,4 +1,4 @@
-"""Rounds of a CurveFilesystem without a Kubernetes: what a plan asks of that is there in the next."""
+"""Reconcile a CurveFilesystem without Kubernetes, feeding each plan's actions into the next observed state."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ ON_CLAIM = {"objectServer": {"storageClassName": "curve-block"}}
 
 
 class Place:
-    """One file system in a cluster that serves."""
+    """The simulated state of one CurveFilesystem in a ready cluster."""
 
     def __init__(self, given: dict[str, Any] = ON_CLAIM) -> None:
-        """given: what its spec always has."""
+        """Create the harness. `given` holds spec fields that are merged into the resource on every reconcile."""
         self.now = START
         self.resource: dict[str, Any] = {"metadata": {"name": "shared", "namespace": "curve"}, "spec": {}}
         self.given = given
@@ -46,6 +46,7 @@ class Place:
         self.nodes: tuple[Node, ...] = ()
 
     def step(self) -> FilesystemPlan:
+        """Run one reconcile, apply its actions to the simulated objects, and return the plan."""
         self.resource["spec"] = merge(self.given, self.resource["spec"])
         cluster = self.cluster and interpret(self.cluster, default_image="curve:1")
         seen = Seen(self.resource, self.cluster, cluster, self.answers, self.objects, persistent_volumes=self.volumes)
@@ -67,6 +68,7 @@ class Place:
         return plan
 
     def run(self) -> None:
+        """Mark the object server's PVC as bound and its StatefulSet as ready."""
         self.objects[CLAIM]["status"] = {"phase": "Bound"}
         self.objects[POD]["status"] = {"readyReplicas": 1, "updatedReplicas": 1}
 
@@ -76,6 +78,7 @@ class Place:
             self.resource["metadata"]["annotations"] = {names.ANNOTATION_CONFIRM: "shared"}
 
     def released(self) -> bool:
+        """Reconcile twice, and return whether the finalizers have been removed."""
         self.step()
         self.step()
         return not self.resource["metadata"]["finalizers"]

@@ -1,4 +1,4 @@
-"""A mount that writes behind, on a network to the metaserver's real rules that a test holds up or cuts."""
+"""A write-behind client connected to the real metaserver logic through a link that tests can pause or break."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
 
 
 class Link:
-    """In the place of a GroupCaller. up: nothing passes while it is not set. commands: those that have arrived."""
+    """A fake copyset client. Calls block while the `up` event is clear, and `commands` lists those delivered."""
 
     def __init__(self, world: Any, recalls: Recalls, generation: int) -> None:
         self.dead: CurveError | None = None
@@ -66,6 +66,8 @@ class Link:
 
 
 class Client:
+    """File operations on top of a write-behind client, for use in tests."""
+
     def __init__(self, behind: WriteBehind, world: Any) -> None:
         self.behind, self.link, self._numbers = behind, behind.calls, world.numbers
 
@@ -82,7 +84,10 @@ class Client:
         return sorted(each.name for each in (await self.behind.ask(node, r.List(node, 0, r.PAGE))).entries)
 
     async def busy_in(self, name: bytes, parent: int = ROOT) -> int:
-        """A new directory under its lease; `parent` is under none. All is sent."""
+        """Create enough files to acquire a lease, and return a new, fully synced directory that it covers.
+
+        `parent` must not be leased.
+        """
         for number in range(BUSY - 2):
             await self.make(parent, b"%s%d" % (name, number))
         outer = await self.make(parent, name, DIRECTORY)

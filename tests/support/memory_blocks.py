@@ -1,4 +1,4 @@
-"""A volume in memory, for what keeps objects on one."""
+"""An in-memory block volume for testing the object server's volume backend."""
 
 from __future__ import annotations
 
@@ -13,9 +13,12 @@ ZEROS = bytes(BLOCK_SIZE)
 
 
 class MemoryBlocks:
-    """One writer's view (objectserver.volume.device.Blocks). With `chance`, operations overtake each other.
+    """One writer's view of an in-memory volume. It implements `Blocks` of `volume_backend.device`.
 
-    before: awaited with (kind, offset, length) while an operation is in flight; it may wait, or raise."""
+    Attributes:
+        chance: If set, operations are delayed randomly and can overtake each other.
+        before: A hook that is awaited with (kind, offset, length) during each operation. It may block or raise.
+    """
 
     def __init__(self, size: int, chance: random.Random | None = None, content: dict[int, bytes] | None = None) -> None:
         self.size = size
@@ -24,17 +27,17 @@ class MemoryBlocks:
         self.before: Callable[[str, int, int], Awaitable[None]] | None = None
         self.fenced = False
         self.lingering = 0
-        """Turns of the loop for which the answer of a read is on its way."""
+        """The number of event loop iterations by which the reply to a read is delayed."""
         self.chance = chance
         self.flying: dict[object, dict[int, bytes]] = {}
 
     def successor(self) -> MemoryBlocks:
-        """Fences this writer."""
+        """Fence this writer, and return a new one on the same data."""
         self.fenced = True
         return MemoryBlocks(self.size, self.chance, self.content)
 
     def after_crash(self, chance: random.Random) -> MemoryBlocks:
-        """A copy, in which some of the blocks in flight have landed."""
+        """Return a copy of the volume in which a random subset of the in-flight blocks has been written."""
         content, share = dict(self.content), chance.choice([0.0, 0.5, 0.9, 1.0])
         for blocks in self.flying.values():
             content.update({number: block for number, block in blocks.items() if chance.random() < share})

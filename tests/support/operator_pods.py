@@ -1,4 +1,4 @@
-"""One pod of every kind that the operator makes, without a Kubernetes: for tests of what pods may do."""
+"""Generate one of every kind of pod that the operator creates, for tests of pod permissions and policies."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Manifest = dict[str, Any]
 NODES = [Node(f"n{index}", {}) for index in range(3)]
 MDS = MdsView(cluster_id="c-1", health="healthy", level=LEVEL)
 TEMPLATES = {"backup", "etcd", "mds", "objectserver", "replicas"}
-"""Those with pods that `workloads` leads to."""
+"""The templates that contain pods. `workloads` must cover all of them."""
 
 
 def _cluster(spec: Manifest, namespace: str) -> tuple[Manifest, Settings]:
@@ -41,7 +41,7 @@ def _by_name(items: list[Manifest]) -> dict[tuple[str, str], Manifest]:
 
 
 def cluster_objects(spec: Manifest, namespace: str, rounds: int = 3) -> list[Manifest]:
-    """What so many rounds make for a cluster on NODES, when all that is made runs at once."""
+    """Return the objects that `rounds` reconciles create on `NODES`, assuming that each becomes ready immediately."""
     resource, settings = _cluster(spec, namespace)
     made: list[Manifest] = []
     for _ in range(rounds):
@@ -52,10 +52,10 @@ def cluster_objects(spec: Manifest, namespace: str, rounds: int = 3) -> list[Man
 
 
 def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
-    """Of a cluster, of its backups, of a file system on a volume and one on a claim, and of its deletion."""
+    """Return the workloads of a cluster, its backups, its deletion, and both kinds of object server."""
     folder = Path(curve_operator.__file__).with_name("templates")
     with_pods = {path.name.split(".")[0] for path in folder.iterdir() if "containers:" in path.read_text()}
-    assert with_pods == TEMPLATES, "make the pods of a new template here, too"
+    assert with_pods == TEMPLATES, "a template with pods was added or removed; update TEMPLATES and workloads()"
     spec = {**spec, "etcd": {"backup": {"volumeClaim": "safe"}, **spec.get("etcd", {})}}
     resource, settings = _cluster(spec, namespace)
     made = cluster_objects(spec, namespace)
@@ -79,7 +79,7 @@ def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
 
 
 def pod_of(workload: Manifest) -> Manifest:
-    """As its controller would make it."""
+    """Return the pod that a workload's controller would create."""
     template, name = workload["spec"]["template"], workload["metadata"]["name"]
     claims = [
         {"name": each["metadata"]["name"], "persistentVolumeClaim": {"claimName": name}}

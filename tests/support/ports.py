@@ -1,4 +1,4 @@
-"""TCP ports for servers that tests start, stop and start again."""
+"""Choose TCP ports for servers that tests start, stop and restart."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import random
 import socket
 
 _RANGE = range(10_000, 20_000)
-"""Below what outgoing connections take their ports from, else one may have a server's while that is restarted; and
-apart from those of playgrounds."""
+"""The candidate ports.
+
+They are below the ephemeral range, so that an outgoing connection cannot take a server's port during its restart. They
+also avoid the ports of playgrounds.
+"""
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of 127.0.0.1 on which nobody listens now."""
+    """Return `count` distinct ports that are currently free on 127.0.0.1."""
     held: list[socket.socket] = []
     try:
         for port in random.sample(_RANGE, len(_RANGE)):

@@ -1,4 +1,4 @@
-"""A small store on a volume in memory, and checks of its books."""
+"""Create a small object store on an in-memory volume, and check its space accounting."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def fill(folder: ObjectStore, prefix: str = "", data: bytes = b"x") -> lis
 
 
 def check_space(store: VolumeObjects) -> None:
-    """Each block for data has one owner, free runs are joined, and the total is right."""
+    """Assert that every data block has exactly one owner, free extents are merged, and the used total is correct."""
     sql, layout = store._database.sql, store._layout
     assert sql.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     free = sql.execute("SELECT start, count FROM free ORDER BY start").fetchall()
@@ -66,6 +66,7 @@ def check_space(store: VolumeObjects) -> None:
 
 
 async def audit(store: VolumeObjects) -> None:
+    """Load all index pages, then check the space accounting."""
     for number in range(store._pages.count):
         if store._pages.get(number) is None:
             await store._pages.load(number)
@@ -73,7 +74,7 @@ async def audit(store: VolumeObjects) -> None:
 
 
 class Gate:
-    """Keeps the first operation that fits in flight, until it is opened."""
+    """Blocks or fails the first matching volume operation. Set `open` to let a blocked operation continue."""
 
     def __init__(self, blocks: MemoryBlocks, kind: str, *, data: bool, error: Exception | None = None) -> None:
         self.reached, self.open = asyncio.Event(), asyncio.Event()
@@ -89,5 +90,6 @@ class Gate:
 
 
 async def a_while() -> None:
+    """Yield to the event loop long enough for runnable tasks to make progress."""
     for _ in range(50):
         await asyncio.sleep(0)

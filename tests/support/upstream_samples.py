@@ -1,4 +1,4 @@
-"""The fields and values of upstream's sample resource for one host, which must apply unchanged."""
+"""The upstream Curve operator's single-host sample resource, which this operator must accept unchanged."""
 
 ONE_HOST = """
 curveVersion: {image: "curve2operator/curvebs:monitor-v1.2.6", imagePullPolicy: IfNotPresent}
