@@ -1,4 +1,4 @@
-# Cluster DNS: the names of services and pods, nothing from outside. IMAGE and ADDRESS are filled in by the box.
+# Cluster DNS for services and pods, without upstream resolvers. The test cluster substitutes the image and address.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -30,7 +30,7 @@ subjects:
     name: coredns
     namespace: kube-system
 ---
-# kube-proxy's user on the nodes.
+# Permissions for the user that kube-proxy authenticates as.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
@@ -84,7 +84,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {k8s-app: kube-dns}
-      # A lost node's copy is replaced soon: without names nothing else recovers.
+      # Replace the pod quickly after a node failure, because nothing else can recover without DNS.
       tolerations:
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
@@ -93,7 +93,7 @@ spec:
           image: IMAGE
           imagePullPolicy: Never
           args: [-conf, /etc/coredns/Corefile]
-          # Without a request it gets nothing of a busy processor, and no name is found.
+          # Without a CPU request, CoreDNS is starved on a busy host and lookups fail.
           resources: {requests: {cpu: 50m}}
           readinessProbe:
             httpGet: {path: /ready, port: 8181}
