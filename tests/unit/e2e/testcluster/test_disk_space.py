@@ -32,7 +32,7 @@ def test_too_little_room_is_told_with_figures_and_what_to_do(places: Places, mon
     with pytest.raises(NoSpace) as refused:
         preflight.check(places, ROOM)
     text = str(refused.value)
-    assert "20.0 GiB free, 29 GiB are needed, 24 of them for what will run in the box" in text
+    assert "20.0 GiB free, 29 GiB are needed, 24 of them for the workloads" in text
     assert "e2e.testcluster down" in text and "CURVE_CACHE" in text
 
 
