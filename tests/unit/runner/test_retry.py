@@ -195,7 +195,7 @@ def test_late_tests_run_once_more_and_alone(run, tmp_path: Path, capfd: pytest.C
         in said
     )
     assert "failed first: tests/test_late.py::test_after_a_late_start: tests.support.waiting.WaitTimeout: not" in said
-    assert suite.numbers([outcome]) == "2 passed, 0 failed, 0 skipped, 2 passed at the second try"
+    assert suite.numbers([outcome]) == "2 passed, 0 failed, 0 skipped, 2 passed on retry"
 
 
 def test_what_fails_again_has_failed(run) -> None:  # type: ignore[no-untyped-def]

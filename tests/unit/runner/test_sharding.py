@@ -134,7 +134,7 @@ def test_without_history_everything_runs(
         assert sharding.now(tmp_path / name) is None
         monkeypatch.setattr(suite, "ROOT", tmp_path / name)
         assert suite.present_turn() is None
-        assert "every test runs" in capsys.readouterr().out
+        assert "running all tests" in capsys.readouterr().out
 
 
 # --- what pytest runs ------------------------------------------------------------------------------------------------
@@ -224,7 +224,7 @@ def test_a_run_counts_what_it_leaves_and_tries_again_what_failed(
     monkeypatch.setattr(suite, "BUILD", tmp_path)
     outcome = suite.run(suite.Stage("slow", "slow tests", ("test_slow.py",), 100, workers=2, again=True), Turn(1, ()))
     assert (outcome.code, outcome.passed, outcome.failed, outcome.left) == (1, 2, 1, 4)
-    assert suite.left(outcome) == ", 4 left for another turn: python -m tests.runner.suite --all slow"
+    assert suite.left(outcome) == ", 4 in other shards: python -m tests.runner.suite --all slow"
     said = capfd.readouterr().out
     assert "failed first: test_slow.py::test_slow[4]" in said and "no tests ran" not in said
 
