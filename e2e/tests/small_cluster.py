@@ -25,7 +25,9 @@ tls: {{ca: /etc/curve/tls/ca.crt, cert: /etc/curve/tls/tls.crt, key: /etc/curve/
 TRANSFER = """
 import asyncio, random, sys
 from pathlib import Path
-from curve_storage.client import BlockVolume, Cluster, load_client_config
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import load_client_config
 
 async def main(action, path):
     pattern = random.Random(path).randbytes(1 << 20)
