@@ -1,9 +1,9 @@
-"""Programs that use the same files at the same time, and check what they read at the moment they read it.
+"""Programs that use the same files concurrently and check data as soon as they read it.
 
-Usage: files_random_concurrent.py SEED ROLE MOUNT LOCAL
+Usage: random_concurrent.py SEED ROLE MOUNT LOCAL
 
-Writers may be killed at any time and started again with another seed. LOCAL is a directory on the local disk in
-which they record what the file system has acknowledged.
+Writers may be killed at any time and restarted with another seed. LOCAL is a directory on the local disk in which they
+record what the file system has acknowledged.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Writes from two mounts into a claim or a store that is often full, and checks that no write is lost silently.
+"""Write from two mounts to a claim or object store that is often full, and check that no write is lost silently.
 
-Usage: files_random_full.py SEED MOUNT MOUNT claim|store
+Usage: random_full.py SEED MOUNT MOUNT claim|store
 
-In a full claim, a write either fails with ENOSPC or survives. A full store is noticed only after `write` has
-returned, so there an accepted write may be lost, but then `fsync` must fail, even through a later descriptor.
-Data that were refused or reported as lost must never appear afterwards.
+In a full claim (a directory with a quota), a write either fails with ENOSPC or survives. A full object store is noticed
+only after `write` has returned, so an accepted write may be lost, but then `fsync` must fail, even through a later
+descriptor. Data that was rejected or reported as lost must never appear afterwards.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The ways in which the programs of the randomized test read, write and lock, and how they report."""
+"""Read, write, lock and logging helpers for the programs of the randomized tests."""
 
 from __future__ import annotations
 

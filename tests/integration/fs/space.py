@@ -1,4 +1,4 @@
-"""A file system with a claim and a store that a test can fill."""
+"""A file system whose claim (a directory with a quota) and object store can be filled by a test."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ class Claim:
                     self._shrink_store(free)
 
             self._shrink_store(free)
-            shrinking = threading.Thread(target=keep_full)  # garbage collection frees space in the meantime
+            # Keep shrinking, because garbage collection frees space in the meantime.
+            shrinking = threading.Thread(target=keep_full)
             shrinking.start()
             try:
                 yield
@@ -71,7 +72,8 @@ class Claim:
 
     def _shrink_store(self, free: int) -> None:
         usage = os.statvfs(self.store)
-        if usage.f_bfree * usage.f_frsize > free:  # the remount fails if a writer has filled more in the meantime
+        # The remount fails if a writer has used more space in the meantime.
+        if usage.f_bfree * usage.f_frsize > free:
             self._resize_store((usage.f_blocks - usage.f_bfree) * usage.f_frsize + free, check=False)
 
     def _resize_store(self, size: int, *, check: bool) -> None:

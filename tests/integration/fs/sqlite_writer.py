@@ -1,6 +1,6 @@
-"""Commits transactions to an SQLite database until it is killed.
+"""Commit transactions to an SQLite database until killed.
 
-Usage: files_sqlite_writer.py DATABASE FIRST_BATCH
+Usage: sqlite_writer.py DATABASE FIRST_BATCH
 
 Prints "committed N" or "failed N" after each transaction.
 """

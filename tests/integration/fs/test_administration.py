@@ -1,4 +1,4 @@
-"""`curve fs` as people use it, the way of deleted data, and a real S3 server."""
+"""Test the `curve fs` commands, garbage collection of deleted data, and a real S3 server as the object store."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/cli")
-def test_from_creation_to_deletion(files: Files) -> None:
+def test_fs_cli_creates_mounts_unmounts_and_deletes_file_system(files: Files) -> None:
     place = files.folder / "cli"
     assert "no such file system" in files.curve("fs", "mount", "cli", place, status=3).stderr
     assert "cannot be used" in files.curve("fs", "create", "cli", "--store", "/no/such/place", status=4).stderr
@@ -47,7 +47,7 @@ def test_from_creation_to_deletion(files: Files) -> None:
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/cli")
-def test_mistaken_commands_leave_nothing_behind(files: Files, mounted: Mounted) -> None:
+def test_failed_fs_commands_leave_no_directories_behind(files: Files, mounted: Mounted) -> None:
     files.curve("fs", "mount", "mistyped", files.folder / "made" / "for it", status=3)
     assert not (files.folder / "made").exists()
     assert (
@@ -61,7 +61,7 @@ def test_mistaken_commands_leave_nothing_behind(files: Files, mounted: Mounted) 
     assert files.mount_at(mounted.one) is None
 
 
-def test_a_quota_holds_for_all_mounts(files: Files, mounted: Mounted) -> None:
+def test_file_system_quota_is_enforced_on_all_mounts(files: Files, mounted: Mounted) -> None:
     files.curve("fs", "quota", mounted.name, "--size", "2Mi", "--files", "3")
     (mounted.one / "first").write_bytes(bytes(MiB + 1))
     for what in (lambda: (mounted.other / "second").write_bytes(bytes(MiB)), (mounted.one / "third").mkdir):
@@ -70,7 +70,8 @@ def test_a_quota_holds_for_all_mounts(files: Files, mounted: Mounted) -> None:
         assert raised.value.errno == errno.ENOSPC
     space = os.statvfs(mounted.other)
     assert (space.f_blocks, space.f_bavail, space.f_ffree) == (512, 255, 0)
-    until(lambda: len(list(mounted.objects.glob("*/*"))) == 1)  # what was refused has left nothing
+    # The rejected write must leave no object behind.
+    until(lambda: len(list(mounted.objects.glob("*/*"))) == 1)
     (mounted.one / "first").unlink()
     (mounted.other / "second").write_bytes(bytes(MiB))
 
@@ -93,7 +94,7 @@ def test_write_beyond_the_quota_fails_and_truncation_works(files: Files, mounted
     "storage_daemon/curve_storage/fs/metadata",
     "storage_daemon/curve_storage/fs/client",
 )
-def test_objects_go_with_their_files_but_not_while_those_are_open(files: Files, mounted: Mounted) -> None:
+def test_objects_of_deleted_files_are_collected_unless_file_is_open(files: Files, mounted: Mounted) -> None:
     def stored() -> list[int]:
         return sorted(path.stat().st_size for path in mounted.objects.glob("*/*"))
 
@@ -109,7 +110,7 @@ def test_objects_go_with_their_files_but_not_while_those_are_open(files: Files, 
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/objectstore")
-def test_data_in_s3(files: Files, s3: str, tmp_path: Path) -> None:
+def test_file_data_is_stored_in_s3_and_fsck_reports_missing_object(files: Files, s3: str, tmp_path: Path) -> None:
     create = ("fs", "create", "ins3", "--store", "s3://bucket/below", "--endpoint", s3)
     wrong = files.curve(*create, status=4, environment={**KEYS, "AWS_SECRET_ACCESS_KEY": "wrong"})
     assert "credentials" in wrong.stderr
@@ -124,7 +125,8 @@ def test_data_in_s3(files: Files, s3: str, tmp_path: Path) -> None:
         said = files.curve("fs", "fsck", "ins3", status=8).stdout
         assert f"{stored[1].name} is missing" in said and said.endswith("2 files, 3 objects, 1 problems\n")
         assert "belong to no file" not in said
-        files.curve("fs", "umount", mounted.one)  # its cache has the file
+        # Remount without the cache, which still holds the file.
+        files.curve("fs", "umount", mounted.one)
         shutil.rmtree(files.playground.layout().host_root / "caches", ignore_errors=True)
         files.curve("fs", "mount", "ins3", mounted.one)
         with pytest.raises(OSError, match="Input/output"):
@@ -134,7 +136,7 @@ def test_data_in_s3(files: Files, s3: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/objectstore")
-async def test_an_object_that_was_cut_short_is_not_taken_for_a_store_that_is_away(s3: str) -> None:
+async def test_read_past_end_of_s3_object_returns_short_data_instead_of_error(s3: str) -> None:
     store = S3Store("bucket", "below", {"endpoint": s3, **{key.lower(): value for key, value in KEYS.items()}})
     await store.put("short", b"0123")
     await store.put("empty", b"")

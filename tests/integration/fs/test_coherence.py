@@ -1,4 +1,4 @@
-"""The kernel's caches do not show data or attributes that are known to be out of date."""
+"""Test that the kernel's caches never serve data or attributes that are known to be stale."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_lock_discards_cached_attributes(here: Path, there: Path) -> None:
         assert os.fstat(lock.fileno()).st_nlink == 0
 
 
-def test_file_handles_are_refused(here: Path) -> None:
+def test_name_to_handle_at_is_not_supported(here: Path) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     handle, mount_id = ctypes.create_string_buffer(struct.pack("I", 128), 136), ctypes.c_int()
     assert libc.name_to_handle_at(-1, bytes(here), handle, ctypes.byref(mount_id), 0) == -1

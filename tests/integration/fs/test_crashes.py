@@ -1,5 +1,4 @@
-"""Processes are killed, disks lost and objects damaged, and the programs in the mounts notice nothing, or get
-errors."""
+"""Test killed processes, lost disks and damaged objects: applications must see correct data or an error."""
 
 from __future__ import annotations
 
@@ -41,8 +40,11 @@ print(f"\\n{count} 0")
 
 
 class Load:
-    """Programs that verify what they do. They are processes of their own: this one starts data processes, and must
-    have no file of a mount open."""
+    """Self-verifying workloads on both mounts.
+
+    They run as separate processes, because the test process starts data processes and must have no file of a mount
+    open.
+    """
 
     def __init__(self, mounted: Mounted, folder: Path) -> None:
         script, mounts = "tests.integration.fs.load", (mounted.one, mounted.other)
@@ -61,12 +63,14 @@ class Load:
         self._mounted = mounted
 
     def goes_on(self) -> None:
+        """Wait until every workload has made progress, and fail if one has exited."""
         goals = [log.stat().st_size + 10 for log in self._logs]
         for program, log, goal in zip(self._programs, self._logs, goals, strict=True):
             until(lambda p=program, log=log, goal=goal: log.stat().st_size >= goal or p.poll() is not None)
             assert program.poll() is None, log.read_text().lstrip(".")
 
     def finish(self) -> str:
+        """Stop the workloads, verify the appended log and return a summary."""
         ends = []
         for program in self._programs:
             assert program.stdin is not None
@@ -97,7 +101,7 @@ def load(mounted: Mounted, folder: Path, what: str) -> Iterator[Load]:
         running.kill()
 
 
-def test_kill_9_of_anything_is_not_noticed(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+def test_workload_is_unaffected_by_sigkill_of_any_daemon(files: Files, mounted: Mounted, tmp_path: Path) -> None:
     rng = random.Random(SEED)
     with load(mounted, tmp_path, f"{ROUNDS} rounds of kill -9") as running:
         for number in range(ROUNDS):
@@ -114,7 +118,9 @@ def test_kill_9_of_anything_is_not_noticed(files: Files, mounted: Mounted, tmp_p
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/volumehost")
-def test_an_upgrade_and_a_new_keeper_are_not_noticed(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+def test_workload_is_unaffected_by_data_process_upgrade_and_keeper_restart(
+    files: Files, mounted: Mounted, tmp_path: Path
+) -> None:
     with load(mounted, tmp_path, "upgrade") as running:
         before = files.data_process(mounted.one)
         assert [one["error"] for one in files.data("fs", "upgrade")] == ["", ""]
@@ -130,10 +136,10 @@ def test_an_upgrade_and_a_new_keeper_are_not_noticed(files: Files, mounted: Moun
 
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
-def test_a_replica_whose_database_is_lost_is_rebuilt_from_a_copy(
+def test_metaserver_replica_with_lost_database_is_rebuilt_from_snapshot(
     files: Files, mounted: Mounted, tmp_path: Path
 ) -> None:
-    """In the end it is the only one with the newest entries, so that it has to lead."""
+    """The rebuilt replica is finally made the leader, so that reads verify its contents."""
     large = bytes(60_000)
     for _ in range(LOG_SIZE // len(large)):
         os.setxattr(mounted.one, "user.beyond the log", large)
@@ -151,10 +157,8 @@ def test_a_replica_whose_database_is_lost_is_rebuilt_from_a_copy(
 
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
-def test_a_new_metaserver_takes_the_place_of_one_whose_disk_is_lost(
-    files: Files, mounted: Mounted, tmp_path: Path
-) -> None:
-    """By the steps of docs/operations.md, at the same address. In the end the new one has to lead."""
+def test_new_metaserver_replaces_one_with_lost_disk(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+    """Follows the procedure in the operations guide, reusing the address, then makes the new metaserver leader."""
     layout = files.playground.layout()
     (mounted.one / "old").write_bytes(b"small enough to lie with its metadata")
     settle(mounted.one)
@@ -179,7 +183,7 @@ def test_a_new_metaserver_takes_the_place_of_one_whose_disk_is_lost(
     files.curve("fs", "fsck", mounted.name, "--data")
 
 
-def test_after_kill_9_of_all_metaservers_exactly_the_synced_files_are_there(files: Files, mounted: Mounted) -> None:
+def test_synced_directory_survives_sigkill_of_all_metaservers(files: Files, mounted: Mounted) -> None:
     for number in range(100):
         (mounted.one / str(number)).touch()
         if number % 10 == 0:
@@ -192,7 +196,7 @@ def test_after_kill_9_of_all_metaservers_exactly_the_synced_files_are_there(file
     assert sorted(map(int, os.listdir(mounted.other))) == [number for number in range(100) if number % 10]
 
 
-def test_open_files_their_writes_and_their_locks_outlive_the_data_process(files: Files, mounted: Mounted) -> None:
+def test_open_files_writes_and_locks_survive_data_process_crash(files: Files, mounted: Mounted) -> None:
     with open(mounted.one / "file", "w+b", buffering=0) as file, open(mounted.other / "file", "rb") as rival:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.write(b"not synced" * 10_000)
@@ -207,8 +211,8 @@ def test_open_files_their_writes_and_their_locks_outlive_the_data_process(files:
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/volumehost")
-def test_a_lost_mount_has_kept_what_was_synced_and_nothing_else(files: Files, mounted: Mounted) -> None:
-    """As when its node is lost: data process and keeper end together."""
+def test_lost_mount_keeps_synced_data_and_leaves_no_partial_writes(files: Files, mounted: Mounted) -> None:
+    """Killing the data process and the descriptor keeper together simulates the loss of the node."""
     synced = os.open(mounted.one / "synced", os.O_CREAT | os.O_WRONLY | os.O_DSYNC)
     staged = os.open(mounted.one / "staged", os.O_CREAT | os.O_WRONLY)
     os.write(synced, b"s" * 50_000)
@@ -227,7 +231,7 @@ def test_a_lost_mount_has_kept_what_was_synced_and_nothing_else(files: Files, mo
     until(lambda: len(files.data("fs", "mounts", mounted.name)) == 2)
 
 
-def test_a_damaged_or_missing_object_is_an_error_not_wrong_data(mounted: Mounted) -> None:
+def test_corrupt_or_missing_object_fails_read_with_eio(mounted: Mounted) -> None:
     data = random.Random(1).randbytes(300_000)
     (mounted.one / "file").write_bytes(data)
     (stored,) = mounted.objects.glob("*/*")
@@ -240,7 +244,7 @@ def test_a_damaged_or_missing_object_is_an_error_not_wrong_data(mounted: Mounted
     assert (mounted.other / "file").read_bytes() == data
 
 
-def test_io_waits_for_a_store_that_is_away_and_says_so(files: Files, mounted: Mounted) -> None:
+def test_write_blocks_and_mount_reports_while_object_store_is_unavailable(files: Files, mounted: Mounted) -> None:
     away = mounted.objects.with_name("away")
     mounted.objects.rename(away)
     try:
@@ -253,7 +257,7 @@ def test_io_waits_for_a_store_that_is_away_and_says_so(files: Files, mounted: Mo
     assert (mounted.other / "file").read_bytes() == bytes(102_400)
 
 
-def test_a_mount_that_waits_for_the_metaservers_can_be_unmounted_by_force(files: Files, mounted: Mounted) -> None:
+def test_forced_unmount_succeeds_without_metaserver_quorum(files: Files, mounted: Mounted) -> None:
     files.kill("metaserver1", "metaserver2")
     said = until(lambda: files.mount_at(mounted.one).message)
     assert "chunkserver" not in said
@@ -261,7 +265,7 @@ def test_a_mount_that_waits_for_the_metaservers_can_be_unmounted_by_force(files:
     assert files.mount_at(mounted.one) is None
 
 
-def test_a_file_system_whose_metaservers_are_lost_can_be_deleted(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_system_can_be_deleted_without_metaserver_quorum(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
     made = files.data("fs", "create", "headless")
     monkeypatch.setattr(lifecycle, "_PATIENCE", 2.0)
     files.kill("metaserver1", "metaserver2")

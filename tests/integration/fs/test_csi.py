@@ -1,4 +1,4 @@
-"""The CSI driver of the file system as a process of its own, called as sidecars and kubelet do."""
+"""Test the file system's CSI driver as a separate process, calling it as the sidecars and the kubelet do."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def refused(code: grpc.StatusCode, words: str) -> Iterator[None]:
 
 
 class Driver:
-    """It has a mount namespace of its own, as in a pod: the tests see only what propagates."""
+    """The CSI driver process. It has its own mount namespace, as in a pod, so tests see only propagated mounts."""
 
     def __init__(self, files: Files) -> None:
         self.files = files
@@ -113,7 +113,7 @@ class Driver:
         return {one.name: one for one in reply.filesystems}
 
     def nothing_is_mounted(self) -> None:
-        """For the kernel at once, for volume host and MDS soon."""
+        """Assert that the kernel has no mounts left, then wait until the volume host and the MDS list none."""
         assert not [one.target for one in mountinfo.mounts() if self.folder in one.target.parents]
         until(lambda: not self.served() and not self.filesystems()[FILESYSTEM].mounts)
 
@@ -137,7 +137,7 @@ def driver(files: Files) -> Iterator[Driver]:
 
 @pytest.mark.turns(2, "csi/curve_csi")
 @pytest.mark.parametrize("dedicated", ["false", "true"])
-def test_sanity(driver: Driver, dedicated: str) -> None:
+def test_csi_sanity_suite_passes(driver: Driver, dedicated: str) -> None:
     cache = os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve"
     program = os.environ.get("CSI_SANITY") or shutil.which("csi-sanity") or f"{cache}/bin/csi-sanity"
     parameters = driver.folder / "parameters.yaml"
@@ -153,13 +153,13 @@ def test_sanity(driver: Driver, dedicated: str) -> None:
     summary = re.search(r"(\d+) Passed \| 0 Failed", done.stdout)
     assert summary is not None and done.returncode == 0, done.stdout[-12000:]
     print(f"csi-sanity, dedicated {dedicated}: {summary[0]}")
-    # Skipped are the tests of what is not advertised: attaching, staging, snapshots, clones, groups, attributes.
+    # csi-sanity skips what the driver does not advertise: attaching, staging, snapshots, clones, groups and attributes.
     assert int(summary[1]) >= 44
     driver.nothing_is_mounted()
     assert not [name for name in driver.filesystems() if name.startswith("csi.")]
 
 
-def test_pods_share_one_mount_that_goes_with_the_last(driver: Driver) -> None:
+def test_pods_share_one_mount_that_is_removed_with_last_pod(driver: Driver) -> None:
     one, other = driver.create("one"), driver.create("other")
     with ThreadPoolExecutor(6) as pool:
         *pods, stranger = pool.map(driver.publish, [one] * 5 + [other], "abcdef")
@@ -188,7 +188,7 @@ def test_pods_share_one_mount_that_goes_with_the_last(driver: Driver) -> None:
     driver.nothing_is_mounted()
 
 
-def test_the_default_file_limit_follows_the_size_of_a_claim(driver: Driver) -> None:
+def test_default_inode_limit_scales_with_volume_size(driver: Driver) -> None:
     volume = driver.create("default-limit", 8 * MiB)
     pod = driver.publish(volume, "default-limit")
     assert driver.stats(volume, pod).usage[1].total == 2048
@@ -198,7 +198,7 @@ def test_the_default_file_limit_follows_the_size_of_a_claim(driver: Driver) -> N
     driver.unpublish(volume, pod)
 
 
-def test_a_claim_holds_what_it_has_asked_for_and_grows(driver: Driver) -> None:
+def test_volume_enforces_requested_capacity_and_can_be_expanded(driver: Driver) -> None:
     volume = driver.create("small", 2 * MiB, maxFiles="100")
     pod = driver.publish(volume, "small")
     (pod / "first").write_bytes(os.urandom(MiB))
@@ -216,7 +216,7 @@ def test_a_claim_holds_what_it_has_asked_for_and_grows(driver: Driver) -> None:
     driver.delete(volume)
 
 
-def test_modes_options_and_groups(driver: Driver) -> None:
+def test_publish_honors_access_modes_mount_flags_and_mount_group(driver: Driver) -> None:
     volume = driver.create("modes")
     alone = capability(Mode.SINGLE_NODE_SINGLE_WRITER)
     writer = driver.publish(volume, "writer", alone)
@@ -250,7 +250,7 @@ def test_modes_options_and_groups(driver: Driver) -> None:
     driver.nothing_is_mounted()
 
 
-def test_volumes_written_by_hand_are_served_and_never_deleted(driver: Driver) -> None:
+def test_statically_provisioned_volumes_are_published_but_never_deleted(driver: Driver) -> None:
     whole = driver.publish(f"/{FILESYSTEM}", "whole")
     (whole / "by hand").mkdir()
     (whole / "way out").symlink_to("/etc")
@@ -267,7 +267,7 @@ def test_volumes_written_by_hand_are_served_and_never_deleted(driver: Driver) ->
         driver.create("nowhere", filesystem="absent")
 
 
-def test_a_mount_that_a_plugin_has_left_is_given_up_by_the_next(driver: Driver) -> None:
+def test_restarted_node_plugin_releases_unused_mount(driver: Driver) -> None:
     pod = driver.publish(driver.create("left"), "left")
     driver.kill()
     subprocess.run(["umount", pod], check=True)
@@ -277,7 +277,7 @@ def test_a_mount_that_a_plugin_has_left_is_given_up_by_the_next(driver: Driver) 
 
 
 @IN_TURN
-def test_pods_can_go_while_nothing_answers(driver: Driver, files: Files) -> None:
+def test_unpublish_succeeds_while_volume_host_and_data_process_are_unresponsive(driver: Driver, files: Files) -> None:
     volume = driver.create("silent")
     pod = driver.publish(volume, "silent")
     (pod / "file").write_text("kept")
@@ -297,9 +297,13 @@ def test_pods_can_go_while_nothing_answers(driver: Driver, files: Files) -> None
 
 
 @IN_TURN
-@pytest.mark.usefixtures("mounted")  # a playground without any living mount would remove the dead ones
-def test_after_the_loss_of_a_mount_new_pods_get_a_new_one(driver: Driver, files: Files) -> None:
-    """What a restart of the node leaves, but for the binds. The MDS learns of it even when it is away at first."""
+# The extra mount is needed because a playground without a live mount would clean up the dead ones.
+@pytest.mark.usefixtures("mounted")
+def test_publish_creates_new_mount_after_old_one_is_lost(driver: Driver, files: Files) -> None:
+    """Simulates a node restart, except that the bind mounts remain.
+
+    The MDS must learn that the old mount is released even if it is unavailable at first.
+    """
     volume = driver.create("lost")
     old, kept = driver.publish(volume, "old"), driver.publish(volume, "kept")
     (old / "file").write_text("kept")

@@ -1,4 +1,4 @@
-"""Writes with O_DIRECT that fail."""
+"""Test failing O_DIRECT writes."""
 
 from __future__ import annotations
 

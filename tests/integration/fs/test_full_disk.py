@@ -1,4 +1,4 @@
-"""Others fill the disk of a metaserver's replicas."""
+"""Test a metaserver whose disk is filled by other data."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 
 @contextmanager
 def on_a_small_disk(files: Files, folder: Path) -> Iterator[None]:
-    """This folder of the first metaserver, which is killed before and after."""
+    """Move a directory of the first metaserver to a small tmpfs, killing the metaserver before and after."""
     aside = folder.with_name("aside")
     files.kill("metaserver1")
     folder.rename(aside)
@@ -48,7 +48,7 @@ def fill(folder: Path) -> None:
 
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
-def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, mounted: Mounted) -> None:
+def test_metaserver_pauses_replica_on_full_disk_and_catches_up_afterwards(files: Files, mounted: Mounted) -> None:
     layout, folder = files.playground.layout(), files.playground.directory / "metaserver1" / "copysets"
     log = layout.logs / "metaserver1.log"
     files.curve("scheduler", "disable", "leader")
@@ -81,7 +81,7 @@ def test_a_metaserver_waits_for_space_and_then_has_everything(files: Files, moun
 
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
-def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(files: Files, mounted: Mounted) -> None:
+def test_metaserver_starts_on_full_disk_and_resumes_when_space_is_freed(files: Files, mounted: Mounted) -> None:
     layout, folder = files.playground.layout(), files.playground.directory / "metaserver1"
     log = layout.logs / "metaserver1.log"
     os.setxattr(mounted.one, "user.before", b"1")
@@ -94,7 +94,7 @@ def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(file
             return words.encode() in log.read_bytes()[start:]
 
         def starts_without_room() -> bool:
-            """A start frees its trash, and what a kill has left half written: then it takes another."""
+            """Restart on a full disk. Startup may free trash and half-written files, so this can need repeating."""
             files.kill("metaserver1")
             fill(folder)
             files.playground.start_missing(layout)
@@ -110,7 +110,8 @@ def test_a_metaserver_starts_on_a_full_disk_and_goes_on_when_there_is_space(file
         )
         os.setxattr(mounted.one, "user.meanwhile", b"2")
         settle(mounted.one)
-        subprocess.run(["mount", "-o", "remount,size=2g", folder], check=True)  # more than its reserve
+        # Grow the disk by more than the metaserver's free-space reserve.
+        subprocess.run(["mount", "-o", "remount,size=2g", folder], check=True)
         until(lambda: said("resuming the replica"))
         files.heal()
         files.make_lead("metaserver1", lambda: (os.setxattr(mounted.one, "user.after", b"3"), settle(mounted.one)))

@@ -1,4 +1,4 @@
-"""Write-behind with real processes: what a mount has under a lease, seen from another one and after its death."""
+"""Test write-behind with real processes: changes made under a lease must reach other mounts and survive crashes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def journals(files: Files) -> list[Path]:
 
 
 class Maker:
-    """A program that makes the files 0, 1, … under a lease, as fast as it can."""
+    """A process that creates files named 0, 1, ... under a lease as fast as it can."""
 
     def __init__(self, files: Files, directory: Path, log: Path) -> None:
         self._files, self._log = files, log
@@ -60,7 +60,7 @@ class Maker:
 
 
 def whole_files(directory: Path) -> int:
-    """They are 0, 1, … without a gap."""
+    """Assert that the files 0, 1, ... exist without a gap and that the latest are intact. Return their number."""
     numbers = sorted(int(name) for name in os.listdir(directory) if name.isdigit())
     assert numbers == list(range(len(numbers))), "acknowledged files are missing"
     for number in numbers[-200:]:
@@ -68,7 +68,7 @@ def whole_files(directory: Path) -> int:
     return len(numbers)
 
 
-def test_a_journal_outlives_its_data_process_and_the_metaservers(
+def test_write_behind_journal_survives_data_process_and_metaserver_crashes(
     files: Files, mounted: Mounted, tmp_path: Path
 ) -> None:
     maker = Maker(files, mounted.one / "a" / "b", tmp_path / "log")
@@ -92,7 +92,7 @@ def test_another_mount_sees_what_was_closed_under_a_lease(files: Files, mounted:
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/fs/client")
-def test_a_node_that_is_lost_leaves_its_changes_up_to_some_moment(
+def test_node_loss_keeps_prefix_of_changes_including_all_synced_ones(
     files: Files, mounted: Mounted, tmp_path: Path
 ) -> None:
     directory = Path("a", "b")

@@ -1,4 +1,4 @@
-"""The same calls on every kind of file, by root, its owner and a stranger: as on this machine's own file system."""
+"""Compare system calls with the local file system, for every file type, as root, the owner and another user."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def remove(kind: int, name: str) -> None:
 
 
 def write(flags: int, data: bytes = b"x", offset: int = 0, *, unlinked: bool = False) -> object:
-    """What the open file looks like afterwards."""
+    """Write to the test file and return its mode, link count, size and the byte at `offset`."""
     file = os.open("it", os.O_RDWR | flags)
     try:
         if unlinked:
@@ -119,7 +119,8 @@ def outcome(folder: Path, kind: int, call: Callable[[int], object], user: int) -
     with chdir(folder):
         prepare(kind)
         before, now = {each.st_ino: each for each in look().values()}, time.time_ns()
-        while time.clock_gettime_ns(_CLOCK_REALTIME_COARSE) <= now:  # the kernel's times are of this clock
+        # File timestamps come from the coarse clock, so wait for it to advance.
+        while time.clock_gettime_ns(_CLOCK_REALTIME_COARSE) <= now:
             time.sleep(0.001)
         with as_user(user, SECOND_GROUP):
             try:
@@ -134,7 +135,7 @@ def outcome(folder: Path, kind: int, call: Callable[[int], object], user: int) -
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_results_attributes_and_changed_times(here: Path, tmp_path: Path, kind: str) -> None:
+def test_results_attributes_and_timestamps_match_local_file_system(here: Path, tmp_path: Path, kind: str) -> None:
     calls, differences = OF_ALL | (OF_FILES if kind == "file" else {}), []
     for (name, call), user in itertools.product(calls.items(), (0, OWNER, STRANGER)):
         ours, local = (outcome(place / f"{name} {user}", KINDS[kind], call, user) for place in (here, tmp_path))

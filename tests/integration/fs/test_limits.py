@@ -1,4 +1,4 @@
-"""What a tenant can make the system keep, on real mounts."""
+"""Test on real mounts that a tenant cannot bypass a quota with files that are unlinked but still open."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.integration.fs.cluster import Files, Mounted, until
 
 
-def test_unlinked_files_count_while_they_are_open(files: Files, mounted: Mounted) -> None:
+def test_unlinked_open_files_count_against_quota(files: Files, mounted: Mounted) -> None:
     files.curve("fs", "quota", mounted.name, "--tree", "claim", "--size", "1Mi", "--files", "4")
     claim = mounted.one / "claim"
     with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""Backups of the metadata, and a restore into an etcd that has lost everything, while volumes and files are written."""
+"""Test metadata backups, and a restore into an empty etcd while volumes and files are being written."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def made(cluster: Cluster, path: str, size: int) -> BlockVolume:
 
 
 async def write_on(volume: BlockVolume, file: Path, stop: asyncio.Event) -> int:
-    """Returns the last number that both have."""
+    """Write a counter to the volume and the file until stopped, and return its last value."""
     for number in itertools.count():
         await volume.write(GiB, block(number))
         await asyncio.to_thread(file.write_text, str(number))
@@ -73,7 +73,7 @@ async def through_a_restore(files: Files, cluster: Cluster, backup: Path, folder
     await doomed.close()
     await curve("metadata", "backup", backup)
 
-    # What the backup lacks
+    # Make changes that the backup does not contain.
     await namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=mds_pb2.VolumeRef(path="/doomed"), force=True))
     for volume in (busy, quiet):
         await namespace.ExtendVolume(
@@ -104,7 +104,8 @@ async def through_a_restore(files: Files, cluster: Cluster, backup: Path, folder
     broken.write_bytes(whole[:9000] + bytes([whole[9000] ^ 1]) + whole[9001:])
     assert "checksum" in (await curve("metadata", "restore", broken, status=1)).stderr
     assert await reasons(cluster) == ["metadata_lost"]
-    waiting = asyncio.create_task(busy.write(2 * GiB, block("waited")))  # for a segment
+    # This write blocks until the MDS can allocate a segment again.
+    waiting = asyncio.create_task(busy.write(2 * GiB, block("waited")))
     said = (await curve("metadata", "restore", backup)).stdout
     await waiting
     stop.set()
@@ -123,7 +124,8 @@ async def through_a_restore(files: Files, cluster: Cluster, backup: Path, folder
     await curve("metadata", "adopt-fs", newer.id, "newer", status=5)
     await curve("metadata", "adopt-fs", newer.id, "newer", "--prefix", newer.prefix)
     await curve("metadata", "accept")
-    await late.write(CHUNK_SIZE, block("later"))  # where only its writer knew the copyset
+    # Only the volume's writer knew which copyset holds this chunk.
+    await late.write(CHUNK_SIZE, block("later"))
     for volume in (busy, late):
         await volume.close()
     expected = {
@@ -144,13 +146,14 @@ async def through_a_restore(files: Files, cluster: Cluster, backup: Path, folder
     assert "restore_findings" not in await reasons(cluster)
 
     assert (folder / "older" / "counter").read_text() == str(last)
-    for name in ("older", "newer"):  # both mounts are known again, and go on
+    # The MDS knows both mounts again, and they keep working.
+    for name in ("older", "newer"):
         assert len((await cluster.mds.filesystems.Get(filesystems_pb2.NameRequest(name=name))).mounts) == 1
         assert (folder / name / "file").read_text() == name
         (folder / name / "after").write_text(name)
 
 
-def test_a_restore_into_an_empty_etcd(own_files: Files, tmp_path: Path) -> None:
+def test_restore_into_empty_etcd_recovers_volumes_and_mounts_in_use(own_files: Files, tmp_path: Path) -> None:
     files = own_files
     files.curve("fs", "create", "older")
     try:
@@ -164,7 +167,7 @@ def test_a_restore_into_an_empty_etcd(own_files: Files, tmp_path: Path) -> None:
 
 
 def commands_of_the_operator(spec: dict[str, Any], claim: Path) -> list[list[str]]:
-    """The arguments of `curve` in its CronJobs. claim: stands for where that is mounted."""
+    """Return the `curve` arguments of the operator's backup CronJobs, with `claim` as the PVC's mount path."""
     resource = {"metadata": {"name": "c", "namespace": "n", "uid": "u"}, "spec": {"etcd": {"backup": spec}}}
     plan = Plan()
     plan_backups(interpret(resource, default_image="i"), Observed(resource=resource, objects={}), plan)
@@ -172,8 +175,8 @@ def commands_of_the_operator(spec: dict[str, Any], claim: Path) -> list[list[str
     return [[word.replace(FOLDER, str(claim)) for word in pod["containers"][0]["command"][1:]] for pod in pods]
 
 
-def test_backups_in_folders_and_streams(own_files: Files, s3: str, tmp_path: Path) -> None:
-    """Each is read back whole: only then does the MDS say that it needs none."""
+def test_metadata_backups_to_directory_s3_and_stdout_are_readable(own_files: Files, s3: str, tmp_path: Path) -> None:
+    """The MDS refuses an unneeded restore only after reading the whole backup, so the refusal validates it."""
     files = own_files
     cluster = files.data("status")["cluster_id"]
     old = [f"curve-{cluster}-2020010{day}T000000Z.db" for day in (1, 2)]

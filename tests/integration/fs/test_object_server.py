@@ -1,4 +1,4 @@
-"""A file system whose data an object server keeps, on a small disk."""
+"""Test a file system whose data is stored by an object server on a local disk."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 
 
 class Server:
+    """An object server process that stores objects in a local directory."""
+
     def __init__(self, files: Files, folder: Path) -> None:
         self.data, self._config = folder / "data", folder / "objectserver.yaml"
         self.data.mkdir()
@@ -62,14 +64,15 @@ def server(files: Files, tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/fs/objectserver", "storage_daemon/curve_storage/objectstore")
-def test_kill_9_of_the_object_server_is_not_noticed(files: Files, server: Server, tmp_path: Path) -> None:
+def test_workload_is_unaffected_by_sigkill_of_object_server(files: Files, server: Server, tmp_path: Path) -> None:
     with files.made("served", server.location) as mounted:
         with load(mounted, tmp_path, "kill -9 of the object server") as running:
             for number in range(4):
                 server.kill()
                 if number == 1:
                     files.kill(files.data_process(mounted.one))
-                if number == 2:  # it comes back without its disk at first
+                # Restart the server with an empty data directory first, as if its disk were not mounted.
+                if number == 2:
                     away = server.data.rename(tmp_path / "away")
                     server.data.mkdir()
                     server.start()
@@ -85,7 +88,7 @@ def test_kill_9_of_the_object_server_is_not_noticed(files: Files, server: Server
     assert not list(server.data.iterdir())
 
 
-def test_a_full_disk_is_no_space_and_harms_nothing(files: Files, server: Server) -> None:
+def test_full_object_server_disk_returns_enospc_and_keeps_existing_data(files: Files, server: Server) -> None:
     data = random.Random(1).randbytes(5 * MiB)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "small", server.data], check=True)
     try:

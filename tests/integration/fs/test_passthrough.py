@@ -1,4 +1,4 @@
-"""Files that the kernel reads from the cache by itself: whatever else happens to them meanwhile."""
+"""Test FUSE passthrough, in which the kernel reads cached files directly, under concurrent changes and failures."""
 
 from __future__ import annotations
 
@@ -30,7 +30,13 @@ _numbers = itertools.count()
 
 @dataclass(frozen=True)
 class Cached:
-    """A file without write permission that was just written through `here`. folder: of that mount."""
+    """A file, read-only by default, that was just written through `here` and is therefore cached.
+
+    Attributes:
+        here: The file's path in the mount that cached it.
+        there: The file's path in the other mount.
+        folder: The state directory of the caching mount.
+    """
 
     here: Path
     there: Path
@@ -39,15 +45,21 @@ class Cached:
     mount: Path
 
     def passed(self) -> bool:
+        """Return whether the file is currently in passthrough mode."""
         return (self.folder / "passed" / str(self.node)).is_symlink()
 
     def closed(self) -> None:
-        """The kernel says that a moment after close(2) has returned. Until then other opens do not begin to pass."""
+        """Wait until the data process has seen the file's last close.
+
+        The kernel reports it shortly after close(2) returns. Until then, new opens cannot start passthrough.
+        """
         os.statvfs(self.mount)
         until(lambda: not self.passed())
 
     @contextmanager
     def reader(self) -> Iterator[int]:
+        """Open the file for reading, retrying until the open uses passthrough."""
+
         def attempt() -> list[int]:
             file = os.open(self.here, os.O_RDONLY)
             return [file] if self.passed() else os.close(file) or []
@@ -92,7 +104,7 @@ def whole(file: int) -> bytes:
 
 
 def every_way(path: Path, scratch: Path) -> bytes:
-    """What new opens of it see, if they agree."""
+    """Read the file with read, O_DIRECT, mmap and sendfile, assert that all agree and return the content."""
     seen = path.read_bytes()
     for flags in (os.O_RDONLY, os.O_DIRECT, os.O_APPEND):
         with opened(path, flags) as file, mmap.mmap(file, 0, prot=mmap.PROT_READ) as memory:
@@ -104,7 +116,7 @@ def every_way(path: Path, scratch: Path) -> bytes:
     return seen
 
 
-def test_it_is_read_while_the_data_process_stands_still(files: Files, cached: Cached) -> None:
+def test_passthrough_read_works_while_data_process_is_stopped(files: Files, cached: Cached) -> None:
     pid = files.data_process(cached.mount)
     with cached.reader() as file:
         os.kill(pid, signal.SIGSTOP)
@@ -116,7 +128,7 @@ def test_it_is_read_while_the_data_process_stands_still(files: Files, cached: Ca
     cached.closed()
 
 
-def test_a_file_that_was_read_whole_is_passed_through_next_time(files: Files, cached: Cached, _shared: Mounted) -> None:
+def test_fully_read_file_uses_passthrough_on_next_open(files: Files, cached: Cached, _shared: Mounted) -> None:
     elsewhere = Cached(cached.there, cached.here, cached.node, folder_of(files, _shared.other), _shared.other)
     with opened(cached.there, os.O_RDONLY) as file:
         assert not elsewhere.passed() and whole(file) == DATA
@@ -124,7 +136,7 @@ def test_a_file_that_was_read_whole_is_passed_through_next_time(files: Files, ca
         assert whole(file) == DATA
 
 
-def test_a_file_that_may_be_written_is_not(files: Files, _shared: Mounted) -> None:
+def test_writable_file_does_not_use_passthrough(files: Files, _shared: Mounted) -> None:
     cached = written(files, _shared, mode=0o644)
     cached.closed()
     with opened(cached.here, os.O_RDONLY) as reader, opened(cached.here, os.O_RDWR) as writer:
@@ -133,7 +145,7 @@ def test_a_file_that_may_be_written_is_not(files: Files, _shared: Mounted) -> No
         assert not cached.passed() and whole(reader) == b"new" + DATA[3:]
 
 
-def test_readers_see_the_writes_of_their_own_mount_at_once(cached: Cached, tmp_path: Path) -> None:
+def test_passthrough_reader_sees_writes_of_same_mount_immediately(cached: Cached, tmp_path: Path) -> None:
     with cached.reader() as reader:
         with opened(cached.here, os.O_WRONLY) as writer:
             os.pwrite(writer, b"new", 70_000)
@@ -149,7 +161,7 @@ def test_readers_see_the_writes_of_their_own_mount_at_once(cached: Cached, tmp_p
         assert whole(reader) == every_way(cached.here, tmp_path) == cached.there.read_bytes() == b"anew"
 
 
-def test_every_new_open_sees_what_another_mount_has_closed(cached: Cached, tmp_path: Path) -> None:
+def test_new_open_sees_content_closed_on_another_mount(cached: Cached, tmp_path: Path) -> None:
     assert every_way(cached.here, tmp_path) == DATA
     with cached.reader():
         for content in (DATA[::-1], DATA + DATA, b"short", DATA[5:]):
@@ -160,7 +172,7 @@ def test_every_new_open_sees_what_another_mount_has_closed(cached: Cached, tmp_p
     assert every_way(cached.here, tmp_path) == DATA[:-5]
 
 
-def test_pages_from_before_do_not_come_back(cached: Cached) -> None:
+def test_stale_page_cache_is_not_served_after_passthrough_ends(cached: Cached) -> None:
     with opened(cached.here, os.O_RDWR) as file:
         assert whole(file) == DATA
     times = cached.here.stat()
@@ -172,7 +184,7 @@ def test_pages_from_before_do_not_come_back(cached: Cached) -> None:
         assert whole(file) == DATA[::-1]
 
 
-def test_a_reader_gets_changes_of_others_with_a_lock_and_soon_without(cached: Cached) -> None:
+def test_passthrough_reader_sees_remote_writes_after_lock_or_eventually(cached: Cached) -> None:
     with cached.reader() as reader, opened(cached.there, os.O_RDWR) as writer:
         for number in range(3):
             fcntl.flock(writer, fcntl.LOCK_EX)
@@ -186,7 +198,7 @@ def test_a_reader_gets_changes_of_others_with_a_lock_and_soon_without(cached: Ca
         assert until_data(lambda: os.pread(reader, 100, len(DATA))) == b"tail"
 
 
-def test_who_could_map_it_for_writing_waits_for_the_readers_or_is_refused(cached: Cached) -> None:
+def test_read_write_open_waits_for_passthrough_readers_or_fails_with_etxtbsy(cached: Cached) -> None:
     with ThreadPoolExecutor() as pool:
         with cached.reader() as reader:
             with pytest.raises(OSError) as raised:
@@ -202,7 +214,7 @@ def test_who_could_map_it_for_writing_waits_for_the_readers_or_is_refused(cached
             assert cached.there.read_bytes() == cached.here.read_bytes() == b"new" + DATA[3:]
 
 
-def test_no_open_fails_however_they_meet(cached: Cached) -> None:
+def test_concurrent_opens_with_mixed_flags_all_succeed(cached: Cached) -> None:
     def open_often(seed: int) -> None:
         rng = random.Random(seed)
         for _ in range(100):
@@ -215,7 +227,7 @@ def test_no_open_fails_however_they_meet(cached: Cached) -> None:
     cached.closed()
 
 
-def test_a_program_runs_from_it_and_a_removed_file_stays(files: Files, cached: Cached, _shared: Mounted) -> None:
+def test_passthrough_file_can_be_executed_and_read_after_unlink(files: Files, cached: Cached, _shared: Mounted) -> None:
     program = written(files, _shared, code := Path("/bin/echo").read_bytes() + DATA)
     with program.reader() as file:
         assert subprocess.check_output([program.here, "runs"]) == b"runs\n"
@@ -224,7 +236,9 @@ def test_a_program_runs_from_it_and_a_removed_file_stays(files: Files, cached: C
 
 
 @pytest.mark.parametrize("how", ["kill", pytest.param("upgrade", marks=pytest.mark.turns(2))])
-def test_a_successor_goes_on_with_it(files: Files, cached: Cached, tmp_path: Path, how: str) -> None:
+def test_passthrough_continues_after_data_process_is_replaced(
+    files: Files, cached: Cached, tmp_path: Path, how: str
+) -> None:
     with cached.reader() as reader:
         before = files.data_process(cached.mount)
         if how == "kill":
@@ -242,7 +256,9 @@ def test_a_successor_goes_on_with_it(files: Files, cached: Cached, tmp_path: Pat
     os.close(os.open(cached.here, os.O_RDWR))
 
 
-def test_a_full_disk_gives_misses_and_errors_never_wrong_bytes(files: Files, cached: Cached, mounted: Mounted) -> None:
+def test_full_cache_disk_causes_misses_or_enospc_but_never_wrong_data(
+    files: Files, cached: Cached, mounted: Mounted
+) -> None:
     disk = folder_of(files, mounted.one) / "cache"
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "cache", disk], check=True)
     try:
@@ -256,7 +272,7 @@ def test_a_full_disk_gives_misses_and_errors_never_wrong_bytes(files: Files, cac
         assert several[-1].here.read_bytes() == DATA * 5
 
         def crowded_out() -> bool:
-            """Again and again: what the cache gives up may be room enough for what it was just reading."""
+            """Fill the cache disk. This needs repeating, because evictions may free enough space to cache a file."""
             subprocess.run(["dd", "if=/dev/zero", f"of={disk}/other", "oflag=append", "conv=notrunc", "status=none"])
             return os.listdir(disk) == ["other"] and not os.statvfs(disk).f_bavail
 
@@ -270,8 +286,8 @@ def test_a_full_disk_gives_misses_and_errors_never_wrong_bytes(files: Files, cac
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/fs/mount")
 @pytest.mark.parametrize("policy", ["never", "always"])
-def test_it_is_turned_off_or_on_for_all_files(files: Files, cached: Cached, policy: str) -> None:
-    """The cache serves either way: the objects are gone."""
+def test_passthrough_policy_applies_regardless_of_file_mode(files: Files, cached: Cached, policy: str) -> None:
+    """The objects are deleted, which proves that reads come from the cache under both policies."""
     with files.configured(passthrough=policy, free=0), files.made(f"passed-{policy}") as mounted:
         made = written(files, mounted, mode=0o444 if policy == "never" else 0o644)
         for stored in mounted.objects.glob("*/*"):
@@ -282,7 +298,7 @@ def test_it_is_turned_off_or_on_for_all_files(files: Files, cached: Cached, poli
             assert whole(file) == DATA and made.passed() == (policy == "always")
 
 
-def test_a_read_only_mount_passes_every_file_through(files: Files, cached: Cached, _shared: Mounted) -> None:
+def test_read_only_mount_uses_passthrough_for_writable_files(files: Files, cached: Cached, _shared: Mounted) -> None:
     path = files.folder / "read-only"
     path.mkdir()
     cached.here.chmod(0o644)

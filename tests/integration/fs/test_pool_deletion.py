@@ -1,4 +1,4 @@
-"""`curve pool delete` on real daemons."""
+"""Test `curve pool delete` against real daemons."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.integration.fs.cluster import METASERVERS, Files, until
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 
 
-def test_the_only_replica_of_a_deleted_pool_is_removed_although_it_leads(files: Files) -> None:
+def test_pool_deletion_removes_sole_replica_although_it_is_leader(files: Files) -> None:
     def removed() -> int:
         logs = files.playground.layout().logs
         return sum((logs / f"{name}.log").read_text().count("replica removed") for name in METASERVERS)

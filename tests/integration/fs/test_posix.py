@@ -1,4 +1,4 @@
-"""What programs expect of a file system, in one mount and between two."""
+"""Test POSIX semantics within one mount and between two mounts."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def opened(path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> Iterator[int]:
         os.close(file)
 
 
-# ---- the flags of open(2): the founding document's survey
+# ---- open(2) flags
 
 ACCEPTED = ("NOCTTY", "TRUNC", "NONBLOCK", "DSYNC", "SYNC", "ASYNC", "DIRECT", "NOATIME", "CLOEXEC", "LARGEFILE")
 CASES = {
@@ -84,7 +84,7 @@ SHOWN = os.O_ACCMODE | os.O_APPEND | os.O_NONBLOCK | os.O_SYNC | os.O_DIRECT | o
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_open_flags(here: Path, case: str) -> None:
+def test_open_flags_are_honored_or_fail_with_expected_errno(here: Path, case: str) -> None:
     name, mode, flags, error = CASES[case]
     with as_user(NOBODY):
         (here / "file").write_bytes(b"sixteen bytes ..")
@@ -115,14 +115,14 @@ def test_two_descriptors_of_a_file_have_their_own_flags_and_offsets(here: Path) 
     assert (here / "file").read_bytes() == b"01xx456789end"
 
 
-def test_a_shorter_content_is_seen_whole_by_the_next_open_anywhere(here: Path, there: Path) -> None:
+def test_next_open_on_any_mount_sees_overwritten_content(here: Path, there: Path) -> None:
     for content in (b"sixteen bytes ..", b"aaa", b"bbb", b"longer than all before it" * 1000, b""):
         (here / "file").write_bytes(content)
         assert (there / "file").read_bytes() == (here / "file").read_bytes() == content
 
 
 @pytest.mark.parametrize("call", ["sendfile", "copy_file_range"])
-def test_a_longer_content_is_copied_whole_after_the_next_open_anywhere(here: Path, there: Path, call: str) -> None:
+def test_copy_after_open_includes_data_added_on_another_mount(here: Path, there: Path, call: str) -> None:
     (here / "file").write_bytes(b"1")
     with opened(there / "copy") as copy:
         assert (there / "file").read_bytes() == b"1"
@@ -131,14 +131,14 @@ def test_a_longer_content_is_copied_whole_after_the_next_open_anywhere(here: Pat
             assert (os.sendfile(copy, file, 0, 99) if call == "sendfile" else os.copy_file_range(file, copy, 99)) == 5
 
 
-def test_a_file_that_was_replaced_is_the_new_one_at_once(here: Path, there: Path) -> None:
+def test_file_replaced_by_rename_is_visible_on_other_mount_immediately(here: Path, there: Path) -> None:
     for number in range(5):
         (here / "new").write_text(str(number))
         (here / "new").rename(here / "file")
         assert (there / "file").read_text() == str(number)
 
 
-def test_a_change_by_name_reaches_the_file_that_has_replaced_another(here: Path, there: Path) -> None:
+def test_chmod_and_setxattr_by_path_apply_to_file_replaced_on_another_mount(here: Path, there: Path) -> None:
     for change in (lambda path: path.chmod(0o600), lambda path: os.setxattr(path, "user.mark", b"")):
         (here / "file").touch()
         (here / "new").touch()
@@ -152,18 +152,19 @@ def test_a_change_by_name_reaches_the_file_that_has_replaced_another(here: Path,
         os.fchmod(file, 0o400)
 
 
-def test_a_directory_that_was_removed_and_made_again_is_the_new_one_at_once(here: Path, there: Path) -> None:
+def test_recreated_directory_is_visible_on_other_mount_immediately(here: Path, there: Path) -> None:
     (here / "build").mkdir()
     with opened(there / "build", os.O_DIRECTORY) as old:
         (here / "build").rmdir()
         (here / "build").mkdir()
         (here / "build" / "result").write_text("new")
         assert (there / "build" / "result").read_text() == "new"
-        with ThreadPoolExecutor(1) as another, refused(errno.ENOENT):  # what rm -rf overlooks
+        # The old directory must return ENOENT, which `rm -rf` ignores.
+        with ThreadPoolExecutor(1) as another, refused(errno.ENOENT):
             another.submit(os.unlink, "result", dir_fd=old).result()
 
 
-def test_appends_of_two_mounts_are_all_there_and_whole(here: Path, there: Path) -> None:
+def test_concurrent_appends_from_two_mounts_are_atomic(here: Path, there: Path) -> None:
     def append(number: int) -> None:
         with opened((here, there)[number % 2] / "log", os.O_WRONLY | os.O_APPEND | os.O_CREAT) as file:
             for count in range(40):
@@ -175,7 +176,7 @@ def test_appends_of_two_mounts_are_all_there_and_whole(here: Path, there: Path) 
     assert sorted((there / "log").read_text().splitlines()) == expected
 
 
-def test_an_append_reaches_into_the_next_chunk(here: Path, there: Path) -> None:
+def test_append_crosses_chunk_boundary(here: Path, there: Path) -> None:
     with opened(here / "file", os.O_WRONLY | os.O_APPEND | os.O_CREAT) as file:
         os.truncate(there / "file", CHUNK - 3)
         os.write(file, b"across")
@@ -183,7 +184,7 @@ def test_an_append_reaches_into_the_next_chunk(here: Path, there: Path) -> None:
         assert os.pread(file, 100, CHUNK - 4) == b"\0across"
 
 
-def test_direct_io_is_seen_at_once_and_need_not_be_aligned(here: Path, there: Path) -> None:
+def test_unaligned_direct_io_is_visible_on_other_mount_immediately(here: Path, there: Path) -> None:
     flags = os.O_RDWR | os.O_CREAT | os.O_DIRECT
     with opened(here / "file", flags) as writer, opened(there / "file", flags) as reader:
         for content in (b"a" * 4095, b"b" * 70_001):
@@ -191,7 +192,7 @@ def test_direct_io_is_seen_at_once_and_need_not_be_aligned(here: Path, there: Pa
             assert os.pread(reader, len(content), 0) == content
 
 
-def test_a_temporary_file_is_in_no_listing_until_it_is_linked(here: Path, there: Path) -> None:
+def test_o_tmpfile_is_not_listed_until_linked(here: Path, there: Path) -> None:
     with opened(here, os.O_TMPFILE | os.O_RDWR) as file:
         os.write(file, b"kept")
         assert os.listdir(there) == [] and os.fstat(file).st_nlink == 0
@@ -202,7 +203,7 @@ def test_a_temporary_file_is_in_no_listing_until_it_is_linked(here: Path, there:
 # ---- names and attributes
 
 
-def test_times_are_kept_to_the_nanosecond_and_reading_changes_none(here: Path, there: Path) -> None:
+def test_timestamps_have_nanosecond_precision_and_reads_do_not_change_them(here: Path, there: Path) -> None:
     with opened(here / "file") as file:
         os.write(file, b"as tar does it")
         os.utime(file, ns=(-1_500_000_001, 1_234_567_890_123_456_789))
@@ -225,7 +226,7 @@ def test_hard_links_share_their_data_and_a_renamed_directory_keeps_its_inodes(he
     assert sorted(os.listdir(there)) == ["link", "new", "symbolic"]
 
 
-def test_names_are_any_bytes_up_to_255(here: Path, there: Path) -> None:
+def test_file_names_allow_arbitrary_bytes_up_to_length_255(here: Path, there: Path) -> None:
     name = bytes(range(1, 256)).replace(b"/", b"\xff")
     os.mkdir(bytes(here) + b"/" + name)
     assert os.listdir(bytes(there)) == [name]
@@ -233,7 +234,7 @@ def test_names_are_any_bytes_up_to_255(here: Path, there: Path) -> None:
         os.mkdir(here / ("x" * 256))
 
 
-def test_a_listing_meets_each_entry_once_while_they_are_renamed_and_others_come(here: Path) -> None:
+def test_readdir_returns_each_entry_once_during_renames_and_creates(here: Path) -> None:
     names = [f"{number:0200}" for number in range(400)]
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda name: os.mknod(here / name), names))
@@ -246,7 +247,7 @@ def test_a_listing_meets_each_entry_once_while_they_are_renamed_and_others_come(
     assert sorted(met) == names
 
 
-def test_two_mounts_cannot_make_a_loop_of_directories(here: Path, there: Path) -> None:
+def test_renames_on_two_mounts_cannot_create_directory_cycle(here: Path, there: Path) -> None:
     for name in "ab":
         (here / name).mkdir()
     with opened(there / "a", os.O_DIRECTORY) as a, opened(there, os.O_DIRECTORY) as top:
@@ -255,7 +256,7 @@ def test_two_mounts_cannot_make_a_loop_of_directories(here: Path, there: Path) -
             os.rename("b", "b", src_dir_fd=top, dst_dir_fd=a)
 
 
-def test_sticky_setgid_and_setuid(here: Path, there: Path) -> None:
+def test_sticky_setgid_and_setuid_bits_follow_posix(here: Path, there: Path) -> None:
     os.chown(here, 0, 4711)
     here.chmod(0o3777)
     (here / "folder").mkdir()
@@ -271,7 +272,7 @@ def test_sticky_setgid_and_setuid(here: Path, there: Path) -> None:
 
 
 @pytest.mark.parametrize("flags", [0, os.O_APPEND, os.O_DIRECT], ids=["plain", "append", "direct"])
-def test_a_write_takes_the_capabilities_of_a_program(here: Path, flags: int) -> None:
+def test_write_clears_file_capabilities(here: Path, flags: int) -> None:
     (here / "program").touch()
     os.setxattr(here / "program", "security.capability", struct.pack("<5I", 0x2000001, 1 << 13, 0, 0, 0))
     os.setxattr(here / "program", "user.other", b"")
@@ -301,7 +302,7 @@ def test_acls_are_inherited_and_follow_the_mode(here: Path, there: Path) -> None
         (there / "file").read_text()
 
 
-def test_extended_attributes(here: Path, there: Path) -> None:
+def test_extended_attributes_respect_namespaces_and_flags(here: Path, there: Path) -> None:
     os.setxattr(here, "user.large", b"x" * 65536)
     os.setxattr(here, "trusted.secret", b"")
     assert os.getxattr(there, "user.large") == b"x" * 65536 and os.getxattr(there, "trusted.secret") == b""
@@ -313,7 +314,7 @@ def test_extended_attributes(here: Path, there: Path) -> None:
         os.setxattr(there, "unguarded.name", b"")
 
 
-def test_a_listing_hides_no_extended_attribute_of_its_own_mount_or_from_an_open(here: Path, there: Path) -> None:
+def test_readdir_cache_does_not_hide_new_xattrs_after_open_or_local_change(here: Path, there: Path) -> None:
     for name in ("own", "foreign"):
         (here / name).touch()
     assert sorted(os.listdir(there)) == ["foreign", "own"]
@@ -327,7 +328,7 @@ def test_a_listing_hides_no_extended_attribute_of_its_own_mount_or_from_an_open(
 # ---- contents
 
 
-def test_holes_take_no_space_and_are_found(here: Path, there: Path) -> None:
+def test_holes_use_no_space_and_are_reported_by_lseek(here: Path, there: Path) -> None:
     with opened(here / "file") as file:
         os.pwrite(file, b"x" * 4096, 100 * GiB)
         os.ftruncate(file, 200 * GiB)
@@ -350,7 +351,7 @@ def test_a_large_file_is_copied_and_mapped(here: Path, there: Path) -> None:
     assert (here / "copy").read_bytes() == data[: CHUNK - 2] + b"edge" + data[CHUNK + 2 :]
 
 
-def test_a_program_runs_from_it(here: Path, there: Path) -> None:
+def test_executable_runs_from_mount(here: Path, there: Path) -> None:
     (here / "echo").write_bytes(Path("/bin/echo").read_bytes())
     (here / "echo").chmod(0o755)
     assert subprocess.check_output([there / "echo", "runs"]) == b"runs\n"
@@ -368,12 +369,13 @@ def test_ranges_are_locked_across_mounts_until_any_descriptor_is_closed(here: Pa
         assert found[:4] == (fcntl.F_WRLCK, 0, 50, 50)
         with refused(errno.EAGAIN):
             fcntl.lockf(other, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 99)
-        fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)  # the other kind
+        # flock locks are independent of fcntl locks.
+        fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
         (here / "file").read_bytes()
         fcntl.lockf(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_locks_of_an_open_file_go_with_it(here: Path, there: Path) -> None:
+def test_ofd_lock_is_released_when_its_file_is_closed(here: Path, there: Path) -> None:
     whole = FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)
     with opened(here / "file"), opened(there / "file") as other:
         with opened(here / "file") as one:
@@ -383,7 +385,7 @@ def test_locks_of_an_open_file_go_with_it(here: Path, there: Path) -> None:
         fcntl.fcntl(other, fcntl.F_OFD_SETLKW, whole)
 
 
-def test_who_waits_for_a_lock_can_be_killed(here: Path, there: Path) -> None:
+def test_process_blocked_on_lock_can_be_terminated(here: Path, there: Path) -> None:
     waiting = f"import fcntl; file = open({str(there / 'file')!r}); print(flush=True); fcntl.flock(file, fcntl.LOCK_EX)"
     with opened(here / "file") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -410,13 +412,13 @@ signal.setitimer(signal.ITIMER_REAL, 0)
 """
 
 
-def test_signals_that_a_program_handles_fail_none_of_its_calls(here: Path) -> None:
+def test_handled_signals_do_not_fail_calls_with_eintr(here: Path) -> None:
     said = subprocess.run([sys.executable, "-c", _UNDER_A_TIMER, here], stdout=subprocess.PIPE, text=True, check=True)
     assert said.stdout == f"0 {errno.ENOENT}\n"
 
 
-def test_a_database_is_shared_by_its_locks(here: Path, there: Path) -> None:
-    """Each keeps the file open: only the locks tell of the other's writes."""
+def test_sqlite_database_is_shared_between_mounts_through_locks(here: Path, there: Path) -> None:
+    """Both connections keep the file open, so only taking a lock reveals the other's writes."""
 
     def count(folder: Path) -> None:
         with closing(sqlite3.connect(folder / "db", timeout=120, isolation_level=None)) as database:

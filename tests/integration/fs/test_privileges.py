@@ -1,4 +1,4 @@
-"""Setuid, setgid and capabilities go when they do on a local file system."""
+"""Test that setuid, setgid and file capabilities are cleared in the same cases as on a local file system."""
 
 from __future__ import annotations
 
@@ -52,6 +52,7 @@ CHANGES: dict[str, Callable[[Path], object]] = {
 
 
 def left(path: Path, change: str, mode: int, capable: bool, owner: int, user: int) -> tuple[str, list[str]]:
+    """Create a privileged file, apply the change as `user`, and return the remaining mode and xattr names."""
     path.mkdir() if stat.S_ISDIR(mode) else path.write_bytes(b"program")
     os.chown(path, owner, NOBODY)
     path.chmod(stat.S_IMODE(mode))
@@ -63,8 +64,8 @@ def left(path: Path, change: str, mode: int, capable: bool, owner: int, user: in
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_as_on_a_local_file_system(here: Path, change: str) -> None:
-    """But for the three cases that the documentation names."""
+def test_privilege_bits_are_cleared_as_on_local_file_system(here: Path, change: str) -> None:
+    """The three documented exceptions are not covered."""
     kinds = [(0o777, True), (0o6777, False), (0o6755, False), (stat.S_IFDIR | 0o2777, False)]
     with tempfile.TemporaryDirectory() as local:
         os.chmod(local, 0o777)
@@ -73,7 +74,7 @@ def test_as_on_a_local_file_system(here: Path, change: str) -> None:
             assert ours == theirs, (kind, who)
 
 
-def test_a_stranger_takes_no_setuid_from_a_file_that_is_open(here: Path) -> None:
+def test_chown_by_non_owner_does_not_clear_setuid_of_open_file(here: Path) -> None:
     with opened(here / "program") as file:
         os.fchmod(file, 0o4755)
         with as_user(NOBODY), suppress(PermissionError):
@@ -82,20 +83,21 @@ def test_a_stranger_takes_no_setuid_from_a_file_that_is_open(here: Path) -> None
 
 
 @pytest.mark.parametrize("change", ["write", "truncate", "allocate"])
-def test_capabilities_that_another_mount_has_just_given_go(here: Path, there: Path, change: str) -> None:
+def test_modification_clears_capabilities_just_set_by_another_mount(here: Path, there: Path, change: str) -> None:
     (here / "program").write_bytes(b"program")
     (here / "program").chmod(0o777)
     (there / "program").stat()
     with opened(here / "program") as file:
         os.fstat(file)
-        write(file)  # from here on the kernel believes that it has none
+        # After this write the kernel caches that the file has no capabilities.
+        write(file)
     os.setxattr(there / "program", *CAPABILITY)
     with as_user(NOBODY):
         CHANGES[change](here / "program")
     assert not os.listxattr(there / "program")
 
 
-def test_taking_setuid_does_not_undo_the_chmod_of_another_mount(here: Path, there: Path) -> None:
+def test_clearing_setuid_does_not_undo_chmod_from_another_mount(here: Path, there: Path) -> None:
     (here / "program").touch()
     (here / "program").chmod(0o4777)
     with as_user(NOBODY), opened(here / "program", os.O_WRONLY | os.O_APPEND) as file:

@@ -1,4 +1,4 @@
-"""Directories with a quota of their own, through mounts and without any."""
+"""Test directory quotas, both through mounts and while the file system is not mounted."""
 
 from __future__ import annotations
 
@@ -19,9 +19,7 @@ from tests.integration.fs.cluster import Files, Mounted
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
 
 
-def test_a_tree_has_its_quota_in_all_mounts_and_its_space_comes_back_without_one(
-    files: Files, mounted: Mounted
-) -> None:
+def test_directory_quota_applies_to_all_mounts_and_is_reclaimed_while_unmounted(files: Files, mounted: Mounted) -> None:
     name, one, other = mounted.name, mounted.one, mounted.other
     files.curve("fs", "quota", name, "--tree", "claim", "--size", "2Mi")
     (one / "claim" / "first").write_bytes(bytes(MiB + 1))

@@ -1,4 +1,4 @@
-"""A node loses its power, or its keeper and data process, and comes back."""
+"""Test recovery after a node loses power, or loses both its descriptor keeper and a data process."""
 
 from __future__ import annotations
 
@@ -52,6 +52,7 @@ def unsaved(files: Files) -> list[Path]:
 
 
 def saver(files: Files) -> int | None:
+    """Return the PID of the process that recovers the writes of a lost mount, if one is running."""
     for each in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
             if f"--folder={root_of(files)}/salvage/".encode() in each.read_bytes():
@@ -61,7 +62,7 @@ def saver(files: Files) -> int | None:
 
 @contextmanager
 def unclosed(*paths: Path) -> Iterator[list[int]]:
-    """The mount is lost by the end."""
+    """Open the files for writing and ignore errors on close, because the mount is lost by then."""
     opened = [os.open(path, os.O_CREAT | os.O_WRONLY) for path in paths]
     try:
         yield opened
@@ -81,13 +82,13 @@ def without_its_store(mounted: Mounted) -> Iterator[None]:
 
 
 def lose(files: Files, pid: int, *others: str) -> None:
-    """The mount of this data process. The others give their descriptors to the next keeper."""
+    """Kill the mount of this data process. Other mounts survive by passing their descriptors to the next keeper."""
     os.kill(pid, signal.SIGSTOP)
     files.kill("volumehost", "keeper", pid, *others)
 
 
-def test_a_lost_mount_is_saved_while_nothing_waits_for_that(files: Files, mounted: Mounted) -> None:
-    """With the metaservers away at first, and with its process and its host killed in between."""
+def test_unsent_writes_of_lost_mount_are_recovered_in_background(files: Files, mounted: Mounted) -> None:
+    """The metaservers are down at first, and the recovery process and the volume host are killed midway."""
     pid, directory = files.data_process(mounted.one), mounted.one / "a" / "b"
     with unclosed(mounted.one / "mine", mounted.one / "contested") as (mine, contested):
         os.fsync(mine)
@@ -134,7 +135,7 @@ def test_a_lost_mount_is_saved_while_nothing_waits_for_that(files: Files, mounte
 
 
 @pytest.mark.turns(3, *CODE)
-def test_the_saving_of_a_mount_ends_with_its_release(files: Files, mounted: Mounted) -> None:
+def test_releasing_lost_mount_stops_recovery_of_its_writes(files: Files, mounted: Mounted) -> None:
     pid, number = files.data_process(mounted.one), folder_of(files, mounted.one).name
     with without_its_store(mounted):
         with unclosed(mounted.one / "file") as (file,):
@@ -150,7 +151,7 @@ def test_the_saving_of_a_mount_ends_with_its_release(files: Files, mounted: Moun
 
 
 @pytest.mark.turns(2, *CODE)
-def test_a_mount_that_is_back_too_late_is_kept_aside(
+def test_writes_recovered_after_time_limit_are_kept_for_export_not_applied(
     files: Files, mounted: Mounted, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pid, number = files.data_process(mounted.one), folder_of(files, mounted.one).name
@@ -159,7 +160,8 @@ def test_a_mount_that_is_back_too_late_is_kept_aside(
         node = os.fstat(file).st_ino
         os.write(file, DATA)
         lose(files, pid)
-    for _ in range(24):  # each change advances the metaservers' clock, to at least 11.5 s in all
+    # Each change advances the metaservers' clock, by at least 11.5 s in total.
+    for _ in range(24):
         os.utime(mounted.other)
         time.sleep(0.5)
     try:
@@ -186,10 +188,11 @@ def any_free_space(files: Files) -> Iterator[None]:
 
 @pytest.mark.turns(2, *CODE)
 @pytest.mark.usefixtures("any_free_space")
-def test_the_next_mount_has_the_cache_and_that_of_a_namesake_has_not(files: Files) -> None:
+def test_cache_survives_remount_but_not_recreation_of_file_system(files: Files) -> None:
     path = files.folder / "again"
     path.mkdir()
-    for data in (DATA, DATA[::-1]):  # the same node, version and size
+    # Both rounds use the same inode number, version and size.
+    for data in (DATA, DATA[::-1]):
         made = files.on_cluster(lambda cluster: lifecycle.create(cluster, "again", store="", options={}))
         mount(files, "again", path)
         try:
@@ -211,7 +214,7 @@ def test_the_next_mount_has_the_cache_and_that_of_a_namesake_has_not(files: File
 
 
 class Disk:
-    """An ext4 of its own below the volume host's root."""
+    """A separate ext4 file system mounted at the volume host's root directory."""
 
     def __init__(self, files: Files, image: Path) -> None:
         self._files, self._image, self.root = files, image, root_of(files)
@@ -220,7 +223,7 @@ class Disk:
         subprocess.run(["mkfs.ext4", "-q", image], check=True)
 
     def mount(self) -> None:
-        # Without this order of data and names it leaves the most disorder.
+        # With data=writeback, data and metadata are unordered, which is the worst case after a power loss.
         subprocess.run(["mount", "-o", "loop,data=writeback", self._image, self.root], check=True)
 
     def unmount(self) -> None:
@@ -250,7 +253,7 @@ def disk(files: Files, tmp_path: Path) -> Iterator[Disk]:
 
 
 @pytest.mark.turns(2, *CODE)
-def test_after_a_loss_of_power_what_the_disk_has_is_saved_and_cached(
+def test_journal_staged_writes_and_cache_are_recovered_after_power_loss(
     files: Files, disk: Disk, mounted: Mounted, tmp_path: Path
 ) -> None:
     unmount(files, mounted.other)
@@ -264,7 +267,8 @@ def test_after_a_loss_of_power_what_the_disk_has_is_saved_and_cached(
     with unclosed(here / "staged") as (staged,):
         os.fsync(staged)
         os.write(staged, DATA)
-        disk.sync()  # as the kernel does now and then
+        # Simulate the kernel's periodic writeback.
+        disk.sync()
         with open(here / "changed", "r+b") as changed:
             changed.write(b"new" * 50_000)
             changed.flush()
@@ -274,7 +278,8 @@ def test_after_a_loss_of_power_what_the_disk_has_is_saved_and_cached(
         os.kill(pid, signal.SIGSTOP)
         (disk.root / "other").touch()
         with (disk.root / "other").open() as other:
-            os.fsync(other.fileno())  # names and sizes are on the disk, their data are not
+            # This commits the ext4 journal, so names and sizes are on disk but file data is not.
+            os.fsync(other.fileno())
         disk.lose_power()
         lose(files, pid)
     maker.end(status=1)

@@ -1,4 +1,4 @@
-"""A file system whose data two object servers keep on one volume."""
+"""Test a file system whose data is stored on one block volume by two object servers."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def files(own_files: Files) -> Files:
 
 
 class Service:
-    """As one of Kubernetes: each connection goes to any server that listens."""
+    """A TCP proxy that, like a Kubernetes Service, sends each connection to a random listening server."""
 
     def __init__(self) -> None:
         self.servers: list[str] = []
@@ -99,7 +99,7 @@ def _copy(source: socket.socket, target: socket.socket) -> None:
 
 
 class Servers:
-    """running: by address. Each has a new one, as a pod has."""
+    """Object server processes, keyed by address in `running`. Like a pod, each new one gets a new address."""
 
     def __init__(self, files: Files, folder: Path) -> None:
         self.service, self.running = Service(), dict[str, subprocess.Popen[bytes]]()
@@ -124,11 +124,13 @@ class Servers:
         return address
 
     def holder(self) -> str:
+        """Return the address of the object server to which the volume is attached."""
         request = pb.GetVolumeRequest(volume=self.volume)
         found = self._files.on_cluster(lambda cluster: cluster.mds.namespace.GetVolume(request))
         return protocol.address_of(found.volume.attached_node)
 
     def tell(self, address: str, number: signal.Signals) -> None:
+        """Remove the server from the Service and send it a signal."""
         self.service.servers = [each for each in self.service.servers if each != address]
         self.running[address].send_signal(number)
 
@@ -150,7 +152,9 @@ def servers(files: Files, tmp_path: Path) -> Iterator[Servers]:
         made.service.close()
 
 
-def test_object_servers_come_and_go_and_nobody_notices(files: Files, servers: Servers, tmp_path: Path) -> None:
+def test_workload_is_unaffected_by_object_server_restarts_and_failover(
+    files: Files, servers: Servers, tmp_path: Path
+) -> None:
     with files.made("on-volume", f"curve://{servers.service.address}") as mounted:
         with load(mounted, tmp_path, "object servers ended and killed") as running:
             running.goes_on()
@@ -192,7 +196,7 @@ def test_a_damaged_index_is_found_and_rebuilt_while_the_file_system_is_mounted(f
     files.curve("fs", "delete", "rebuilt", "--yes")
 
 
-def test_the_volume_changes_hands_only_for_a_reason_and_who_had_it_tells_nothing_old(
+def test_standby_takes_volume_only_on_suspected_failure_and_old_holder_serves_no_stale_data(
     files: Files, servers: Servers
 ) -> None:
     first, second = servers.running

@@ -1,4 +1,4 @@
-"""`curve fs dump`, `import`, `waldump` and `fsck`."""
+"""Test the commands `curve fs dump`, `import`, `waldump` and `fsck`."""
 
 from __future__ import annotations
 
@@ -29,12 +29,13 @@ DATA = random.Random(1).randbytes(5 * MiB)
 
 
 def settle(folder: Path) -> None:
+    """Call fsync on the directory, so that its pending changes reach the metaservers."""
     descriptor = os.open(folder, os.O_RDONLY)
     os.fsync(descriptor)
     os.close(descriptor)
 
 
-def test_a_dump_becomes_a_file_system_of_its_own(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+def test_imported_dump_becomes_independent_file_system(files: Files, mounted: Mounted, tmp_path: Path) -> None:
     one, file = mounted.one, tmp_path / "curvefs.dump"
     files.curve("fs", "quota", mounted.name, "--tree", "tree", "--size", "8Mi")
     (one / "tree" / "large").write_bytes(DATA)
@@ -64,7 +65,7 @@ def test_a_dump_becomes_a_file_system_of_its_own(files: Files, mounted: Mounted,
         assert (copy.other / "new").read_text() == "new"
 
 
-def test_fsck_names_damaged_files_and_takes_no_outage_for_damage(files: Files, mounted: Mounted) -> None:
+def test_fsck_reports_damaged_files_but_not_store_outage_as_damage(files: Files, mounted: Mounted) -> None:
     def found(*more: str) -> dict[str, str]:
         report = json.loads(files.curve("fs", "fsck", mounted.name, "-o", "json", *more, status=8).stdout)
         assert (report["unnamed"], report["unnamed_bytes"]) == (1, 5)
@@ -85,22 +86,25 @@ def test_fsck_names_damaged_files_and_takes_no_outage_for_damage(files: Files, m
     assert found() == {"/in/missing": "missing", "/in/short": "short"}
     assert found("--data") == {"/in/missing": "missing", "/in/short": "short", "/in/damaged": "corrupt"}
     assert sorted(mounted.objects.glob("*/*")) == before
-    objects[100_000].symlink_to("/proc/self/mem")  # EIO, as of a bad sector
+    # Reading this returns EIO, like a bad sector.
+    objects[100_000].symlink_to("/proc/self/mem")
     report = json.loads(files.curve("fs", "fsck", mounted.name, "-o", "json", "--data", status=8).stdout)
     (what,) = (each["what"] for each in report["findings"] if each["path"] == "/in/missing")
     assert "is corrupt or unreadable" in what, what
     with pytest.raises(OSError, match="Input/output"):
         (mounted.other / "in" / "missing").read_bytes()
     objects[100_000].unlink()
-    objects[100_000].symlink_to(objects[100_000].name)  # it cannot be read
+    # A symlink loop makes the object inaccessible rather than damaged.
+    objects[100_000].symlink_to(objects[100_000].name)
     assert not files.curve("fs", "fsck", mounted.name, status=4).stdout
 
 
-def test_the_log_records_of_a_metaserver_add_up_to_the_dump(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+def test_waldump_records_match_dump(files: Files, mounted: Mounted, tmp_path: Path) -> None:
     known = files.data("fs", "show", mounted.name)
     copyset = "{pool_id}/{copyset_id}".format(**known["partitions"][0])
     waldump = ("fs", "waldump", files.playground.directory / "metaserver1", "--copyset", copyset)
-    for attempt in range(4):  # a checkpoint may come between, once a minute
+    # Retry, because the checkpoint that runs once a minute may intervene.
+    for attempt in range(4):
         folder, records = mounted.one / str(attempt), tmp_path / f"wal{attempt}"
         folder.mkdir()
         for step in ((folder / "stays").touch, (folder / "goes").touch, (folder / "goes").unlink):

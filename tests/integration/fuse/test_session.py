@@ -1,4 +1,4 @@
-"""A session on a real mount: the kernel asks, an in-memory file answers, on one event loop."""
+"""Test a FUSE session on a real mount, serving an in-memory file from one event loop."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ INODE = 2
 
 @pytest.fixture(scope="module", autouse=True)
 def own_mounts() -> None:
-    """Mounts of this process alone: no other namespace on the machine keeps them after the unmount."""
+    """Enter a private mount namespace, so that no other namespace keeps the mounts alive after unmounting."""
     if os.geteuid() != 0 or not Path("/dev/fuse").exists():
         pytest.fail("root and /dev/fuse are needed")
     libc = ctypes.CDLL(None, use_errno=True)
@@ -44,7 +44,7 @@ def own_mounts() -> None:
 
 
 class Memory(Operations):
-    """One file, `f`. gate: while it is clear, reads and writes wait."""
+    """A file system with the single file `f`. Reads and writes block while `gate` is clear."""
 
     caching = Caching(entry=60, attributes=60)
 
@@ -131,7 +131,7 @@ def pattern(offset: int, size: int) -> bytes:
     return (offset // 4096).to_bytes(8, "little") * (size // 8)
 
 
-async def test_read_and_write_whole(tmp_path: Path) -> None:
+async def test_reads_writes_and_errors_reach_caller_and_are_counted(tmp_path: Path) -> None:
     ops = Memory(8 * MiB)
     async with mounted(tmp_path / "m", ops) as found:
 
@@ -154,8 +154,7 @@ async def test_read_and_write_whole(tmp_path: Path) -> None:
         assert found.session.inflight == 0 and found.session.oldest() == 0.0
 
 
-async def test_more_writes_than_buffers(tmp_path: Path) -> None:
-    """With every buffer in use the kernel keeps its requests; all are served in the end."""
+async def test_writes_beyond_buffer_count_wait_in_kernel_and_complete(tmp_path: Path) -> None:
     ops = Memory(64 * MiB)
     async with mounted(tmp_path / "m", ops, slabs=2) as found:
         ops.gate.clear()
@@ -176,7 +175,7 @@ async def test_more_writes_than_buffers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("patience", [0.0, 0.5])
-async def test_interrupted_read(tmp_path: Path, patience: float) -> None:
+async def test_killing_reader_cancels_its_pending_read(tmp_path: Path, patience: float) -> None:
     ops = Memory(MiB)
     ops.patience = patience
     async with mounted(tmp_path / "m", ops) as found:
@@ -192,8 +191,8 @@ async def test_interrupted_read(tmp_path: Path, patience: float) -> None:
         assert await asyncio.to_thread(found.file.read_bytes) == bytes(MiB)
 
 
-async def test_hand_over_answers_each_request_once(tmp_path: Path) -> None:
-    """The first session is given up with requests in hand; the second gets them again, none is lost."""
+async def test_session_takeover_answers_each_request_exactly_once(tmp_path: Path) -> None:
+    """The first session is abandoned with requests in flight, and the kernel resends them to the second."""
     ops = Memory(16 * MiB)
     async with mounted(tmp_path / "m", ops) as found:
         ops.gate.clear()
@@ -228,8 +227,8 @@ async def test_hand_over_answers_each_request_once(tmp_path: Path) -> None:
         assert second.statistics.errors == 0
 
 
-async def test_kernel_without_resend_fails_what_was_in_hand(tmp_path: Path) -> None:
-    """What the first session held fails, what comes later works; nothing is asked to be repeated."""
+async def test_takeover_without_kernel_resend_fails_in_flight_requests_with_eio(tmp_path: Path) -> None:
+    """Later requests succeed, and no request is resent."""
     ops = Memory(16 * MiB)
     async with mounted(tmp_path / "m", ops) as found:
         ops.gate.clear()
@@ -260,7 +259,7 @@ async def test_kernel_without_resend_fails_what_was_in_hand(tmp_path: Path) -> N
         assert await asyncio.to_thread(write, 8192) == 4096
 
 
-async def test_drain_waits_for_what_is_in_hand(tmp_path: Path) -> None:
+async def test_drain_waits_for_in_flight_requests(tmp_path: Path) -> None:
     ops = Memory(MiB)
     async with mounted(tmp_path / "m", ops) as found:
         ops.gate.clear()
@@ -273,7 +272,7 @@ async def test_drain_waits_for_what_is_in_hand(tmp_path: Path) -> None:
         assert await asyncio.wait_for(reading, 60) == bytes(MiB)
 
 
-async def test_size_changes_when_told(tmp_path: Path) -> None:
+async def test_cached_size_is_refreshed_after_attribute_invalidation(tmp_path: Path) -> None:
     ops = Memory(MiB)
     async with mounted(tmp_path / "m", ops) as found:
         size = lambda: found.file.stat().st_size  # noqa: E731
@@ -294,8 +293,8 @@ async def test_unmount_ends_the_session(tmp_path: Path) -> None:
     assert str(found.folder) not in [str(entry.target) for entry in mountinfo.mounts()]
 
 
-async def test_programs_can_be_started_by_who_has_a_volume_open_that_does_not_answer(tmp_path: Path) -> None:
-    """Its data process may have died, and be what is to be started."""
+async def test_process_with_unresponsive_volume_open_can_spawn_children(tmp_path: Path) -> None:
+    """The child may be the replacement for the volume's dead data process."""
     (tmp_path / "data").write_bytes(bytes(MiB))
     code = "import os, subprocess, sys; os.open(sys.argv[1], os.O_RDWR); print(); subprocess.run(input() or 'true')"
     async with mounted(tmp_path / "m", VolumeFile(FileDevice(tmp_path / "data"))) as found:
@@ -306,6 +305,7 @@ async def test_programs_can_be_started_by_who_has_a_volume_open_that_does_not_an
             parent.stdin.write(b"\n")
             parent.stdin.close()
             try:
-                assert parent.wait(20) == 0  # not awaited: this loop is what would answer
+                # Block the event loop on purpose, so that the mount cannot answer requests.
+                assert parent.wait(20) == 0
             finally:
                 parent.kill()

@@ -1,4 +1,4 @@
-"""Three real MDS processes on a real etcd, and chunkservers that are a real data port with a scripted inside."""
+"""Fixtures for real MDS processes on a real etcd, with fake chunkservers that listen on real data ports."""
 
 from __future__ import annotations
 
@@ -30,6 +30,8 @@ from tests.support.ports import free_ports
 
 
 class MdsProcess:
+    """An MDS process with its configuration and log files."""
+
     def __init__(self, directory: Path, name: str, settings: dict[str, Any]) -> None:
         self.name = name
         self.address = settings["advertise"]
@@ -70,6 +72,8 @@ class MdsProcess:
 
 
 class MdsTrio:
+    """A group of MDS processes, three by default, that share an etcd prefix."""
+
     def __init__(self, directory: Path, endpoints: list[str], prefix: str, count: int = 3, **settings: Any) -> None:
         self.directory, self.prefix = directory, prefix
         self.keyring = Keyring.generate()
@@ -107,7 +111,7 @@ class MdsTrio:
             member.end()
 
     async def leader(self, client: MdsClient, timeout: float = 30) -> MdsProcess:
-        """Waits until one leads and serves."""
+        """Wait until an MDS is the leader and serves requests, and return it."""
         deadline = time.monotonic() + timeout
         while True:
             try:
@@ -124,7 +128,7 @@ class MdsTrio:
 
 
 class Groups:
-    """The copysets as the scripted chunkservers have them: members, leader, epochs per volume, deleted chunks."""
+    """Copyset state shared by the fake chunkservers: members, leaders, volume epochs and deleted chunks."""
 
     def __init__(self) -> None:
         self.members: dict[tuple[int, int], tuple[int, ...]] = {}
@@ -140,7 +144,10 @@ class Groups:
 
 
 class FakeChunkServer:
-    """Registers, beats five times a second, obeys CREATE and TRANSFER_LEADER, answers FENCE and DELETE_VOLUME."""
+    """A fake chunkserver that registers and sends five heartbeats a second.
+
+    It executes CREATE and TRANSFER_LEADER orders, and answers FENCE and DELETE_VOLUME requests.
+    """
 
     def __init__(self, trio: MdsTrio, groups: Groups, zone: str) -> None:
         self.trio, self.groups, self.zone = trio, groups, zone
@@ -251,7 +258,7 @@ def trio(etcd: EtcdCluster, tmp_path: Path) -> Iterator[MdsTrio]:
 
 @pytest.fixture
 def make_trio(tmp_path: Path) -> Iterator[Callable[..., MdsTrio]]:
-    """MDSs (not started) on any endpoints."""
+    """Return a factory for groups of MDS processes on the given etcd endpoints. The caller starts them."""
     made: list[MdsTrio] = []
 
     def make(endpoints: list[str], count: int, prefix: str = "", **settings: Any) -> MdsTrio:

@@ -1,4 +1,4 @@
-"""What the MDS expects of etcd: the store's contract, on a dict and on the real thing; damage, TLS, the cluster id."""
+"""Test the MDS's store contract in memory and on etcd, and its handling of corruption, TLS and the cluster ID."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(120)]
 
 
 class Seat:
-    """A store, and how to take its leadership away."""
+    """A store, with a function that revokes its leadership."""
 
     def __init__(self, store: Store, depose: Callable[[], Any]) -> None:
         self.store, self.depose = store, depose
@@ -62,7 +62,7 @@ async def content(store: Store, prefix: str) -> list[tuple[str, bytes]]:
     return [pair async for pair in store.load(prefix)]
 
 
-async def test_the_store_contract(seat: Seat) -> None:
+async def test_store_loads_in_key_order_and_rejects_commits_after_leadership_loss(seat: Seat) -> None:
     store = seat.store
     await store.commit({"state/b": b"2", "state/a": b"1", "other": b"x"}, [])
     assert await content(store, "state/") == [("state/a", b"1"), ("state/b", b"2")]
@@ -79,7 +79,7 @@ async def test_the_store_contract(seat: Seat) -> None:
     assert not await content(store, "state/late")
 
 
-async def test_a_state_is_loaded_whole(seat: Seat) -> None:
+async def test_large_cluster_state_is_loaded_completely(seat: Seat) -> None:
     state = ClusterState(seat.store, lambda error: None)
     await state.load()
     for start in range(0, 1500, MAX_CHANGES):
@@ -103,7 +103,9 @@ async def until(check: Callable[[], Any], timeout: float = 40) -> Any:
         await asyncio.sleep(0.1)
 
 
-async def test_a_damaged_value_is_named_and_not_served(make_trio: Any, etcd: EtcdCluster) -> None:
+async def test_mds_reports_corrupt_record_and_is_unready_until_it_is_restored(
+    make_trio: Any, etcd: EtcdCluster
+) -> None:
     lonely = make_trio(etcd.endpoints, 1)
     prefix = lonely.prefix
     entry = Entry(id=16, parent=1, name="a", size=1 << 30, poolset="default")
@@ -119,7 +121,8 @@ async def test_a_damaged_value_is_named_and_not_served(make_trio: Any, etcd: Etc
         return code == 503 and entry.key in text and "corrupt" in text
 
     await until(named)
-    await client.put(entry.key.encode(), encode(entry))  # restored: it goes on by itself
+    # Once the record is restored, the MDS recovers without a restart.
+    await client.put(entry.key.encode(), encode(entry))
     mds = MdsClient([member.address])
     reply = await until(lambda: mds.namespace.GetVolume(pb.GetVolumeRequest(volume=pb.VolumeRef(path="/a")), timeout=5))
     assert reply.volume.id == 16
@@ -127,7 +130,7 @@ async def test_a_damaged_value_is_named_and_not_served(make_trio: Any, etcd: Etc
     await client.close()
 
 
-async def test_another_clusters_etcd_is_refused(make_trio: Any, etcd: EtcdCluster) -> None:
+async def test_mds_refuses_etcd_with_different_cluster_id(make_trio: Any, etcd: EtcdCluster) -> None:
     first = make_trio(etcd.endpoints, 1)
     first.start()
     client = MdsClient([first.members[0].address])
@@ -144,7 +147,9 @@ async def test_another_clusters_etcd_is_refused(make_trio: Any, etcd: EtcdCluste
     await until(refused)
 
 
-async def test_mutual_tls(make_trio: Any, etcd: EtcdCluster, tmp_path: Path) -> None:
+async def test_mds_accepts_only_clients_with_trusted_certificate(
+    make_trio: Any, etcd: EtcdCluster, tmp_path: Path
+) -> None:
     authority = Authority()
     tls = authority.issue(tmp_path / "mds", "mds")
     lonely = make_trio(etcd.endpoints, 1, tls={name: str(getattr(tls, name)) for name in ("ca", "cert", "key")})

@@ -1,4 +1,4 @@
-"""Bits flip in the databases of real etcd members, other records on each: an MDS heals what it reads, and serves."""
+"""Flip bits in different records on each real etcd member, and test that the MDS repairs what it reads."""
 
 from __future__ import annotations
 
@@ -68,9 +68,9 @@ async def leading(etcds: EtcdCluster) -> AsyncIterator[tuple[EtcdClient, EtcdSto
 
 
 def flip(etcds: EtcdCluster, member: int, wanted: Sequence[bytes], at: int | None = None, bit: int = 1) -> None:
-    """One bit of each of these, in the middle or in byte `at`, wherever it stands in the member's database.
+    """Flip one bit in every occurrence of each value in a member's database, in the middle or at byte `at`.
 
-    What the database has is not taken from etcd's log again: it notes with each write how far it has come.
+    etcd does not undo this by replaying its WAL, because the database records the last applied index with each write.
     """
     path = etcds.directory / f"etcd{member}" / "member" / "snap" / "db"
     deadline = time.monotonic() + 60
@@ -94,7 +94,7 @@ def flip(etcds: EtcdCluster, member: int, wanted: Sequence[bytes], at: int | Non
 
 
 async def damaged(client: EtcdClient) -> set[tuple[str, str]]:
-    """(member, key) of every copy that is not what was written."""
+    """Return the (member, key) pairs whose stored value differs from what was written."""
     found = set()
     for record in RECORDS:
         copies = await client.get_from_each(record.key.encode())
@@ -103,7 +103,7 @@ async def damaged(client: EtcdClient) -> set[tuple[str, str]]:
     return found
 
 
-async def test_flipped_bits_in_the_databases_of_etcd_heal(etcds: EtcdCluster, make_trio: Any) -> None:
+async def test_mds_repairs_corrupt_etcd_records_from_other_members(etcds: EtcdCluster, make_trio: Any) -> None:
     async with leading(etcds) as (client, store):
         await store.commit({record.key: encode(record) for record in RECORDS}, [])
     for member in range(MEMBERS):
@@ -121,7 +121,8 @@ async def test_flipped_bits_in_the_databases_of_etcd_heal(etcds: EtcdCluster, ma
     for name in "abc":
         reply = await mds.namespace.GetVolume(pb.GetVolumeRequest(volume=pb.VolumeRef(path=f"/{name}")), timeout=20)
         assert reply.volume.size == SEGMENT_SIZE
-    renewed = "state/cluster/id"  # at the beginning of each term, damaged or not
+    # This key is rewritten at the start of every term, whether or not it is corrupt.
+    renewed = "state/cluster/id"
     healed = {each for each in rot - await damaged(client) if each[1] != renewed}
     assert healed and len({member for member, _ in healed}) == 1, "it reads from one member"
     told = [line for line in leader.log.read_text().splitlines() if "repaired it from" in line]
@@ -139,7 +140,8 @@ async def test_flipped_bits_in_the_databases_of_etcd_heal(etcds: EtcdCluster, ma
                 client.leave(client.current)
             state = ClusterState(store, lambda error: None)
             loaded = await state.load()
-            own = set(state.tables.counters) - {"entry"}  # of the MDS: as many as it has had time for
+            # The MDS has created further counters; how many depends on timing.
+            own = set(state.tables.counters) - {"entry"}
             assert loaded == len(RECORDS) + len(own)
             assert {entry.name for entry in state.tables.entries.values()} == {"a", "b", "c"}
         assert {key for _, key in await damaged(client)} == {renewed}, "changed by the MDS, and read by all above"
@@ -151,8 +153,8 @@ async def test_flipped_bits_in_the_databases_of_etcd_heal(etcds: EtcdCluster, ma
     [(1, 1), (len(PREFIX) + 10, 1), (len(PREFIX) + 10, 0x80)],
     ids=["outside the MDS's keys", "among them", "no text any more"],
 )
-async def test_a_member_with_a_rotten_key_is_not_believed(etcds: EtcdCluster, at: int, bit: int) -> None:
-    """There the record is missing under its key; what stands under the wrong one is nobody's, or not even seen."""
+async def test_load_switches_etcd_member_when_a_key_is_corrupt(etcds: EtcdCluster, at: int, bit: int) -> None:
+    """On that member the record is missing, and the corrupted key is either unknown or outside the prefix."""
     async with leading(etcds) as (client, store):
         await store.commit({record.key: encode(record) for record in RECORDS}, [])
     await asyncio.to_thread(flip, etcds, 0, [(PREFIX + RECORDS[0].key).encode()], at, bit)

@@ -1,4 +1,4 @@
-"""etcd's quota is used up: nothing dies, what needs no new record goes on, and everything returns with the space."""
+"""Test the MDS when etcd's quota or a pool's capacity is exhausted: reads continue, and writes resume later."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def small_etcd(tmp_path: Path) -> Iterator[EtcdCluster]:
 
 
 def ask(etcd: EtcdCluster, path: str, **body: Any) -> dict[str, Any]:
-    """What an administrator does with etcdctl."""
+    """Call etcd's HTTP API, as an administrator would with etcdctl."""
     request = urllib.request.Request(f"http://{etcd.endpoints[0]}/v3/{path}", json.dumps(body).encode())
     with urllib.request.urlopen(request, timeout=60) as reply:
         found: dict[str, Any] = json.load(reply)
@@ -40,6 +40,7 @@ def ask(etcd: EtcdCluster, path: str, **body: Any) -> dict[str, Any]:
 
 
 def free(etcd: EtcdCluster) -> None:
+    """Compact and defragment etcd, then clear its NOSPACE alarms."""
     revision = ask(etcd, "maintenance/status")["header"]["revision"]
     ask(etcd, "kv/compaction", revision=revision, physical=True)
     ask(etcd, "maintenance/defragment")
@@ -47,7 +48,9 @@ def free(etcd: EtcdCluster) -> None:
         ask(etcd, "maintenance/alarm", action="DEACTIVATE", alarm="NOSPACE", memberID=alarm["memberID"])
 
 
-async def test_the_quota_is_used_up_and_freed(make_trio: Any, small_etcd: EtcdCluster) -> None:
+async def test_mds_serves_reads_while_etcd_is_full_and_recovers_when_space_is_freed(
+    make_trio: Any, small_etcd: EtcdCluster
+) -> None:
     trio = make_trio(small_etcd.endpoints, 2, election_ttl=TTL)
     trio.start()
     mds = trio.client()
@@ -68,12 +71,14 @@ async def test_the_quota_is_used_up_and_freed(make_trio: Any, small_etcd: EtcdCl
             return sorted(entry.path.strip("/") for entry in reply.entries)
 
         leader = await trio.leader(mds)
-        end = time.monotonic() + 2 * TTL  # several lives of a lease: being full costs no leadership
+        # Run for two lease periods to show that a full etcd does not cost the leadership.
+        end = time.monotonic() + 2 * TTL
         while time.monotonic() < end:
             assert await listed() == ["before"]
             await asyncio.sleep(0.1)
         assert (await trio.leader(mds)).name == leader.name
-        # The other one has its lease already and may follow; one that starts now needs a record, waits, and says so.
+        # The standby already has its lease and can take over. A restarted MDS needs a new key, so it waits and logs
+        # why.
         leader.end()
         leader.start()
         end = time.monotonic() + 60
@@ -94,8 +99,7 @@ async def test_the_quota_is_used_up_and_freed(make_trio: Any, small_etcd: EtcdCl
         await mds.close()
 
 
-async def test_a_pool_is_promised_out_until_it_is_extended(client: Any, storage: Any) -> None:
-    """Sizes of volumes are checked against the pool; deleting gives the room back at once, without a restart."""
+async def test_fully_provisioned_poolset_rejects_volumes_until_one_is_deleted(client: Any, storage: Any) -> None:
     status = await client.admin.GetStatus(pb.Empty(), timeout=20)
     assert status.health == "healthy", status
     made = 0

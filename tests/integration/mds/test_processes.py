@@ -1,4 +1,4 @@
-"""The MDS as processes: service, failover under load, fencing over the wire, stop, missing etcd."""
+"""Test MDS processes: the volume lifecycle, failover under load, fencing, shutdown and an unavailable etcd."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def eventually(check: Any, timeout: float = 30) -> Any:
         await asyncio.sleep(0.1)
 
 
-async def test_a_volume_from_pool_to_removal(trio: Trio, client: MdsClient, storage: Storage) -> None:
+async def test_volume_is_created_attached_fenced_and_deleted(trio: Trio, client: MdsClient, storage: Storage) -> None:
     created = await client.namespace.CreateVolume(
         pb.CreateVolumeRequest(path="/team/a", size=2 * GiB, owner="ann", create_parents=True), timeout=20
     )
@@ -89,7 +89,9 @@ async def test_a_volume_from_pool_to_removal(trio: Trio, client: MdsClient, stor
         await client.namespace.GetVolume(pb.GetVolumeRequest(volume=pb.VolumeRef(id=volume)), timeout=20)
 
 
-async def test_status_and_followers(trio: Trio, client: MdsClient, storage: Storage) -> None:
+async def test_status_and_metrics_report_leader_and_chunkserver_health(
+    trio: Trio, client: MdsClient, storage: Storage
+) -> None:
     async def healthy() -> pb.StatusReply | None:
         status = await client.admin.GetStatus(pb.Empty(), timeout=20)
         return status if status.health == "healthy" and len(status.mds) == 3 else None
@@ -121,7 +123,9 @@ async def test_status_and_followers(trio: Trio, client: MdsClient, storage: Stor
     assert "server s-z0" in told.message and "Restart it" in told.message
 
 
-async def test_killing_the_leader_loses_nothing(trio: Trio, client: MdsClient, storage: Storage) -> None:
+async def test_mds_leader_kill_loses_no_acknowledged_volume_or_segment(
+    trio: Trio, client: MdsClient, storage: Storage
+) -> None:
     acknowledged: dict[str, int] = {}
     chunks: dict[int, tuple[int, int]] = {}
     stop = asyncio.Event()
@@ -151,7 +155,8 @@ async def test_killing_the_leader_loses_nothing(trio: Trio, client: MdsClient, s
                         owner = (reply.volume.id, chunk.copyset_id)
                         assert chunks.setdefault(chunk.id, owner) == owner, "a chunk id was given twice"
                 except Unavailable:
-                    continue  # not acknowledged
+                    # The request was not acknowledged, so there is nothing to verify.
+                    continue
                 if len(acknowledged) >= 150:
                     return
         finally:
@@ -189,7 +194,9 @@ async def test_killing_the_leader_loses_nothing(trio: Trio, client: MdsClient, s
         }, "an acknowledged segment is missing"
 
 
-async def test_a_paused_leader_changes_nothing_when_it_wakes(trio: Trio, client: MdsClient, storage: Storage) -> None:
+async def test_paused_mds_leader_commits_nothing_after_resuming(
+    trio: Trio, client: MdsClient, storage: Storage
+) -> None:
     old = await trio.leader(client)
     direct = MdsClient([old.address])
     old.send(signal.SIGSTOP)
@@ -213,21 +220,25 @@ async def test_a_paused_leader_changes_nothing_when_it_wakes(trio: Trio, client:
     await direct.close()
     listed = await client.namespace.ListDirectory(pb.ListDirectoryRequest(path="/"), timeout=20)
     paths = [entry.path for entry in listed.entries]
-    if "/late" in paths:  # only by way of the new leader, which the client is told of
+    # This can only happen if the client was redirected to the new leader.
+    if "/late" in paths:
         assert not isinstance(late.exception(), CurveError)
     assert "/new" in paths
 
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/coordination")
-async def test_a_leader_whose_lease_has_held_goes_on_without_loading_anew(make_trio: Any, tmp_path: Path) -> None:
-    """etcd is away for longer than the lease; when it is back it gives every lease its full time again."""
+async def test_leader_resumes_without_reloading_state_if_its_lease_survives_etcd_outage(
+    make_trio: Any, tmp_path: Path
+) -> None:
+    """The outage lasts longer than the lease, but etcd resets every lease to its full TTL when it restarts."""
     with EtcdCluster(tmp_path) as etcd:
         pair = make_trio(etcd.endpoints, 2, election_ttl=5)
         pair.start()
         client = pair.client()
         leader = await pair.leader(client)
         await client.namespace.CreateDirectory(pb.CreateDirectoryRequest(path="/before"), timeout=20)
-        await asyncio.sleep(2 * STAMP_INTERVAL)  # a commit that stays without an answer ends the term
+        # Let pending commits finish, because an unanswered commit would end the leader's term.
+        await asyncio.sleep(2 * STAMP_INTERVAL)
         etcd.kill(0)
 
         async def refuses() -> bool:
@@ -245,7 +256,7 @@ async def test_a_leader_whose_lease_has_held_goes_on_without_loading_anew(make_t
         assert "lease was renewed late but had not expired" in leader.log.read_text()
 
 
-async def test_wrong_secrets(trio: Trio, client: MdsClient, storage: Storage) -> None:
+async def test_chunkserver_with_wrong_secret_is_rejected(trio: Trio, client: MdsClient, storage: Storage) -> None:
     chunkserver = storage.chunkservers[0]
     beat = chunkserver.heartbeat()
     beat.secret = "0" * 48
@@ -260,17 +271,18 @@ async def test_wrong_secrets(trio: Trio, client: MdsClient, storage: Storage) ->
     assert again.chunkserver_id == chunkserver.id
 
 
-async def test_sigterm_hands_over_at_once(trio: Trio, client: MdsClient) -> None:
+async def test_standby_mds_takes_over_promptly_after_sigterm(trio: Trio, client: MdsClient) -> None:
     leader = await trio.leader(client)
     started = time.monotonic()
     assert await asyncio.to_thread(leader.end, signal.SIGTERM) == 0
     took = time.monotonic() - started
     assert (await trio.leader(client)) is not leader
-    if took >= 10:  # 2 s is the aim; the rest is for a machine that is busy
+    # The target is 2 s; the margin allows for a busy machine.
+    if took >= 10:
         raise WaitTimeout(f"the takeover took {took:.1f} s")
 
 
-async def test_without_etcd_it_says_so_and_keeps_trying(make_trio: Any) -> None:
+async def test_mds_without_etcd_reports_unready_and_keeps_retrying(make_trio: Any) -> None:
     port = free_ports(1)[0]
     lonely = make_trio([f"127.0.0.1:{port}"], 1)
     lonely.start()

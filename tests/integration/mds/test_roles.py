@@ -1,4 +1,4 @@
-"""Who may do what, at two real MDSs with TLS and the certificates that the operator makes."""
+"""Test role-based authorization on two real MDS processes, with TLS certificates issued as by the operator."""
 
 from __future__ import annotations
 
@@ -82,15 +82,16 @@ def client(clients: dict[str, MdsClient]) -> MdsClient:
     return clients["admin"]
 
 
-async def test_each_certificate_reaches_what_is_its_own(
+async def test_each_certificate_role_is_limited_to_its_own_methods_and_resources(
     trio: Any, clients: dict[str, MdsClient], storage: Any, certificates: dict[str, TlsFiles], tmp_path: Path
 ) -> None:
-    """`storage` has registered and reported with a server's certificate."""
+    """The `storage` fixture has already registered and sent heartbeats with a server certificate."""
     await calls_by_role(trio, clients)
     await volumes(trio, clients)
     await volumes_of_object_servers(clients)
     await storage.stop()
-    for each in storage.chunkservers:  # file systems need their feature level
+    # File systems require the chunkservers to report the current feature level.
+    for each in storage.chunkservers:
         await clients["chunkserver"].heartbeat.Report(_at_level(each.heartbeat()))
     await filesystems(clients)
     await change_of_certificate(trio, certificates, tmp_path / "node")
@@ -102,6 +103,7 @@ def _at_level(beat: pb.HeartbeatRequest) -> pb.HeartbeatRequest:
 
 
 async def refusal(call: Any) -> type[CurveError] | None:
+    """Await the call and return the type of the error that it raises, or None if it succeeds."""
     try:
         await call
     except CurveError as error:
@@ -113,7 +115,8 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
     leader = (await trio.leader(clients["admin"])).address
     (other,) = set(trio.addresses) - {leader}
     while await refusal(clients["admin"].ask(other, RELAY, _relayed("/curve.mds.v1.Admin/GetStatus"), 5)):
-        await asyncio.sleep(0.2)  # until it knows the leader
+        # Wait until the standby knows the leader.
+        await asyncio.sleep(0.2)
     open_to = {
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment DeallocateSegment GetCopysets Admin/GetLeader "
         "ClaimVolume Filesystems/Get OpenMount ReleaseMount",
@@ -231,7 +234,8 @@ async def filesystems(clients: dict[str, MdsClient]) -> None:
         return files.MountRequest(name="f", mount=files.Mount(id=number, node=node), again=again)
 
     name = files.NameRequest(name="f")
-    await admin.OpenMount(mount(9, "b"))  # from before nodes had certificates
+    # Simulate a mount that was opened before nodes had their own certificates.
+    await admin.OpenMount(mount(9, "b"))
     assert (await b.OpenMount(mount(9, "b", again=True))).token
     assert await refusal(a.OpenMount(mount(1, "a"))) is await refusal(a.Get(name)) is PermissionDenied
     await admin.Publish(files.PublishRequest(name="f", add=["a"]))
@@ -254,7 +258,7 @@ async def filesystems(clients: dict[str, MdsClient]) -> None:
 
 
 async def change_of_certificate(trio: Any, certificates: dict[str, TlsFiles], folder: Path) -> None:
-    """A client that runs goes from the shared certificate to its node's."""
+    """Check that a running client switches from the shared certificate to its node's certificate."""
     running = MdsClient(trio.addresses, tls=node_certificate.in_place_of(certificates["shared"], folder))
     request = pb.GetVolumeRequest(volume=pb.VolumeRef(path="/r"))
     assert await refusal(running.namespace.GetVolume(request)) is Unauthenticated
@@ -265,8 +269,8 @@ async def change_of_certificate(trio: Any, certificates: dict[str, TlsFiles], fo
 
 
 @pytest.mark.parametrize("name", [SERVER_NAME, "admin", "chunkserver"])
-async def test_only_a_server_can_pose_as_one(certificates: dict[str, TlsFiles], name: str) -> None:
-    """Not even a node that is called as all servers are."""
+async def test_only_server_certificate_is_trusted_as_server(certificates: dict[str, TlsFiles], name: str) -> None:
+    """A node certificate is rejected even if the node is named after the servers' common name."""
     server = make_server()
     port = listen(server, "127.0.0.1:0", certificates[name])
     await server.start()
