@@ -12,11 +12,11 @@ from curve_storage.clock import ClusterClock, ManualClock, to_next
     [(100.0, 2.0), (100.5, 1.5), (101.75, 0.25), (101.9, 2.1)],
     ids=["on it", "after it", "before the next", "so near that it is the one after"],
 )
-def test_next_multiple(now: float, wait: float) -> None:
+def test_wait_ends_at_the_next_multiple_of_the_interval(now: float, wait: float) -> None:
     assert to_next(2.0, now) == pytest.approx(wait)
 
 
-def test_the_cluster_judges_by_the_time_of_its_mds() -> None:
+def test_cluster_clock_follows_the_mds_time() -> None:
     own = ManualClock()
     clock = ClusterClock(own, patience=30.0)
     assert clock.wall() == own.wall(), "nothing was heard yet"
@@ -27,7 +27,7 @@ def test_the_cluster_judges_by_the_time_of_its_mds() -> None:
     assert clock.monotonic() == own.monotonic()
 
 
-def test_without_an_mds_what_was_good_stays_good() -> None:
+def test_cluster_clock_stops_advancing_without_updates_from_the_mds() -> None:
     own = ManualClock()
     clock = ClusterClock(own, patience=30.0)
     clock.hear(1000.0)

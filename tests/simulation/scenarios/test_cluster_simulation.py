@@ -26,7 +26,7 @@ EVENTS = 300
 @pytest.mark.turns(4)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", range(BASE, BASE + SEEDS))
-def test_lives(seed: int) -> None:
+def test_random_simulation_runs_satisfy_all_invariants(seed: int) -> None:
     simulation.run(seed, EVENTS)
 
 
@@ -39,7 +39,7 @@ RARE = (*(kind for kind in LASTING if drawn(kind)), "etcd set back", "restores",
 
 
 @pytest.mark.timeout(900)
-def test_lives_are_eventful() -> None:
+def test_simulation_runs_exercise_faults_and_operations() -> None:
     """Every kind of fault and change takes place within a few lives."""
     total: Counter[str] = Counter()
     for seed in range(1, 16):
@@ -54,14 +54,14 @@ def test_lives_are_eventful() -> None:
 @pytest.mark.turns(4)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", RARE)
-def test_lives_with_a_rare_fault(kind: str) -> None:
+def test_simulation_runs_with_a_rare_fault_satisfy_all_invariants(kind: str) -> None:
     """It takes place, and is survived; I/O goes on beside one that lasts."""
     focus = "older metadata" if kind == "etcd set back" else kind
     assert any(simulation.run(seed, EVENTS, focus).world.counts[kind] for seed in range(BASE, BASE + 4))
 
 
 @pytest.mark.timeout(900)
-def test_the_same_seed_lives_the_same_life() -> None:
+def test_simulation_is_deterministic_for_a_seed() -> None:
     assert simulation.run(4, EVENTS).digest == simulation.run(4, EVENTS).digest
 
 
@@ -97,7 +97,7 @@ def _write(history: History) -> Operation:
     return operation
 
 
-def test_the_checker_takes_what_one_order_explains() -> None:
+def test_checker_accepts_linearizable_histories() -> None:
     history = History(_World())
     first = history.begin("c", "write", (1, 1), [UNIT])
     _write(history)
@@ -155,7 +155,7 @@ def test_the_checker_finds_a_fenced_write(acknowledged: bool) -> None:
         history.check()
 
 
-def test_an_acknowledgement_after_the_fence_is_noticed_at_once() -> None:
+def test_checker_immediately_detects_a_write_acknowledged_after_fencing() -> None:
     world = _World()
     history = History(world)
     history.fence("/v", 2)
@@ -165,7 +165,7 @@ def test_an_acknowledgement_after_the_fence_is_noticed_at_once() -> None:
     assert "fenced" in world.failures[0]
 
 
-def test_a_mixture_and_a_misplaced_block_are_noticed() -> None:
+def test_checker_detects_torn_and_misplaced_blocks() -> None:
     world = _World()
     history = History(world)
     operation = history.begin("c", "read", (1, 1), [UNIT], reading=True)
@@ -174,6 +174,6 @@ def test_a_mixture_and_a_misplaced_block_are_noticed() -> None:
     assert "mixture" in world.failures[0] and "belongs to 7" in world.failures[1]
 
 
-def test_a_violation_carries_its_trace() -> None:
+def test_violation_includes_the_event_trace() -> None:
     violation = Violation("wrong", ["first", "second"])
     assert violation.trace == ["first", "second"] and "second" in str(violation)

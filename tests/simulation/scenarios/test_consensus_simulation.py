@@ -19,19 +19,19 @@ CHUNK = 20
 @pytest.mark.turns(4, "storage_daemon/curve_storage/consensus")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("first", range(BASE, BASE + SEEDS, CHUNK))
-def test_lives(first: int) -> None:
+def test_random_simulation_runs_satisfy_all_invariants(first: int) -> None:
     for seed in range(first, min(first + CHUNK, BASE + SEEDS)):
         cluster.run(seed)
 
 
-def test_the_same_seed_lives_the_same_life() -> None:
+def test_simulation_is_deterministic_for_a_seed() -> None:
     first, second = cluster.run(42), cluster.run(42)
     assert first.time == second.time
     assert first.truth.acked == second.truth.acked
     assert first.truth.entries == second.truth.entries
 
 
-def test_lives_are_eventful() -> None:
+def test_simulation_runs_exercise_faults_and_operations() -> None:
     """Elections, acknowledged commands, reads under lease, snapshots, recycled segments and changes all take place."""
     total = {"terms": 0, "acked": 0, "leases": 0, "reads": 0, "snapshots": 0, "epochs": 0, "recycled": 0, "slept": 0}
     hangs = 0

@@ -41,7 +41,7 @@ def miss_the_last_step(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("both", [False, True])
-def test_the_only_replica_moves_and_its_target_misses_the_last_step(
+def test_drain_of_the_only_replica_completes_when_the_target_misses_the_last_step(
     both: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with scripted(1, replicas=1) as script:
@@ -55,7 +55,7 @@ def test_the_only_replica_moves_and_its_target_misses_the_last_step(
         assert script.members() == {2}
 
 
-def test_a_chunkserver_that_is_being_given_a_replica_is_not_retired() -> None:
+def test_chunkserver_receiving_a_replica_is_not_retired() -> None:
     with scripted(1, replicas=1) as script:
         new, refused = added(script), []
 
@@ -96,7 +96,9 @@ def test_the_target_of_a_move_without_a_leader_is_not_retired(monkeypatch: pytes
         assert script.goes_on()
 
 
-def test_the_target_of_a_move_is_not_retired_by_an_mds_that_is_back_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_move_target_is_not_retired_when_the_mds_restarts_before_the_chunkservers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with scripted(1, replicas=1) as script:
         world = script.world
         added(script)

@@ -31,7 +31,7 @@ TOP = 1
 
 
 @pytest.mark.timeout(900)
-def test_lives_are_eventful() -> None:
+def test_simulation_runs_exercise_faults_and_operations() -> None:
     total: Counter[str] = Counter()
     for seed in range(1, 16):
         total += simulation.run(seed).world.counts
@@ -41,7 +41,7 @@ def test_lives_are_eventful() -> None:
 
 
 @pytest.mark.timeout(900)
-def test_a_full_tree_and_a_hostile_client_are_exercised() -> None:
+def test_simulation_exercises_a_full_quota_and_a_hostile_client() -> None:
     kinds = ("refused for space", "synced writes", "open unlinked files", "changes behind", "hostile requests refused")
     total: Counter[str] = Counter()
     for seed in range(1, 5):
@@ -52,7 +52,7 @@ def test_a_full_tree_and_a_hostile_client_are_exercised() -> None:
 
 
 @pytest.mark.timeout(900)
-def test_the_same_seed_lives_the_same_life() -> None:
+def test_simulation_is_deterministic_for_a_seed() -> None:
     assert simulation.run(4, 150).digest == simulation.run(4, 150).digest
 
 
@@ -68,7 +68,7 @@ def _use(engine: Engine) -> list[Any]:
     return found
 
 
-def test_the_simulated_database_answers_as_rocksdb_does(tmp_path: Path) -> None:
+def test_simulated_database_behaves_like_rocksdb(tmp_path: Path) -> None:
     cache, world = shared_cache(1 << 20), FilesWorld(1)
     real = _use(Engine(tmp_path / "db", cache, create=True))
     with simulated_files(world):
@@ -121,7 +121,7 @@ class Story:
         (True, True, {}, False),
     ],
 )
-def test_only_a_lost_mount_loses_and_only_its_last_unsynced_changes(
+def test_checker_allows_only_a_lost_mount_to_lose_its_last_unsynced_changes(
     lost: bool, synced: bool, left: dict[bytes, int], right: bool
 ) -> None:
     story = Story()
@@ -140,7 +140,7 @@ def test_only_a_lost_mount_loses_and_only_its_last_unsynced_changes(
             story.names.check()
 
 
-def test_what_another_mount_has_seen_is_not_lost() -> None:
+def test_checker_rejects_loss_of_changes_that_another_mount_observed() -> None:
     story = Story()
     story.call(1, "make", TOP, b"a", 2, False, result=2)
     story.call(2, "lookup", TOP, b"a", result=2)
@@ -151,7 +151,7 @@ def test_what_another_mount_has_seen_is_not_lost() -> None:
 
 
 @pytest.mark.parametrize("opened_after_the_close", [False, True])
-def test_old_data_are_right_only_for_who_has_opened_before_the_close(opened_after_the_close: bool) -> None:
+def test_checker_allows_stale_data_only_for_files_opened_before_the_writer_closed(opened_after_the_close: bool) -> None:
     story = Story()
     file = SharedFile(story.history)
     file.changes.append(change := Change(story.call(1, "write"), {("data", 0): 7}))

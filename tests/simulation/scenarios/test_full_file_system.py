@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.simulation.cluster.scripted import scripted
 
 
-def test_the_log_keeps_what_no_checkpoint_could_take() -> None:
+def test_wal_retains_entries_while_a_full_file_system_prevents_checkpoints() -> None:
     with scripted(3) as script:
         world = script.world
         machine = script.machine(min(script.members() - {world.term().core.monitor.leaders[1, 1].leader}))

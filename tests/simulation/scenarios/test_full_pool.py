@@ -69,7 +69,7 @@ class Program(ClientMachine):
 
 
 @pytest.mark.timeout(300)
-def test_writers_wait_for_space_with_a_reason_and_go_on() -> None:
+def test_writes_to_a_full_pool_wait_with_a_reason_and_resume_when_space_is_freed() -> None:
     world = World(5)
     world.chunkservers += [StorageMachine(world, number) for number in (1, 2, 3)]
     program = Program(world)

@@ -51,7 +51,7 @@ def test_another_member_takes_over_from_a_leader_whose_disk_hangs() -> None:
         assert longest < 4.0, f"seed {seed}: no command was acknowledged for {longest:.1f} s"
 
 
-def test_leadership_stays_where_all_disks_are_slow() -> None:
+def test_leadership_does_not_move_when_all_disks_are_slow() -> None:
     for seed in range(1, 5):
         life = calm(seed, 3 if seed % 2 else 5)
         life.disk_delay = lambda rng=life.rng: rng.uniform(2.4, 3.6)  # type: ignore[method-assign, misc]
@@ -60,7 +60,7 @@ def test_leadership_stays_where_all_disks_are_slow() -> None:
         assert life.truth.acked
 
 
-def test_an_election_ends_where_all_disks_are_slow() -> None:
+def test_election_completes_when_all_disks_are_slow() -> None:
     for seed in (1, 3, 5):
         life = calm(seed, 3)
         old = life.leader()

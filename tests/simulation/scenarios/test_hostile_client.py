@@ -96,7 +96,7 @@ async def race_with_first_writes(kind: MessageType, _script: Script, cluster: Cl
 
 
 @pytest.mark.parametrize("kind", [MessageType.CHUNK_WRITE, MessageType.CHUNK_DISCARD, MessageType.CHUNK_DELETE])
-def test_request_that_races_with_a_first_write_destroys_nothing(kind: MessageType) -> None:
+def test_hostile_request_racing_with_a_first_write_destroys_no_data(kind: MessageType) -> None:
     assert run(partial(race_with_first_writes, kind)) == 0
 
 
@@ -307,7 +307,7 @@ def test_unclaimed_volume_can_write_all_its_chunks_after_a_restore() -> None:
 
 
 CHECKS: dict[str, Callable[[], None]] = {
-    "race": partial(test_request_that_races_with_a_first_write_destroys_nothing, MessageType.CHUNK_DELETE),
+    "race": partial(test_hostile_request_racing_with_a_first_write_destroys_no_data, MessageType.CHUNK_DELETE),
     "allocation": test_token_reaches_only_chunks_that_are_allocated_to_its_volume,
     "claim": test_claim_names_only_segments_that_were_allocated_to_its_volume,
     "counter": test_invented_ids_neither_exhaust_the_counter_nor_can_be_claimed_after_a_restore,

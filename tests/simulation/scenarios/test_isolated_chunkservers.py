@@ -10,7 +10,7 @@ from curve_storage.replica_server.daemon import Daemon
 from tests.simulation.cluster.scripted import scripted
 
 
-def test_one_that_registers_and_dies_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crash_looping_chunkserver_is_replaced_although_it_keeps_registering(monkeypatch: pytest.MonkeyPatch) -> None:
     with scripted(4) as script:
         world, lost = script.world, min(script.members())
         machine = script.machine(lost)
@@ -23,7 +23,7 @@ def test_one_that_registers_and_dies_again_and_again(monkeypatch: pytest.MonkeyP
         assert script.goes_on()
 
 
-def test_a_leader_that_only_its_members_and_clients_reach() -> None:
+def test_leader_cut_off_from_the_mds_is_replaced() -> None:
     with scripted(4) as script:
         world = script.world
         leader = world.term().core.monitor.leaders[1, 1].leader

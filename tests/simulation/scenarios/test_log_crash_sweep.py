@@ -344,11 +344,11 @@ def sweep(seed: int, batches: int) -> int:
     return recoveries
 
 
-def test_every_write_boundary_and_torn_tails() -> None:
+def test_wal_recovers_from_a_crash_at_every_write_including_torn_writes() -> None:
     assert sum(sweep(seed, 25) for seed in (2, 5, 6)) >= 1500
 
 
-def test_a_segment_set_free_by_a_killed_process_does_not_come_back_without_power() -> None:
+def test_segment_freed_by_a_killed_process_stays_free_after_power_loss() -> None:
     """The page cache shows the next process that it is free; the disk does not know it yet, and later ones go."""
     disk = SimDisk()
 
@@ -381,7 +381,7 @@ def test_a_segment_set_free_by_a_killed_process_does_not_come_back_without_power
     assert begun().groups[11].last_index == 30
 
 
-def test_a_segment_named_by_a_killed_process_keeps_its_name_without_power(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_segment_renamed_by_a_killed_process_keeps_its_name_after_power_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next process finds the file, and may write to it before the name is on the disk."""
     for seed in range(8):
         os = SweepOs(random.Random(seed))
@@ -417,7 +417,7 @@ def test_a_segment_named_by_a_killed_process_keeps_its_name_without_power(monkey
             assert opened().groups[11].last_index == last
 
 
-def test_the_sweep_notices_a_log_that_trusts_torn_records(monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_crash_sweep_detects_a_wal_that_accepts_torn_records(monkeypatch) -> None:  # type: ignore[no-untyped-def]
     """Without the check of the data's checksum the sweep must fail."""
     from curve_storage.consensus.wal import recovery
 

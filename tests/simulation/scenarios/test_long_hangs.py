@@ -17,7 +17,7 @@ def a_follower(script: Script) -> int:
     return min(script.members() - {script.world.term().core.monitor.leaders[1, 1].leader})
 
 
-def test_a_full_disk_that_hangs_holds_new_chunks_up_no_longer_than_a_dead_one() -> None:
+def test_hung_full_disk_delays_new_chunks_no_longer_than_a_dead_disk() -> None:
     with scripted(3) as script:
         machine = script.machine(a_follower(script))
         pool = machine.server.pool
@@ -43,7 +43,7 @@ def test_a_disk_that_hangs_while_its_log_is_full_is_replaced(monkeypatch: pytest
         assert script.goes_on()
 
 
-def test_a_disk_that_hangs_while_it_installs_a_copy_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_that_hangs_during_snapshot_install_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     with scripted(4) as script:
         node = a_follower(script)
         machine = script.machine(node)
@@ -72,7 +72,7 @@ def test_a_disk_that_hangs_while_it_installs_a_copy_is_replaced(monkeypatch: pyt
         assert script.goes_on()
 
 
-def test_a_full_disk_that_hangs_when_all_writes_wait_for_it_is_left_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_resume_without_a_full_disk_that_hangs_while_blocking_them(monkeypatch: pytest.MonkeyPatch) -> None:
     with scripted(3) as script:
         machine = script.machine(a_follower(script))
         machine.server.pool._reserve = 1000
@@ -83,7 +83,7 @@ def test_a_full_disk_that_hangs_when_all_writes_wait_for_it_is_left_behind(monke
         assert script.within(3 * REMEMBERED, lambda: script.writes > writes + 32)
 
 
-def test_the_only_new_disk_replaces_one_that_hangs_not_one_that_is_drained(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_spare_disk_replaces_a_hung_disk_before_a_draining_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "HUNG_AFTER", 5.0)
     with scripted(3) as script:
         world = script.world
@@ -98,7 +98,7 @@ def test_the_only_new_disk_replaces_one_that_hangs_not_one_that_is_drained(monke
 
 
 @pytest.mark.parametrize(("tried", "first"), [({}, 4), ({(1, 2): {5: 1}}, 3)])
-def test_a_drain_waits_for_the_copysets_of_a_failed_disk_unless_they_get_nowhere(tried: dict, first: int) -> None:
+def test_drain_waits_for_rebuild_of_a_failed_disk_unless_the_rebuild_is_stalled(tried: dict, first: int) -> None:
     nodes = {n: Node(n, f"zone{n}", draining=n in (3, 4), failed=n == 4) for n in range(1, 6)}
     groups = [Group((1, 1), (1, 2, 3), 1), Group((1, 2), (1, 2, 4), 1)]
     view = View(nodes, {group.key: group for group in groups}, per_node=1)

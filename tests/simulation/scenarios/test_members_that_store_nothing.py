@@ -23,7 +23,7 @@ def named(script: Script) -> list[str]:
 
 
 @pytest.mark.parametrize("fault", ["hung disk", "broken link"])
-def test_its_copyset_is_not_healthy_until_it_stores_again(fault: str) -> None:
+def test_copyset_is_unhealthy_until_its_stalled_member_persists_entries_again(fault: str) -> None:
     with scripted(3) as script:
         world, (leader, follower) = script.world, leader_and_follower(script)
         process = script.machine(follower).process
@@ -39,7 +39,7 @@ def test_its_copyset_is_not_healthy_until_it_stores_again(fault: str) -> None:
         assert script.within(10, lambda: world.copysets().healthy) and not named(script)
 
 
-def test_a_disk_that_goes_on_hanging_is_replaced_and_may_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_that_keeps_hanging_is_replaced_and_can_rejoin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "HUNG_AFTER", 20.0)
     with scripted(4) as script:
         core, (_, follower) = script.world.term().core, leader_and_follower(script)
@@ -52,7 +52,7 @@ def test_a_disk_that_goes_on_hanging_is_replaced_and_may_come_back(monkeypatch: 
         assert "disk_error" not in {reason.code for reason in health.judge(core)}
 
 
-def test_a_leader_that_is_drained_hands_over_to_the_other_one() -> None:
+def test_draining_leader_transfers_leadership_to_the_member_that_is_not_stalled() -> None:
     with scripted(4) as script:
         leader, follower = leader_and_follower(script)
         script.machine(follower).process.hang(True)
@@ -61,7 +61,7 @@ def test_a_leader_that_is_drained_hands_over_to_the_other_one() -> None:
         assert script.goes_on()
 
 
-def test_a_disk_whose_clone_has_run_for_a_moment() -> None:
+def test_disk_whose_clone_ran_briefly_is_reported_and_can_be_drained() -> None:
     """The others do not listen to it any more: it lacks what the clone has acknowledged."""
     with scripted(4) as script:
         world, (_, follower) = script.world, leader_and_follower(script)
@@ -77,7 +77,7 @@ def test_a_disk_whose_clone_has_run_for_a_moment() -> None:
         assert script.goes_on()
 
 
-def test_one_that_has_forgotten_entries_is_not_flooded_with_those_after_them() -> None:
+def test_member_that_lost_entries_is_not_flooded_with_later_entries() -> None:
     with scripted(3) as script:
         world, (_, follower) = script.world, leader_and_follower(script)
         machine = script.machine(follower)

@@ -61,13 +61,13 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
         for seed in range(1, 1 + (lives or FILE_LIVES)):
             files_simulation.run(seed, focus=focus)
     elif kind == LASTING:
-        test_persistent_faults.test_io_goes_on_soon(focus)  # runs without a mistake, too, as a test of its own
+        test_persistent_faults.test_io_resumes_quickly_during_a_persistent_fault(focus)
     elif kind == OBJECTS:
         test_object_servers.check(focus)  # each scenario is also a test of its own
     elif kind == HOSTILE:
         test_hostile_client.CHECKS[focus]()
     elif kind == FULL:
-        test_full_file_system.test_the_log_keeps_what_no_checkpoint_could_take()
+        test_full_file_system.test_wal_retains_entries_while_a_full_file_system_prevents_checkpoints()
     else:
         assert kind == COPYSET
         for seed in COPYSET_SEEDS:
@@ -86,7 +86,7 @@ def in_turn(planted: Mutation) -> Any:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("planted", [in_turn(planted) for planted in all_mutations()])
-def test_a_planted_mistake_is_found(planted: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutation_is_detected(planted: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
     planted.plant(monkeypatch)
     try:
         check(planted.check, planted.focus, MUTATION_LIVES)
@@ -101,28 +101,28 @@ def test_a_planted_mistake_is_found(planted: Mutation, monkeypatch: pytest.Monke
 @pytest.mark.turns(4)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, CLUSTERS, FILES])
-def test_without_a_mistake_nothing_is_found(kind: str) -> None:
+def test_checks_pass_without_a_mutation(kind: str) -> None:
     check(kind)
 
 
 @pytest.mark.turns(4)
-def test_crowded_locks_alone_are_no_mistake() -> None:
+def test_lock_contention_alone_is_not_reported_as_a_violation() -> None:
     for seed in range(1, 5):
         files_simulation.run(seed, focus="locks")
 
 
-def test_a_mistake_names_the_code_that_it_replaces() -> None:
+def test_mutation_names_the_code_that_it_patches() -> None:
     """By it a change of that code runs the mistake out of turn."""
     files = {planted.name: planted.files() for planted in all_mutations()}
     assert files["reads_are_served_without_a_round"] == ["storage_daemon/curve_storage/consensus/raft/reads.py"]
     assert all(files.values())
 
 
-def test_a_mistake_that_no_longer_fits_runs_every_time() -> None:
+def test_mutation_that_no_longer_applies_is_always_run() -> None:
     gone = Mutation("", GROUPS, lambda patch: patch.setattr(pytest, "never_there", None))
     assert not in_turn(gone).marks
 
 
-def test_the_list_is_long_enough_and_its_names_differ() -> None:
+def test_there_are_enough_mutations_and_their_names_are_unique() -> None:
     names = [planted.name for planted in all_mutations()]
     assert len(names) == len(set(names)) >= 18

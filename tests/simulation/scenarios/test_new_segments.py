@@ -65,7 +65,9 @@ def another_mds_leads(script: Script, _node: int) -> None:
     [(hangs,), (fails,), (dies, said_full_last), (drain,), (fails, drain), (dies, another_mds_leads)],
     ids=lambda events: "-".join(event.__name__ for event in events),
 )
-def test_beside_a_disk_that_nothing_can_replace(events: tuple, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_segments_are_writable_while_a_failed_disk_has_no_replacement(
+    events: tuple, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sender, "HUNG_AFTER", 5.0)
     with scripted(3) as script:
         follower = min(script.members() - {script.world.term().core.monitor.leaders[1, 1].leader})

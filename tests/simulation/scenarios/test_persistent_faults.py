@@ -63,12 +63,12 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_io_goes_on_soon(name: str) -> None:
+def test_io_resumes_quickly_during_a_persistent_fault(name: str) -> None:
     what, fault = FAULTS[name]
     assert longest_wait(what, fault) <= LONGEST
 
 
-def test_two_clients_that_reach_different_chunkservers_both_go_on() -> None:
+def test_two_clients_that_reach_different_chunkservers_both_make_progress() -> None:
     """Leadership goes to the one that both reach, and stays there."""
     fault = cut(("program", "cs1"), ("program1", "cs2"))
     assert longest_wait("two clients, each without another chunkserver", fault, writers=2) <= LONGEST

@@ -31,7 +31,7 @@ def lose_a_follower(script: Script) -> tuple[StorageMachine, int]:
     return script.machine(leader), lost
 
 
-def test_a_rebuild_whose_target_dies_goes_to_another_one() -> None:
+def test_rebuild_picks_another_target_when_its_target_dies() -> None:
     with scripted(5) as script:
         world, lost = script.world, min(script.members())
         world.kill(script.machine(lost).process, power=True)
@@ -46,7 +46,7 @@ def test_a_rebuild_whose_target_dies_goes_to_another_one() -> None:
         assert script.goes_on()
 
 
-def test_copies_for_a_dead_member_do_not_hold_up_those_that_replace_it() -> None:
+def test_snapshot_transfers_to_a_dead_member_do_not_delay_its_replacement() -> None:
     with scripted(3, copysets=16) as script:
         world, lost = script.world, min(script.members())
         world.kill(script.machine(lost).process, power=True)
@@ -57,7 +57,7 @@ def test_copies_for_a_dead_member_do_not_hold_up_those_that_replace_it() -> None
         assert script.goes_on()
 
 
-def test_a_whole_copy_is_not_thrown_away_while_the_rest_waits_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_completed_snapshot_transfer_is_kept_while_the_remainder_is_queued(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(change_index, "_FORGOTTEN", 1)
     with scripted(4) as script:
         impatient(script)
@@ -81,7 +81,7 @@ def test_a_whole_copy_is_not_thrown_away_while_the_rest_waits_its_turn(monkeypat
         assert script.within(15, lambda: lost not in script.members())
 
 
-def test_a_target_that_the_leader_does_not_reach_is_not_chosen_again_and_again() -> None:
+def test_rebuild_does_not_keep_choosing_a_target_that_the_leader_cannot_reach() -> None:
     with scripted(5) as script:
         impatient(script)
         first = script.machine(min({1, 2, 3, 4, 5} - script.members()))
@@ -100,7 +100,7 @@ def add_disk(script: Script, files: int) -> StorageMachine:
     return machine
 
 
-def test_a_rebuild_goes_where_it_fits() -> None:
+def test_rebuild_chooses_a_target_with_enough_space() -> None:
     with scripted(3) as script:
         add_disk(script, 8)
         add_disk(script, 40)
@@ -108,7 +108,7 @@ def test_a_rebuild_goes_where_it_fits() -> None:
         assert script.within(20, lambda: lost not in script.members())
 
 
-def test_a_small_disk_is_not_filled_to_even_out_the_copysets() -> None:
+def test_copyset_balancing_does_not_fill_a_small_disk() -> None:
     with scripted(3, copysets=2) as script:
         small = add_disk(script, 6)
         assert not script.within(15, lambda: small.server.copysets.by_group)
@@ -117,7 +117,7 @@ def test_a_small_disk_is_not_filled_to_even_out_the_copysets() -> None:
 
 
 @pytest.mark.parametrize(("drained", "reason"), [(False, "recovery_stuck"), (True, "drain_stuck")])
-def test_writes_go_on_when_the_only_spare_disk_is_too_small(drained: bool, reason: str) -> None:
+def test_writes_continue_when_the_only_spare_disk_is_too_small(drained: bool, reason: str) -> None:
     with scripted(3) as script:
         core = script.world.term().core
         add_disk(script, 8)
@@ -132,7 +132,7 @@ def test_writes_go_on_when_the_only_spare_disk_is_too_small(drained: bool, reaso
 
 
 @pytest.mark.parametrize("lost", [False, True])
-def test_a_copyset_above_the_average_does_not_fill_a_small_disk(lost: bool) -> None:
+def test_larger_than_average_copyset_does_not_fill_a_small_disk(lost: bool) -> None:
     with scripted(3) as script:
         empty = pb.CreatePoolRequest(name="empty", replicas=3, copysets=5)
         script.orders.append(lambda cluster: cluster.mds.topology.CreatePool(empty, timeout=10))
@@ -158,7 +158,7 @@ def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one(monkeypat
         assert script.goes_on()
 
 
-def test_a_lost_member_without_a_successor_does_not_hold_up_another_one() -> None:
+def test_lost_member_without_a_rebuild_target_does_not_block_other_rebuilds() -> None:
     with scripted(5, replicas=5) as script:
         first, second, *_ = script.world.term().core.tables.copysets[1, 1].members
         gone, replaced = script.machine(first), script.machine(second)
@@ -170,7 +170,7 @@ def test_a_lost_member_without_a_successor_does_not_hold_up_another_one() -> Non
         assert script.within(40, lambda: second not in script.members())
 
 
-def test_a_drain_without_a_successor_does_not_hold_up_another_one() -> None:
+def test_drain_without_a_target_does_not_block_other_drains() -> None:
     with scripted(3) as script:
         new = StorageMachine(script.world, 4)
         new._settings["zone"] = script.machine(2)._settings["zone"]
@@ -181,7 +181,7 @@ def test_a_drain_without_a_successor_does_not_hold_up_another_one() -> None:
         assert script.within(40, lambda: 2 not in script.members())
 
 
-def test_a_rebuild_waits_for_the_disk_with_room_while_that_is_busy() -> None:
+def test_rebuild_waits_for_a_busy_disk_that_has_enough_space() -> None:
     with scripted(3, copysets=2) as script:
         script.world.term().scheduling.enabled = lambda name: name == "recover"
         small = add_disk(script, 4)
@@ -191,7 +191,7 @@ def test_a_rebuild_waits_for_the_disk_with_room_while_that_is_busy() -> None:
         assert not small.server.copysets.by_group
 
 
-def test_copies_that_have_failed_for_hours_still_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_transfers_still_back_off_after_hours_of_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     with scripted(4) as script:
         leader, _ = lose_a_follower(script)
         sender, attempts = leader.host._sender, []
@@ -206,7 +206,7 @@ def test_copies_that_have_failed_for_hours_still_pause(monkeypatch: pytest.Monke
         assert not script.within(2, lambda: len(attempts) > 1)
 
 
-def test_a_rebuild_ends_beside_more_writes_than_the_rate_of_copies_lets_through() -> None:
+def test_rebuild_completes_when_writes_exceed_the_snapshot_rate_limit() -> None:
     with scripted(4) as script:
         script.world.term().core.operators.change_timeout = 1800.0
         for each in script.world.chunkservers:
@@ -216,7 +216,7 @@ def test_a_rebuild_ends_beside_more_writes_than_the_rate_of_copies_lets_through(
         assert script.goes_on()
 
 
-def test_rebuilds_that_fail_again_and_again_let_the_others_have_their_turn() -> None:
+def test_repeatedly_failing_rebuilds_do_not_starve_other_rebuilds() -> None:
     with scripted(3, copysets=8) as script:
         world, core = script.world, script.world.term().core
         impatient(script)

@@ -16,7 +16,7 @@ from tests.simulation import run_seeds, seed_kinds
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("kind", "seed", "reason"), seed_kinds.stored())
-def test_seeds_that_failed_once(kind: str, seed: int, reason: str) -> None:
+def test_previously_failed_seeds_pass(kind: str, seed: int, reason: str) -> None:
     seed_kinds.KINDS[kind](seed)
 
 
@@ -31,7 +31,7 @@ def start(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.timeout(700)
-def test_a_run_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_interrupted_seed_run_resumes_where_it_stopped(tmp_path: Path) -> None:
     state = tmp_path / "state.json"
     first = start("--kind", "consensus", "--seeds", "3", "--workers", "2", "--state", str(state))
     assert first.returncode == 0, first.stdout + first.stderr
@@ -42,7 +42,7 @@ def test_a_run_goes_on_where_it_was(tmp_path: Path) -> None:
     assert "2 seeds (now consensus), 0 failed" in second.stdout
 
 
-def test_a_failure_is_reported_with_its_trace_and_the_command(
+def test_failed_seed_is_reported_with_trace_and_reproduction_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     class Broken(AssertionError):
@@ -60,7 +60,7 @@ def test_a_failure_is_reported_with_its_trace_and_the_command(
     assert "python -m tests.simulation.run_seeds --kind consensus --seed 7" in said
 
 
-def test_seeds_end_in_any_order_and_none_is_skipped(tmp_path: Path) -> None:
+def test_no_seed_is_skipped_when_seeds_finish_out_of_order(tmp_path: Path) -> None:
     state = run_seeds.State(tmp_path / "state.json", "log", 1)
     state.done(2)
     assert state.next == 1
@@ -68,7 +68,7 @@ def test_seeds_end_in_any_order_and_none_is_skipped(tmp_path: Path) -> None:
     assert state.next == 3
 
 
-def test_each_kind_keeps_its_place(tmp_path: Path) -> None:
+def test_progress_is_saved_separately_for_each_simulation_kind(tmp_path: Path) -> None:
     first, second = (run_seeds.State(tmp_path / "state.json", kind, 1) for kind in ("log", "copyset"))
     for state in (first, second):
         state.done(1)
@@ -76,7 +76,7 @@ def test_each_kind_keeps_its_place(tmp_path: Path) -> None:
     assert [run_seeds.State(tmp_path / "state.json", kind, 1).next for kind in ("log", "copyset")] == [2, 2]
 
 
-def test_a_damaged_state_file_is_named(tmp_path: Path) -> None:
+def test_corrupt_state_file_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "state.json").write_text("{")
     with pytest.raises(SystemExit, match="remove it to begin anew"):
         run_seeds.State(tmp_path / "state.json", "log", 1)
@@ -98,7 +98,7 @@ def drawn(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> list[tuple[str, i
     return found
 
 
-def test_a_base_has_its_seeds_however_the_run_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_same_base_yields_same_seeds_with_count_or_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     _, _, *repeat = new_seeds.arguments(4711)
     seeds = drawn(monkeypatch, *repeat)
     assert [kind for kind, _ in seeds] == list(new_seeds.KINDS) * new_seeds.COUNT
@@ -111,7 +111,7 @@ def test_a_base_has_its_seeds_however_the_run_is_bounded(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("arguments", [[], ["--seeds", "3", "--new", "3"], ["--seed", "3", "--seconds", "3"]])
-def test_one_way_to_say_which_seeds(monkeypatch: pytest.MonkeyPatch, arguments: list[str]) -> None:
+def test_conflicting_seed_options_are_rejected(monkeypatch: pytest.MonkeyPatch, arguments: list[str]) -> None:
     monkeypatch.setattr(sys, "argv", ["run_seeds.py", *arguments])
     with pytest.raises(SystemExit) as ended:
         run_seeds.main()

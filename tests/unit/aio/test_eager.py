@@ -9,7 +9,7 @@ import pytest
 from curve_storage.aio import eager
 
 
-async def test_one_that_waits_for_nothing_is_over_at_once() -> None:
+async def test_eager_coroutine_that_never_suspends_completes_immediately() -> None:
     seen: list[object] = []
 
     async def work() -> None:
@@ -20,7 +20,7 @@ async def test_one_that_waits_for_nothing_is_over_at_once() -> None:
     assert seen == ["done", False]
 
 
-async def test_one_that_waits_is_over_when_its_task_is() -> None:
+async def test_suspended_eager_coroutine_completes_with_its_task() -> None:
     seen: list[object] = []
     shared: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
@@ -37,7 +37,7 @@ async def test_one_that_waits_is_over_when_its_task_is() -> None:
     assert seen == [7, 7, False, False, False, False]
 
 
-async def test_what_it_waits_for_may_end_before_its_task_begins() -> None:
+async def test_awaited_future_may_complete_before_the_task_starts() -> None:
     future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def work() -> None:
@@ -50,7 +50,7 @@ async def test_what_it_waits_for_may_end_before_its_task_begins() -> None:
 
 
 @pytest.mark.parametrize("turns", [0, 2])
-async def test_a_cancellation_reaches_what_it_waits_for_and_waits_for_that(turns: int) -> None:
+async def test_cancellation_propagates_to_the_awaited_future_and_waits_for_it(turns: int) -> None:
     seen: list[object] = []
 
     async def inner() -> None:
@@ -75,7 +75,7 @@ async def test_a_cancellation_reaches_what_it_waits_for_and_waits_for_that(turns
     assert seen == ["inner", "outer", True]
 
 
-async def test_one_within_another_has_an_end_of_its_own() -> None:
+async def test_nested_eager_coroutine_completes_independently() -> None:
     seen: list[str] = []
 
     async def inner() -> None:
@@ -92,7 +92,7 @@ async def test_one_within_another_has_an_end_of_its_own() -> None:
     assert seen == ["inner", "between", "outer"]
 
 
-async def test_a_timeout_ends_the_errand_and_not_who_has_begun_it() -> None:
+async def test_timeout_cancels_the_eager_coroutine_and_not_its_caller() -> None:
     async def work() -> None:
         await eager.in_a_task()
         async with asyncio.timeout(0):

@@ -22,7 +22,7 @@ def source(module: str) -> ast.Module:
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_form(module: str) -> None:
+def test_hot_modules_run_in_the_expected_compiled_or_pure_form(module: str) -> None:
     """Compiled where that is asked for (`make compiled`, the stage of this name), pure elsewhere."""
     file = importlib.import_module(f"curve_storage.{module}").__file__
     assert file is not None
@@ -30,7 +30,7 @@ def test_form(module: str) -> None:
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_no_struct_of_msgspec_is_compiled(module: str) -> None:
+def test_compiled_modules_define_no_msgspec_structs(module: str) -> None:
     """mypyc keeps only simple annotations of such a class: `X | None` would be decoded as a `type`."""
     for node in ast.walk(source(module)):
         if isinstance(node, ast.ClassDef):
@@ -39,7 +39,7 @@ def test_no_struct_of_msgspec_is_compiled(module: str) -> None:
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_no_exception_is_kept_across_a_wait(module: str) -> None:
+def test_compiled_modules_do_not_await_while_handling_an_exception(module: str) -> None:
     """Compiled coroutines share one place for the exception in hand. After a wait it is another's, or none: `raise`
     alone and the end of a `finally` would pass that on. And of two handlers that overlap, the one that ends last
     puts the other's exception back for good: a chain of contexts grows, which every later `raise` walks."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.unit.consensus.engine_harness import Lab
 
 
-def test_entries_acknowledged_after_an_installation_was_given_up_survive_a_restart(tmp_path: Path) -> None:
+def test_entries_acknowledged_after_an_abandoned_snapshot_install_survive_a_restart(tmp_path: Path) -> None:
     lab = Lab(tmp_path)
     leader, follower = lab.lead(1), lab.members[2]
     lab.run(1.0)

@@ -47,7 +47,7 @@ def messages(draw: st.DrawFn) -> Message:
 
 
 @given(st.lists(messages(), max_size=6), st.integers(1, 2000))
-def test_round_trip_in_any_number_of_frames(sent: list[Message], limit: int) -> None:
+def test_raft_batch_round_trips_across_any_number_of_frames(sent: list[Message], limit: int) -> None:
     found = []
     for meta, payload in encode(HEAD, sent, limit):
         assert decode_head(meta) == HEAD
@@ -86,7 +86,7 @@ def test_a_process_heartbeat_is_an_empty_batch() -> None:
     assert decode(meta, memoryview(b"")) == [] and payload == []
 
 
-def test_damaged_data_are_noticed() -> None:
+def test_decoder_detects_corrupt_data() -> None:
     sent = [Message(APPEND, 1, 3, 9, 1, entries=[Entry(1, 1, COMMAND, b"header", b"p" * 5000)])]
     ((meta, payload),) = encode(HEAD, sent, 1 << 20)
     data = bytearray(b"".join(payload))
@@ -95,7 +95,7 @@ def test_damaged_data_are_noticed() -> None:
         decode(meta, memoryview(data))
 
 
-def test_garbage_ends_in_a_named_error() -> None:
+def test_decoding_garbage_raises_a_specific_error() -> None:
     rng = random.Random(1)
     sent = [Message(APPEND, 1, 3, 9, 1, entries=[Entry(1, 1, COMMAND, b"header", b"p" * 100)]), Message(2, 1, 3, 9, 4)]
     ((meta, payload),) = encode(HEAD, sent, 1 << 20)
@@ -112,7 +112,7 @@ def test_garbage_ends_in_a_named_error() -> None:
             pass
 
 
-def test_membership_round_trip_and_damage() -> None:
+def test_membership_round_trips_and_corruption_is_detected() -> None:
     membership = Membership(voters=(1, 2, 9), outgoing=(1, 2, 3), learners=(4,), epoch=12)
     data = pack_membership(membership)
     assert unpack_membership(data) == membership
@@ -125,7 +125,7 @@ def test_membership_round_trip_and_damage() -> None:
         unpack_membership(b"\xff" + data[1:])
 
 
-def test_what_only_a_newer_version_knows_is_left_out() -> None:
+def test_decoder_skips_content_of_a_newer_version() -> None:
     """The rest of the frame, which is of other groups, still counts."""
     entries = [Entry(5, 1, COMMAND, b"a", b"1"), Entry(6, 1, 9, b"b", b"2"), Entry(7, 1, COMMAND, b"c", b"3")]
     sent = [
@@ -140,7 +140,7 @@ def test_what_only_a_newer_version_knows_is_left_out() -> None:
     assert bytes((found[1].entries or ())[0].payload) == b"5"
 
 
-def test_record_header_round_trip_and_every_bit() -> None:
+def test_record_header_round_trips_and_every_bit_flip_is_detected() -> None:
     packed = pack_header(
         3, 7, 0xABCD, kind=1, chain=5, group=1 << 40, term=9, index=1 << 50, header_length=72, payload_length=4096,
         data_crc=0x1234,
@@ -153,7 +153,7 @@ def test_record_header_round_trip_and_every_bit() -> None:
         assert unpack_header(bad) is None
 
 
-def test_notices_last_as_long_as_their_senders_are_heard(tmp_path: Path) -> None:
+def test_peer_notices_expire_when_their_sender_stops_sending(tmp_path: Path) -> None:
     notices: dict[int, int] = {}
     last: dict[int, int] = {}
     waiter: Any = None  # there is no group that anybody could wait for

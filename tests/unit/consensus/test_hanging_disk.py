@@ -18,7 +18,7 @@ def led(member: Member) -> list[int]:
     return [group.id for group in member.engine.groups.values() if member.engine.status(group).role is Role.LEADER]
 
 
-def test_one_write_that_hangs_moves_every_leadership_of_the_process(tmp_path: Path) -> None:
+def test_one_hung_write_transfers_leadership_of_all_groups_of_the_process(tmp_path: Path) -> None:
     lab = Lab(tmp_path)
     for member in lab.members.values():
         assert member.engine is not None
@@ -51,7 +51,7 @@ def test_one_write_that_hangs_moves_every_leadership_of_the_process(tmp_path: Pa
     assert lab.lead(1) is old, "a disk that is well again may lead"
 
 
-def test_a_member_whose_disk_hangs_takes_no_leadership() -> None:
+def test_member_with_a_hung_disk_declines_leadership() -> None:
     lab = RaftLab(1, 2, 3)
     leader = lab.elect(1)
     lab.advance(0.3)
@@ -64,7 +64,7 @@ def test_a_member_whose_disk_hangs_takes_no_leadership() -> None:
     assert lab.raft(3).role is Role.LEADER
 
 
-def test_a_leader_leads_on_while_its_successors_disk_hangs() -> None:
+def test_leader_keeps_leadership_while_the_transfer_targets_disk_hangs() -> None:
     lab = RaftLab(1, 2, 3)
     leader = lab.elect(1)
     lab.advance(0.3)
@@ -82,7 +82,7 @@ def test_a_leader_leads_on_while_its_successors_disk_hangs() -> None:
     assert lab.leaders() == [2], "it has everything now"
 
 
-def test_a_leader_does_not_wait_for_a_successor_that_declines() -> None:
+def test_leader_does_not_wait_for_a_transfer_target_that_declines() -> None:
     lab = RaftLab(1, 2, 3)
     leader = lab.elect(1)
     lab.advance(0.3)
@@ -94,7 +94,7 @@ def test_a_leader_does_not_wait_for_a_successor_that_declines() -> None:
     assert commands(lab, 1) == [b"a"]
 
 
-def test_answers_that_wait_for_a_hanging_disk_do_not_pile_up() -> None:
+def test_replies_waiting_for_a_hung_disk_do_not_accumulate() -> None:
     lab = RaftLab(1, 2, 3)
     member = lab.members[2]
     member.persist = False

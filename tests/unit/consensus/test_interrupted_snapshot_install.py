@@ -40,7 +40,7 @@ def put(log: SharedLog, group: int, payload: bytes) -> None:
     commit(log)
 
 
-def test_a_full_log_does_not_make_the_replica_a_damaged_one(tmp_path: Path) -> None:
+def test_full_wal_after_an_interrupted_install_does_not_mark_the_replica_corrupt(tmp_path: Path) -> None:
     log = begin(tmp_path, SMALL)
     while not log.stalled:
         put(log, 2, b"")
@@ -61,7 +61,7 @@ def started_log(path: Path) -> list[Entry]:
     return log.groups[1].read(REACHED + 1, log.groups[1].last_index, 1 << 30)
 
 
-def test_entries_that_come_at_once_after_the_start_stay_in_the_log_until_a_checkpoint(tmp_path: Path) -> None:
+def test_entries_received_right_after_restart_stay_in_the_wal_until_a_checkpoint(tmp_path: Path) -> None:
     config = LogConfig(segment_size=SEGMENT, max_size=8 * SEGMENT)
     begin(tmp_path, config).close()
 

@@ -12,7 +12,7 @@ from curve_storage.consensus.host.snapshot_sender import SnapshotSender
 from tests.unit.consensus.log_harness import MEMBERS, opened, put
 
 
-async def test_a_long_transfer_leaves_time_to_catch_up() -> None:
+async def test_entries_are_retained_for_catch_up_after_a_long_snapshot_transfer() -> None:
     clock = ManualClock()
     raft = SimpleNamespace(progress={4: SimpleNamespace(match=7)}, log=SimpleNamespace(last=50))
     group: Any = SimpleNamespace(id=1, raft=raft, log=SimpleNamespace(pinned=None, base_index=5))
@@ -33,7 +33,9 @@ async def test_a_long_transfer_leaves_time_to_catch_up() -> None:
     assert group.log.pinned is None
 
 
-async def test_what_was_given_up_for_want_of_room_is_not_kept_for_the_next_receiver(tmp_path: Path) -> None:
+async def test_entries_dropped_for_lack_of_space_are_not_retained_for_the_next_snapshot_receiver(
+    tmp_path: Path,
+) -> None:
     """Else the log's last segments would count as needed however often their entries are copied, and grow for ever."""
     log = opened(tmp_path)
     still = log.create_group(1, MEMBERS)

@@ -13,7 +13,7 @@ from tests.unit.consensus.engine_harness import NEW, Lab
 from tests.unit.consensus.log_harness import MEMBERS, commit, opened
 
 
-def test_unknown_command_stops_followers_that_keep_log_and_vote(tmp_path: Path) -> None:
+def test_unknown_command_halts_followers_but_they_still_append_and_vote(tmp_path: Path) -> None:
     lab = Lab(tmp_path, old=(2, 3))
     leader = lab.lead(1)
     for command in (b"a", NEW, b"b"):
@@ -29,7 +29,7 @@ def test_unknown_command_stops_followers_that_keep_log_and_vote(tmp_path: Path) 
     assert not leader.status.halted
 
 
-def test_halted_member_goes_on_when_it_is_started_with_the_newer_version(tmp_path: Path) -> None:
+def test_halted_member_resumes_after_an_upgrade(tmp_path: Path) -> None:
     lab = Lab(tmp_path, old=(2, 3))
     leader = lab.lead(1)
     leader.propose(b"a")
@@ -53,7 +53,7 @@ def test_halted_member_goes_on_when_it_is_started_with_the_newer_version(tmp_pat
     assert len(lab.leader.machine.applied) == 302
 
 
-def test_leadership_goes_to_the_member_that_can_serve(tmp_path: Path) -> None:
+def test_leadership_moves_from_a_halted_member_to_one_that_can_serve(tmp_path: Path) -> None:
     """The only one that knows the command comes back with the oldest log: an old member has to lead for a moment."""
     lab = Lab(tmp_path, old=(1, 2))
     leader = lab.lead(3)
@@ -76,7 +76,7 @@ def test_leadership_goes_to_the_member_that_can_serve(tmp_path: Path) -> None:
     assert lab.leader.ended[-1] == b"b"
 
 
-def test_elections_are_left_to_members_that_can_serve(tmp_path: Path) -> None:
+def test_halted_members_leave_elections_to_members_that_can_serve(tmp_path: Path) -> None:
     lab = Lab(tmp_path, old=(2,))
     leader = lab.lead(1)
     leader.propose(NEW)
@@ -103,7 +103,7 @@ def test_entries_that_cannot_be_applied_do_not_stay_in_memory(tmp_path: Path) ->
     assert len(raft.log.entries) < 70
 
 
-def test_log_with_records_of_a_newer_version_is_left_as_it_is(tmp_path: Path) -> None:
+def test_wal_with_records_of_a_newer_version_is_not_modified(tmp_path: Path) -> None:
     log = opened(tmp_path)
     group = log.create_group(5, MEMBERS)
     log.save(group, HardState(3, 1), [Entry(1, 3, 0, b"a")], None)
@@ -117,7 +117,7 @@ def test_log_with_records_of_a_newer_version_is_left_as_it_is(tmp_path: Path) ->
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
-def test_halted_replica_leaves_room_in_the_log_to_others(tmp_path: Path) -> None:
+def test_halted_replica_leaves_wal_space_for_other_groups(tmp_path: Path) -> None:
     lab = Lab(tmp_path, old=(2,))
     leader = lab.lead(1)
     leader.propose(NEW)

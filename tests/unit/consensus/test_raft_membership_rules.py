@@ -17,7 +17,7 @@ from tests.unit.consensus.raft_harness import CONFIG, Lab, Storage, commands, en
 # 7. Membership.
 
 
-def test_replacement_learns_first_then_joins_in_one_joint_step() -> None:
+def test_replacement_joins_as_learner_then_is_promoted_by_joint_consensus() -> None:
     lab = Lab(1, 2, 3, spares=(4,), config=RaftConfig(hibernate_after=0.0, learner_lag=0))
     leader = lab.elect(1)
     seen: list[Membership] = []
@@ -34,7 +34,7 @@ def test_replacement_learns_first_then_joins_in_one_joint_step() -> None:
     assert len(configs) == 3, "learner, joint, final"
 
 
-def test_one_change_at_a_time() -> None:
+def test_only_one_membership_change_runs_at_a_time() -> None:
     lab = Lab(1, 2, 3, spares=(4, 5))
     leader = lab.elect(1)
     lab.cut = {4}
@@ -45,7 +45,7 @@ def test_one_change_at_a_time() -> None:
     leader.change_members((1, 2, 4), lab.now)  # the same again is no other change
 
 
-def test_change_to_a_dead_member_is_given_up_and_leaves_no_learner() -> None:
+def test_adding_a_dead_member_is_aborted_and_leaves_no_learner() -> None:
     lab = Lab(1, 2, 3, spares=(4,), config=RaftConfig(hibernate_after=0.0, change_timeout=3.0))
     leader = lab.elect(1)
     lab.cut = {4}
@@ -56,7 +56,7 @@ def test_change_to_a_dead_member_is_given_up_and_leaves_no_learner() -> None:
     assert leader.membership == Membership(voters=(1, 2, 3))
 
 
-def test_change_to_a_member_that_answers_but_stores_nothing_is_given_up() -> None:
+def test_adding_a_member_that_replies_but_persists_nothing_is_aborted() -> None:
     lab = Lab(1, 2, 3, spares=(4,), config=RaftConfig(hibernate_after=0.0, change_timeout=1.0))
     leader = lab.elect(1)
     leader.change_members((1, 2, 4), lab.now)
@@ -102,14 +102,14 @@ def test_new_leader_completes_a_joint_membership() -> None:
     assert lab.raft(successor).membership == Membership(voters=(1, 2, 4), epoch=2)
 
 
-def test_new_member_gives_no_vote_before_it_knows_itself_a_member() -> None:
+def test_new_member_does_not_vote_before_it_learns_of_its_membership() -> None:
     lab = Lab(1, 2, 3, spares=(4,))
     spare = lab.raft(4)
     spare.step(Message(VOTE, 1, 3, 4, 7, 100, 6), lab.now + 10)
     assert [message.reject for message in lab.members[4].work()] == [True]
 
 
-def test_truncated_membership_is_no_longer_in_force() -> None:
+def test_truncating_a_membership_entry_reverts_the_membership() -> None:
     lab = Lab(1, 2, 3, spares=(4,))
     leader = lab.elect(1)
     lab.cut = {1}
@@ -136,7 +136,7 @@ def member_left_behind() -> tuple[Lab, Raft]:
     return lab, leader
 
 
-def test_member_behind_the_log_needs_a_snapshot_and_goes_on_from_there() -> None:
+def test_member_behind_the_compacted_log_catches_up_from_a_snapshot() -> None:
     lab, leader = member_left_behind()
     lab.raft(1).compact(8)
     lab.cut = set()
@@ -150,7 +150,7 @@ def test_member_behind_the_log_needs_a_snapshot_and_goes_on_from_there() -> None
     assert commands(lab, 3) == [b"%d" % number for number in range(7, 10)]
 
 
-def test_failed_snapshot_is_asked_for_again() -> None:
+def test_failed_snapshot_transfer_is_retried() -> None:
     lab, leader = member_left_behind()
     leader.compact(8)
     lab.cut = set()
@@ -160,7 +160,7 @@ def test_failed_snapshot_is_asked_for_again() -> None:
     assert len(lab.members[1].snapshots) >= 2
 
 
-def test_member_that_wants_no_snapshot_since_it_has_the_entries_is_sent_appends() -> None:
+def test_member_that_declines_a_snapshot_because_it_has_the_entries_is_sent_appends() -> None:
     """It was started again: it has everything, and does not know what of it is committed."""
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
@@ -174,7 +174,7 @@ def test_member_that_wants_no_snapshot_since_it_has_the_entries_is_sent_appends(
     assert progress.state == REPLICATE and not lab.members[1].snapshots
 
 
-def test_member_that_was_started_again_says_that_it_has_the_entries_of_a_snapshot() -> None:
+def test_restarted_member_reports_that_it_already_has_the_entries_of_a_snapshot() -> None:
     lab = Lab(1, 2, 3)
     restored = Restored(term=2, last_index=10, runs=[(1, 2)], configs=[(0, Membership(voters=(1, 2, 3)))])
     member = Raft(3, 1, lab.config, random.Random(3), Storage(), restored, lab.now)
@@ -186,7 +186,7 @@ def test_member_that_was_started_again_says_that_it_has_the_entries_of_a_snapsho
 # Flow control.
 
 
-def test_window_bounds_what_is_on_the_way() -> None:
+def test_flow_control_window_limits_in_flight_appends() -> None:
     lab = Lab(1, 2, 3, config=RaftConfig(hibernate_after=0.0, max_inflight_messages=3, max_append_entries=2))
     leader = lab.elect(1)
     lab.cut = {2, 3}
@@ -215,7 +215,7 @@ def test_lost_appends_are_sent_again() -> None:
 SLEEPY = RaftConfig(hibernate_after=0.5)
 
 
-def test_idle_group_sleeps_without_a_message_and_wakes_with_a_proposal() -> None:
+def test_idle_group_hibernates_without_messages_and_wakes_on_a_proposal() -> None:
     lab = Lab(1, 2, 3, config=SLEEPY)
     leader = lab.elect(1)
     lab.advance(2)
@@ -232,7 +232,7 @@ def test_idle_group_sleeps_without_a_message_and_wakes_with_a_proposal() -> None
     assert leader.lease_valid(lab.now)
 
 
-def test_sleeping_voter_keeps_the_lease_until_its_leader_falls_silent() -> None:
+def test_hibernating_voter_honors_the_lease_until_leader_heartbeats_stop() -> None:
     lab = Lab(1, 2, 3, config=SLEEPY)
     lab.elect(1)
     lab.advance(2)
@@ -245,7 +245,7 @@ def test_sleeping_voter_keeps_the_lease_until_its_leader_falls_silent() -> None:
     assert other.deadline <= lab.now
 
 
-def test_group_with_a_missing_member_stays_awake() -> None:
+def test_group_with_a_missing_member_does_not_hibernate() -> None:
     lab = Lab(1, 2, 3, config=SLEEPY)
     leader = lab.elect(1)
     lab.cut = {3}
@@ -257,7 +257,7 @@ def test_group_with_a_missing_member_stays_awake() -> None:
 # Failure hints.
 
 
-def test_suspicion_starts_an_election_earlier_but_never_inside_the_lease() -> None:
+def test_suspected_leader_failure_starts_an_election_early_but_not_during_the_lease() -> None:
     lab = Lab(1, 2, 3)
     lab.elect(1)
     lab.advance(1)
@@ -267,7 +267,7 @@ def test_suspicion_starts_an_election_earlier_but_never_inside_the_lease() -> No
     assert contact + CONFIG.lease <= lab.raft(2).election.due <= contact + CONFIG.lease + CONFIG.heartbeat
 
 
-def test_certain_death_of_the_leader_needs_no_waiting() -> None:
+def test_confirmed_leader_death_starts_an_election_without_waiting() -> None:
     lab = Lab(1, 2, 3)
     lab.elect(1)
     lab.advance(1)
@@ -282,7 +282,7 @@ def test_certain_death_of_the_leader_needs_no_waiting() -> None:
 # Found by the simulation.
 
 
-def test_refusal_at_the_start_of_the_log_leads_to_a_snapshot_not_in_circles() -> None:
+def test_append_rejected_at_the_log_start_triggers_a_snapshot_instead_of_looping() -> None:
     lab, leader = member_left_behind()
     leader.compact(leader.log.last - 2)
     base = leader.log.base
@@ -301,7 +301,7 @@ def test_refusal_at_the_start_of_the_log_leads_to_a_snapshot_not_in_circles() ->
     assert len([message for message in sent if message.kind == APPEND and message.dst == 3]) < 10
 
 
-def test_entries_that_a_restart_forgot_to_acknowledge_are_sent_again() -> None:
+def test_entries_whose_acknowledgement_was_lost_in_a_restart_are_resent() -> None:
     lab = Lab(1, 2, 3, config=RaftConfig(hibernate_after=0.0, max_inflight_messages=2, max_append_entries=1))
     leader = lab.elect(1)
     follower = lab.members[3]
@@ -328,7 +328,7 @@ def test_new_member_with_nothing_to_receive_is_probed() -> None:
     assert leader.leadership.change.state == "done"
 
 
-def test_member_that_a_snapshot_made_equal_is_replicated_to_at_once() -> None:
+def test_replication_resumes_immediately_after_a_snapshot_catches_a_member_up() -> None:
     lab, leader = member_left_behind()
     leader.compact(leader.log.last)
     lab.cut = set()
@@ -339,7 +339,7 @@ def test_member_that_a_snapshot_made_equal_is_replicated_to_at_once() -> None:
     assert leader.progress[3].state == REPLICATE
 
 
-def test_new_only_voter_keeps_the_lease_of_the_leader_that_leaves_through_a_restart() -> None:
+def test_new_sole_voter_honors_the_departing_leaders_lease_across_a_restart() -> None:
     lab = Lab(1, spares=(2,))
     old, new = lab.elect(1), lab.members[2]
     lab.advance(0.2)

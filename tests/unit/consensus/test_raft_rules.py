@@ -31,7 +31,7 @@ LEASE = CONFIG.lease * (1 - CONFIG.drift)
 # 1. The leader sends before its own disk, but counts itself only after it.
 
 
-def test_leader_sends_at_once_and_counts_itself_only_when_durable() -> None:
+def test_leader_replicates_immediately_and_counts_itself_only_when_durable() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     lab.cut = {3}
@@ -50,7 +50,7 @@ def test_leader_sends_at_once_and_counts_itself_only_when_durable() -> None:
 # 2. A follower acknowledges after its disk, and one sync answers many appends.
 
 
-def test_follower_acknowledges_the_position_its_disk_has_reached() -> None:
+def test_follower_acknowledges_only_its_durable_index() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     lab.members[2].persist = False
@@ -65,7 +65,7 @@ def test_follower_acknowledges_the_position_its_disk_has_reached() -> None:
     assert [reply.index for reply in replies] == [leader.log.last]
 
 
-def test_late_disk_report_does_not_vouch_for_replaced_entries() -> None:
+def test_late_sync_completion_does_not_mark_replaced_entries_durable() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     lab.cut = {2, 3}
@@ -87,7 +87,7 @@ def test_late_disk_report_does_not_vouch_for_replaced_entries() -> None:
 # 3. Vote and term are durable before anything reveals them.
 
 
-def test_no_vote_leaves_before_it_is_durable() -> None:
+def test_vote_is_not_sent_before_it_is_durable() -> None:
     lab = Lab(1, 2, 3)
     voter = lab.members[2]
     voter.persist = False
@@ -98,7 +98,7 @@ def test_no_vote_leaves_before_it_is_durable() -> None:
     assert [message.kind for message in voter.work()] == [VOTE_REPLY]
 
 
-def test_candidate_neither_asks_nor_counts_itself_before_its_vote_is_durable() -> None:
+def test_candidate_neither_requests_votes_nor_counts_itself_before_its_vote_is_durable() -> None:
     lab = Lab(1)
     lab.members[1].persist = False
     lab.raft(1).campaign()
@@ -112,7 +112,7 @@ def test_candidate_neither_asks_nor_counts_itself_before_its_vote_is_durable() -
 # 4. Only entries of the present term are committed by counting.
 
 
-def test_new_leader_commits_earlier_entries_only_with_its_own() -> None:
+def test_new_leader_commits_earlier_entries_only_with_an_entry_of_its_own_term() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     lab.cut = {3}
@@ -143,7 +143,7 @@ def test_new_leader_commits_earlier_entries_only_with_its_own() -> None:
 # 5. Pre-vote and check-quorum.
 
 
-def test_partitioned_member_raises_no_term_and_disturbs_nobody_on_return() -> None:
+def test_partitioned_member_does_not_raise_its_term_or_disrupt_the_group_on_rejoining() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     lab.cut = {3}
@@ -168,7 +168,7 @@ def test_leader_without_a_quorum_steps_down_and_has_no_lease() -> None:
     assert lab.leaders() and lab.leaders() != [1]
 
 
-def test_voter_that_hears_the_leader_refuses_votes() -> None:
+def test_voter_in_contact_with_the_leader_refuses_votes() -> None:
     lab = Lab(1, 2, 3)
     lab.elect(1)
     lab.advance(0.3)
@@ -183,7 +183,7 @@ def test_voter_that_hears_the_leader_refuses_votes() -> None:
 # 6. Lease reads.
 
 
-def test_lease_counts_from_the_sending_not_from_the_answer() -> None:
+def test_leader_lease_starts_at_send_time_not_at_reply_time() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     lab.advance(0.3)
@@ -201,7 +201,7 @@ def test_lease_counts_from_the_sending_not_from_the_answer() -> None:
     assert not leader.lease_valid(lab.now)
 
 
-def test_a_lease_is_no_longer_than_what_the_members_give() -> None:
+def test_leader_lease_is_no_longer_than_the_followers_grant() -> None:
     """The election timeout is raised on one chunkserver after the other: its members elect another leader sooner."""
     slow = replace(timing(5.0), hibernate_after=0.0)
     lab = Lab(1, 2, 3)
@@ -216,7 +216,7 @@ def test_a_lease_is_no_longer_than_what_the_members_give() -> None:
 
 
 @pytest.mark.parametrize("heard_again", [False, True])
-def test_a_restart_with_a_shorter_timeout_does_not_cut_the_lease_that_was_given(heard_again: bool) -> None:
+def test_restart_with_a_shorter_election_timeout_does_not_shorten_a_granted_lease(heard_again: bool) -> None:
     slow = replace(timing(5.0), hibernate_after=0.0)
     lab, membership = Lab(1, 2, 3), Membership(voters=(1, 2, 3))
     for number in (1, 2):
@@ -240,7 +240,7 @@ def test_a_restart_with_a_shorter_timeout_does_not_cut_the_lease_that_was_given(
     assert former.role is Role.LEADER and not former.lease_valid(lab.now)
 
 
-def test_paused_leader_has_no_lease_until_a_quorum_answers_anew() -> None:
+def test_paused_leader_has_no_lease_until_a_quorum_replies_again() -> None:
     lab = Lab(1, 2, 3, config=RaftConfig(hibernate_after=0.0, pause=0.2))
     leader = lab.elect(1)
     lab.advance(0.5)
@@ -279,7 +279,7 @@ def test_transferring_leader_serves_no_lease_read_until_after_the_transfer_faile
     assert lab.leaders() == [1]
 
 
-def test_forced_vote_is_refused_by_who_heard_the_leader_go_on() -> None:
+def test_forced_vote_is_refused_by_a_voter_that_saw_the_leader_continue() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     lab.advance(1)
@@ -301,7 +301,7 @@ def test_restarted_voter_waits_for_leases_granted_before() -> None:
     assert (raft.term, raft.out.vote) == (4, 1)
 
 
-def test_read_index_waits_for_a_round_begun_after_it_and_is_batched() -> None:
+def test_read_index_waits_for_a_later_heartbeat_round_and_is_batched() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     lab.advance(0.3)
@@ -340,7 +340,7 @@ def test_reads_wait_for_the_first_entry_of_a_new_leader_and_fail_with_it() -> No
 # A change of members must not wait for traffic: the learner's snapshot may be all that it lacked.
 
 
-def test_a_learner_made_equal_by_a_snapshot_ends_the_wait_of_a_change() -> None:
+def test_learner_caught_up_by_a_snapshot_unblocks_the_membership_change() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     leader.change_members((1, 2, 4), lab.now)
@@ -353,7 +353,7 @@ def test_a_learner_made_equal_by_a_snapshot_ends_the_wait_of_a_change() -> None:
     assert leader.membership.voters == (1, 2, 4), "the joint step was not taken"
 
 
-def test_a_learner_that_has_caught_up_unnoticed_is_seen_at_the_next_tick() -> None:
+def test_learner_that_caught_up_is_detected_at_the_next_tick() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     leader.change_members((1, 2, 4), lab.now)

@@ -19,7 +19,7 @@ from curve_storage.errors import AlreadyExists, Corruption, DiskFailed
 from tests.unit.consensus.log_harness import MEMBERS, SMALL, commit, headers, opened, put
 
 
-def test_everything_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_wal_contents_survive_a_restart(tmp_path: Path) -> None:
     log = opened(tmp_path)
     for group in (5, 6):
         log.create_group(group, MEMBERS)
@@ -39,7 +39,7 @@ def test_everything_is_there_after_a_restart(tmp_path: Path) -> None:
         log.create_group(5, MEMBERS)
 
 
-def test_a_group_may_have_more_records_than_their_number_can_say(tmp_path: Path) -> None:
+def test_record_sequence_number_of_a_group_can_wrap_around(tmp_path: Path) -> None:
     log = opened(tmp_path)
     state = log.create_group(5, MEMBERS)
     commit(log)
@@ -58,7 +58,7 @@ def test_a_group_may_have_more_records_than_their_number_can_say(tmp_path: Path)
     assert opened(tmp_path).groups[5].last_index == 85
 
 
-def test_any_number_of_memberships_fits_into_a_log_that_is_kept(tmp_path: Path) -> None:
+def test_retained_log_holds_any_number_of_membership_entries(tmp_path: Path) -> None:
     """A member that cannot be added is tried again and again."""
     config = LogConfig(segment_size=8 * SMALL.segment_size, max_size=64 * SMALL.segment_size)
     log = opened(tmp_path, config)
@@ -100,7 +100,7 @@ def test_segments_are_recycled_when_every_group_has_passed_them(tmp_path: Path) 
     assert headers(log, 5)[-1] == b"100"
 
 
-def test_entries_that_have_left_the_log_are_not_kept_for_a_member_that_is_sent_a_copy(tmp_path: Path) -> None:
+def test_released_entries_are_not_retained_for_a_snapshot_receiver(tmp_path: Path) -> None:
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 60)
@@ -118,7 +118,7 @@ def test_entries_that_have_left_the_log_are_not_kept_for_a_member_that_is_sent_a
     assert log.collect()[0]
 
 
-def test_segments_may_become_larger(tmp_path: Path) -> None:
+def test_segment_size_can_be_increased(tmp_path: Path) -> None:
     """Some configurations are to be corrected so."""
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
@@ -139,7 +139,7 @@ def test_segments_may_become_larger(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("count", [20, 60])
-def test_segments_may_become_smaller(count: int, tmp_path: Path) -> None:
+def test_segment_size_can_be_decreased(count: int, tmp_path: Path) -> None:
     """What is beyond the new size in the old ones is there all the same, also when it is only the newest."""
     larger = LogConfig(segment_size=3 * SMALL.segment_size, max_size=4 * SMALL.max_size)
     log = opened(tmp_path, larger)
@@ -153,7 +153,7 @@ def test_segments_may_become_smaller(count: int, tmp_path: Path) -> None:
         put(log, 5, 10, size=3000)
 
 
-def test_released_segments_stay_for_members_that_lag_while_there_is_room(
+def test_released_segments_are_kept_for_lagging_members_while_there_is_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = opened(tmp_path)
@@ -177,7 +177,7 @@ def test_released_segments_stay_for_members_that_lag_while_there_is_room(
         assert log.kept == 2
 
 
-def test_a_group_that_stands_still_does_not_keep_the_segments_of_the_others(tmp_path: Path) -> None:
+def test_stalled_group_does_not_pin_segments_of_other_groups(tmp_path: Path) -> None:
     log = opened(tmp_path)
     for group in (5, 6):
         log.create_group(group, MEMBERS)
@@ -210,7 +210,7 @@ def test_a_group_that_stands_still_does_not_keep_the_segments_of_the_others(tmp_
     assert headers(log, 6)[-1] == b"240"
 
 
-def test_entries_that_another_leader_has_replaced_are_not_written_once_more(tmp_path: Path) -> None:
+def test_entries_replaced_by_a_new_leader_are_not_relocated(tmp_path: Path) -> None:
     """They are read in another thread: the new ones may come meanwhile, and be durable already."""
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
@@ -225,7 +225,7 @@ def test_entries_that_another_leader_has_replaced_are_not_written_once_more(tmp_
     assert headers(log, 5) == [b"1", b"2", b"new", b"new"]
 
 
-def test_a_free_file_is_no_segment_wherever_a_crash_cuts_the_next_write(tmp_path: Path) -> None:
+def test_free_file_is_not_mistaken_for_a_segment_after_a_torn_write(tmp_path: Path) -> None:
     """Whatever is left of the old header, of the erased one and of that of a new segment whose number differs from the
     old one's in one bit: it opens without damage, and the old segment stays forgotten."""
     log = opened(tmp_path)
@@ -275,7 +275,7 @@ def test_full_log_makes_writes_wait_in_order_and_names_the_group(tmp_path: Path)
     assert opened(tmp_path).groups[5].last_index > written
 
 
-def test_removed_group_is_forgotten_and_may_come_back_empty(tmp_path: Path) -> None:
+def test_removed_group_is_dropped_and_can_be_recreated_empty(tmp_path: Path) -> None:
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 5)
@@ -290,7 +290,7 @@ def test_removed_group_is_forgotten_and_may_come_back_empty(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("made_again", [False, True])
-def test_a_group_removed_while_it_gets_a_snapshot_leaves_no_trace(made_again: bool, tmp_path: Path) -> None:
+def test_group_removed_during_snapshot_install_leaves_no_state(made_again: bool, tmp_path: Path) -> None:
     log = opened(tmp_path)
     group = log.create_group(7, MEMBERS)
     put(log, 7, 5)
@@ -331,7 +331,7 @@ def place(log: SharedLog, group: int, index: int) -> tuple[str, int]:
 
 
 @pytest.mark.parametrize("where", [HEADER_SIZE + 300, 20], ids=["data", "header"])
-def test_damaged_record_condemns_its_group_and_no_other(tmp_path: Path, where: int) -> None:
+def test_corrupt_record_marks_only_its_own_group_corrupt(tmp_path: Path, where: int) -> None:
     log = opened(tmp_path)
     for group in (5, 6):
         log.create_group(group, MEMBERS)
@@ -392,7 +392,7 @@ def test_damage_found_while_reading_names_the_group(tmp_path: Path) -> None:
         log.groups[5].read(1, 5, 1 << 20)
 
 
-def test_unsynced_tail_is_cut_quietly(tmp_path: Path) -> None:
+def test_unsynced_tail_is_truncated_without_error(tmp_path: Path) -> None:
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 5)
@@ -404,7 +404,7 @@ def test_unsynced_tail_is_cut_quietly(tmp_path: Path) -> None:
     assert log.groups[5].last_index == 4 and not log.groups[5].corrupt
 
 
-def test_disk_errors_are_named(tmp_path: Path) -> None:
+def test_wal_disk_errors_raise_specific_errors(tmp_path: Path) -> None:
     blocked = tmp_path / "file"
     blocked.write_text("no directory")
     with pytest.raises(DiskFailed, match="file"):
@@ -413,7 +413,7 @@ def test_disk_errors_are_named(tmp_path: Path) -> None:
         RealDisk(tmp_path).open("missing")
 
 
-def test_half_made_segment_is_no_segment(tmp_path: Path) -> None:
+def test_partially_created_segment_is_ignored(tmp_path: Path) -> None:
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 1)
@@ -424,7 +424,7 @@ def test_half_made_segment_is_no_segment(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("*.new"))
 
 
-def test_any_flipped_bit_of_the_incarnation_still_lets_it_grow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incarnation_still_increases_after_any_bit_flip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", lambda _descriptor: None)  # thousands of files
     path = tmp_path / "incarnation"
     for number in (1, 2, 3):
@@ -438,7 +438,7 @@ def test_any_flipped_bit_of_the_incarnation_still_lets_it_grow(tmp_path: Path, m
         assert next_incarnation(path, lambda: 0.0) > 1.7e15, "and goes on from there"
 
 
-def test_a_start_needs_no_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_opening_the_wal_needs_no_free_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "incarnation"
     assert next_incarnation(path) == 1
 

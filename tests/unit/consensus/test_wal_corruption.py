@@ -111,7 +111,9 @@ def check(work: Path, good: dict[int, Promise], what: str, *, named: bool) -> se
         log.close()
 
 
-def test_every_structure_of_the_log(original: Path, tmp_path: Path) -> None:
+def test_bit_flip_in_any_wal_structure_leaves_each_group_intact_or_marked_corrupt(
+    original: Path, tmp_path: Path
+) -> None:
     rng = random.Random(4)
     work = tmp_path / "log"
     shutil.copytree(original, work)
@@ -153,7 +155,7 @@ def test_every_structure_of_the_log(original: Path, tmp_path: Path) -> None:
     print(f"{flips} flipped bits, all found; those that condemned a replica, by kind of record: {condemned}")
 
 
-def test_without_the_seal_the_last_batch_cannot_be_told_from_a_torn_one(original: Path, tmp_path: Path) -> None:
+def test_corrupt_last_batch_without_a_seal_is_treated_as_a_torn_write(original: Path, tmp_path: Path) -> None:
     """Why the seal is there: this test fails the day the first one no longer needs it."""
     work = tmp_path / "log"
     shutil.copytree(original, work)
@@ -169,7 +171,7 @@ def test_without_the_seal_the_last_batch_cannot_be_told_from_a_torn_one(original
     log.close()
 
 
-def test_the_only_segment_is_found_without_its_header(tmp_path: Path) -> None:
+def test_only_segment_is_recovered_despite_a_corrupt_header(tmp_path: Path) -> None:
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     commit(log)
@@ -184,7 +186,7 @@ def test_the_only_segment_is_found_without_its_header(tmp_path: Path) -> None:
         check(tmp_path, good, f"byte {place}", named=True)
 
 
-def test_a_replica_made_again_is_not_forgotten_with_the_end_of_the_one_before(tmp_path: Path) -> None:
+def test_recreated_replica_is_not_lost_when_its_predecessors_removal_record_is_corrupt(tmp_path: Path) -> None:
     """Its vote would be, too: with the log's word that it is not there, an empty one takes its place."""
     log = opened(tmp_path)
     for group in (5, 6):
@@ -209,7 +211,7 @@ def test_a_replica_made_again_is_not_forgotten_with_the_end_of_the_one_before(tm
     assert check(tmp_path, good, "the end of group 5", named=True) == {"condemned", "whole"}
 
 
-def test_the_newest_segment_is_found_without_its_first_page(original: Path, tmp_path: Path) -> None:
+def test_newest_segment_is_found_despite_a_corrupt_first_page(original: Path, tmp_path: Path) -> None:
     """A write that the disk acknowledged and lost leaves the zeros of a new file."""
     work = tmp_path / "log"
     shutil.copytree(original, work)
@@ -222,7 +224,7 @@ def test_the_newest_segment_is_found_without_its_first_page(original: Path, tmp_
     assert "condemned" in check(work, good, "the first page", named=True)
 
 
-def test_a_flipped_bit_in_a_free_segment_concerns_nobody(tmp_path: Path) -> None:
+def test_bit_flip_in_a_free_segment_affects_no_group(tmp_path: Path) -> None:
     original = tmp_path / "original"
     log = opened(original)
     log.create_group(5, MEMBERS)

@@ -68,7 +68,7 @@ def whole(log: SharedLog, first: int, last: int) -> None:
     assert state.last_term == 3 and state.base_term == (0 if first == 1 else 1 if first <= 51 else 3)
 
 
-def test_copies_over_many_segments_take_the_place_of_the_entries(tmp_path: Path) -> None:
+def test_relocated_entries_spanning_many_segments_replace_the_originals(tmp_path: Path) -> None:
     log = begun(tmp_path)
     copying = log.begin_copying(log.groups[STILL])
     assert copying is not None and copying.next == 9
@@ -101,7 +101,7 @@ def test_copies_over_many_segments_take_the_place_of_the_entries(tmp_path: Path)
     whole(opened(tmp_path, LARGE), 9, 105)
 
 
-def test_entries_that_come_during_the_copying_stay_behind_the_copies(tmp_path: Path) -> None:
+def test_entries_appended_during_relocation_stay_ordered_after_relocated_ones(tmp_path: Path) -> None:
     log = begun(tmp_path)
     copying = log.begin_copying(log.groups[STILL])
     assert copying is not None
@@ -118,7 +118,7 @@ def test_entries_that_come_during_the_copying_stay_behind_the_copies(tmp_path: P
 
 
 @pytest.mark.parametrize("ended", [False, True])
-def test_entries_of_another_leader_count_and_not_the_copies(ended: bool, tmp_path: Path) -> None:
+def test_entries_of_a_new_leader_override_relocated_entries(ended: bool, tmp_path: Path) -> None:
     log = begun(tmp_path)
     still = log.groups[STILL]
     copying = log.begin_copying(still)
@@ -144,7 +144,7 @@ def test_entries_of_another_leader_count_and_not_the_copies(ended: bool, tmp_pat
 
 
 @pytest.mark.parametrize("how", ["removed", "made again", "replaced by a snapshot"])
-def test_copies_of_what_a_group_no_longer_has_are_void(how: str, tmp_path: Path) -> None:
+def test_relocated_copies_of_discarded_entries_are_ignored(how: str, tmp_path: Path) -> None:
     log = begun(tmp_path)
     copying = log.begin_copying(log.groups[STILL])
     assert copying is not None and step(log, copying, 100)
@@ -165,7 +165,7 @@ def test_copies_of_what_a_group_no_longer_has_are_void(how: str, tmp_path: Path)
     assert (found.last_index if found is not None else None) == last
 
 
-def test_a_checkpoint_that_comes_first_makes_copies_superfluous(tmp_path: Path) -> None:
+def test_checkpoint_during_relocation_makes_relocated_entries_unnecessary(tmp_path: Path) -> None:
     log = begun(tmp_path)
     still = log.groups[STILL]
     copying = log.begin_copying(still)
@@ -183,7 +183,7 @@ def test_a_checkpoint_that_comes_first_makes_copies_superfluous(tmp_path: Path) 
     assert finished(log).first == 91
 
 
-def test_copies_whose_first_segments_have_left_the_log(tmp_path: Path) -> None:
+def test_wal_recovers_after_the_first_segments_of_a_relocation_were_released(tmp_path: Path) -> None:
     """The state at the start of the oldest segment knows the last entry, but not which ones come with copies."""
     log = begun(tmp_path)
     put(log, BUSY, 40)  # the copies begin in another segment
@@ -204,7 +204,7 @@ def test_copies_whose_first_segments_have_left_the_log(tmp_path: Path) -> None:
     assert opened(tmp_path, LARGE).groups[STILL].base_index == 100
 
 
-def test_others_wait_while_copies_need_the_room(tmp_path: Path) -> None:
+def test_other_writes_wait_while_relocation_needs_the_space(tmp_path: Path) -> None:
     log = opened(tmp_path)
     for group in (STILL, BUSY):
         log.create_group(group, MEMBERS)
@@ -233,7 +233,7 @@ def test_others_wait_while_copies_need_the_room(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("copied", "replaced"), [(60, 59), (60, 60), (60, 61), (99, 100)])
-def test_entries_before_a_truncation_survive_when_the_same_batch_ends_their_copying(
+def test_entries_before_a_truncation_survive_when_the_same_batch_ends_their_relocation(
     copied: int, replaced: int, tmp_path: Path
 ) -> None:
     log = begun(tmp_path)

@@ -19,7 +19,7 @@ def settled(seconds: float) -> Pace:
     return pace
 
 
-def test_the_pace_follows_the_disk() -> None:
+def test_wal_writer_switches_between_event_loop_and_thread_with_disk_latency() -> None:
     assert not Pace().quick, "until the disk has shown its speed"
     assert settled(0.0001).quick
     assert not settled(0.005).quick
@@ -56,7 +56,7 @@ async def run(sync: LogSync, file: File, finished: asyncio.Queue[CurveError | No
     return await asyncio.wait_for(finished.get(), 30)
 
 
-async def test_small_batches_stay_in_the_loop_of_a_quick_disk() -> None:
+async def test_small_batches_are_written_on_the_event_loop_when_the_disk_is_fast() -> None:
     finished: asyncio.Queue[CurveError | None] = asyncio.Queue()
     sync, file = LogSync(lambda _batch, error, _seconds: finished.put_nowait(error)), File()
     sync.start()
@@ -75,7 +75,7 @@ async def test_small_batches_stay_in_the_loop_of_a_quick_disk() -> None:
 
 
 @pytest.mark.parametrize("quick", [True, False])
-async def test_a_failure_is_reported(quick: bool) -> None:
+async def test_wal_write_failure_is_reported(quick: bool) -> None:
     finished: asyncio.Queue[CurveError | None] = asyncio.Queue()
     sync, file = LogSync(lambda _batch, error, _seconds: finished.put_nowait(error)), File()
     sync.start()

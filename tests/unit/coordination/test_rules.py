@@ -19,11 +19,11 @@ from curve_storage.errors import Corruption, InvalidArgument, NotLeader, Unavail
 @pytest.mark.parametrize(
     ("prefix", "end"), [(b"a", b"b"), (b"a/", b"a0"), (b"a\xff", b"b"), (b"\xff\xff", b"\0"), (b"", b"\0")]
 )
-def test_prefix_end(prefix: bytes, end: bytes) -> None:
+def test_prefix_end_returns_the_end_of_the_key_range(prefix: bytes, end: bytes) -> None:
     assert prefix_end(prefix) == end
 
 
-def test_endpoints() -> None:
+def test_etcd_endpoints_are_parsed() -> None:
     plain = EtcdConfig(endpoints=["a:1"])
     secure = EtcdConfig(endpoints=["a:1"], tls=TlsFiles(ca="c", cert="c", key="k"))  # type: ignore[arg-type]
     assert _parse_endpoint("a:1", plain) == ("a:1", False)
@@ -35,7 +35,7 @@ def test_endpoints() -> None:
             _parse_endpoint(bad, plain)
 
 
-async def test_a_rotten_key_at_the_end_of_a_page_does_not_make_reading_endless() -> None:
+async def test_corrupt_key_at_a_page_boundary_does_not_cause_endless_pagination() -> None:
     client = EtcdClient(EtcdConfig(endpoints=["a:1", "b:1"], prefix="p/"))
     asked: list[bytes] = []
 
@@ -53,7 +53,7 @@ async def test_a_rotten_key_at_the_end_of_a_page_does_not_make_reading_endless()
     assert client.current != member
 
 
-async def test_counting_does_not_wait_for_a_silent_member_when_most_agree() -> None:
+async def test_key_count_does_not_wait_for_an_unresponsive_member_when_a_majority_agrees() -> None:
     client = EtcdClient(EtcdConfig(endpoints=["a:1", "b:1", "c:1"]))
     counts = [7, None, 7]
 
@@ -125,7 +125,7 @@ def elect(clock: ManualClock, etcd: PlayedEtcd) -> Election:
     return Election(cast(EtcdClient, etcd), b"leader", "a", "a:1", 3.0, clock, margin=0.5)
 
 
-async def test_leads_from_the_moment_of_sending() -> None:
+async def test_leadership_lease_is_counted_from_send_time() -> None:
     clock = ManualClock()
     etcd = PlayedEtcd(clock)
     etcd.slow = 0.2  # each of grant, put, list and look-again takes that long
@@ -143,7 +143,7 @@ async def test_leads_from_the_moment_of_sending() -> None:
     await election.resign()
 
 
-async def test_answers_slower_than_the_lease_elect_nobody() -> None:
+async def test_no_leader_is_elected_when_replies_take_longer_than_the_lease() -> None:
     clock = ManualClock()
     etcd = PlayedEtcd(clock)
     etcd.slow = 1.0
@@ -172,7 +172,7 @@ async def test_lost_renewals_end_leadership() -> None:
 
 
 @pytest.mark.parametrize("held", [True, False])
-async def test_a_leader_in_doubt_waits_and_goes_on_if_its_lease_has_held(held: bool) -> None:
+async def test_leader_with_an_unconfirmed_lease_waits_and_resumes_if_it_is_still_valid(held: bool) -> None:
     clock = ManualClock()
     etcd = PlayedEtcd(clock)
     election = elect(clock, etcd)
@@ -190,7 +190,7 @@ async def test_a_leader_in_doubt_waits_and_goes_on_if_its_lease_has_held(held: b
     await election.resign()
 
 
-async def test_answers_that_come_too_late_do_not_draw_the_doubt_out() -> None:
+async def test_late_replies_do_not_extend_the_wait_for_lease_confirmation() -> None:
     """They keep the lease alive, and so the next candidate from leading."""
     clock = ManualClock()
     etcd = PlayedEtcd(clock)
@@ -203,7 +203,7 @@ async def test_answers_that_come_too_late_do_not_draw_the_doubt_out() -> None:
     await election.resign()
 
 
-async def test_a_slow_etcd_is_waited_for_and_a_read_holds_no_renewal_up() -> None:
+async def test_slow_etcd_is_tolerated_and_reads_do_not_delay_lease_renewal() -> None:
     class Slow(PlayedEtcd):
         reads = True
 
@@ -230,7 +230,7 @@ async def test_a_slow_etcd_is_waited_for_and_a_read_holds_no_renewal_up() -> Non
     await election.resign()
 
 
-async def test_a_defect_in_the_renewals_ends_leadership() -> None:
+async def test_unexpected_exception_in_lease_renewal_ends_leadership() -> None:
     clock = ManualClock()
     etcd = PlayedEtcd(clock)
     election = elect(clock, etcd)
@@ -254,7 +254,7 @@ async def test_an_expired_lease_ends_leadership() -> None:
     await election.resign()
 
 
-async def test_abandoned() -> None:
+async def test_leadership_can_be_abandoned() -> None:
     clock = ManualClock()
     election = elect(clock, PlayedEtcd(clock))
     assert await election.wait_lost() == "not elected"
@@ -266,7 +266,7 @@ async def test_abandoned() -> None:
     await election.resign()
 
 
-def test_margin_must_fit() -> None:
+def test_safety_margin_must_fit_within_the_lease() -> None:
     clock = ManualClock()
     with pytest.raises(InvalidArgument, match="margin"):
         Election(cast(EtcdClient, PlayedEtcd(clock)), b"l", "a", "a", 0.3, clock)

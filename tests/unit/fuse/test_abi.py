@@ -34,7 +34,7 @@ def init_request(minor: int, flags: int) -> bytes:
     return abi.INIT_IN.pack(7, minor, 131072, flags & 0xFFFFFFFF) + abi.INIT_IN_FLAGS2.pack(flags >> 32) + bytes(44)
 
 
-def test_init_grants_what_both_sides_have() -> None:
+def test_init_negotiates_features_that_both_sides_support() -> None:
     offered = (
         abi.Init.ASYNC_DIO | abi.Init.MAX_PAGES | abi.Init.INIT_EXT | abi.Init.HAS_RESEND | abi.Init.WRITEBACK_CACHE
     )
@@ -46,7 +46,7 @@ def test_init_grants_what_both_sides_have() -> None:
     assert fields[6] == MAX_WRITE and fields[8] == MAX_WRITE // 4096
 
 
-def test_init_of_an_older_kernel() -> None:
+def test_init_handles_an_older_kernel() -> None:
     facts, _ = negotiate(init_request(36, int(abi.Init.INIT_EXT | abi.Init.ASYNC_DIO)))
     assert not facts.resend
     without_extension, _ = negotiate(init_request(34, int(abi.Init.ASYNC_DIO) | int(abi.Init.HAS_RESEND)))
@@ -55,12 +55,12 @@ def test_init_of_an_older_kernel() -> None:
         negotiate(init_request(27, 0))
 
 
-def test_facts_survive_the_keeper() -> None:
+def test_negotiated_settings_round_trip_through_the_keeper() -> None:
     facts = SessionFacts(minor=41, flags=int(abi.Init.HAS_RESEND), max_write=MAX_WRITE)
     assert SessionFacts.from_dict(facts.as_dict()) == facts
 
 
-def test_attributes() -> None:
+def test_file_attributes_are_encoded_in_the_kernel_layout() -> None:
     fields = abi.ATTR.unpack(encode_attributes(Attributes(inode=2, mode=stat.S_IFREG | 0o600, size=4097, time=1.5)))
     assert fields[:6] == (2, 4097, 9, 1, 1, 1)
     assert fields[6] == 500_000_000 and fields[9] == stat.S_IFREG | 0o600
@@ -82,7 +82,7 @@ def test_directory_entries_are_whole_and_padded() -> None:
         (Fenced("x"), errno.EIO), (Corruption("x"), errno.EIO), (ValueError("x"), errno.EIO),
     ],
 )  # fmt: skip
-def test_error_numbers(error: Exception, number: int) -> None:
+def test_exceptions_map_to_errno_values(error: Exception, number: int) -> None:
     assert error_number(error) == number
 
 
@@ -96,7 +96,7 @@ class TestSlabPool:
         addresses = {id(lease.data.obj) for lease in leases}
         assert len(addresses) == 2, "256 pages fit behind one another before the space left is too small"
 
-    def test_exhausted_and_back(self) -> None:
+    def test_exhausted_buffer_pool_recovers_after_release(self) -> None:
         pool = SlabPool(MAX_WRITE, 2)
         leases = []
         while pool.space() is not None:

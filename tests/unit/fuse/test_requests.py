@@ -43,7 +43,7 @@ def frame(opcode: int, unique: int, node: int, body: bytes = b"", pid: int = 0) 
     return abi.IN_HEADER.pack(abi.IN_HEADER.size + len(body), opcode, unique, node, 1000, 100, pid, 0, 0) + body
 
 
-async def test_a_repeated_request_has_the_name_of_the_first(kernel: tuple[socket.socket, socket.socket]) -> None:
+async def test_resent_fuse_request_keeps_its_original_id(kernel: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = kernel
     ops = Noting()
     session = Session(theirs.fileno(), ops, clock=ManualClock())
@@ -57,7 +57,7 @@ async def test_a_repeated_request_has_the_name_of_the_first(kernel: tuple[socket
     session.stop_reading()
 
 
-async def test_forgotten_lookups_are_told_one_by_one_and_together(kernel: tuple[socket.socket, socket.socket]) -> None:
+async def test_forget_and_batch_forget_are_both_delivered(kernel: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = kernel
     ops = Noting()
     session = Session(theirs.fileno(), ops, clock=ManualClock())

@@ -33,7 +33,7 @@ def old(module: str) -> Any:
 
 
 @pytest.mark.parametrize("deferred", [[], [(3, Change(5, 0, 4096, 4096, b"x" * 4096))]], ids=["plain", "deferred"])
-def test_meta_of_a_copyset(deferred: Any) -> None:
+def test_copyset_metadata_is_compatible_with_the_previous_release(deferred: Any) -> None:
     meta = CopysetMeta(GROUP, 9, 2, chunks=[1, 2, 3], hollow=[4], since=[7], deferred=deferred)
     read = old("chunkserver.copyset_meta").decode(checkpoint.encode(meta), where="x")
     assert (read.index, read.chunks, read.hollow, len(read.deferred)) == (9, [1, 2, 3], [4], len(deferred))
@@ -41,7 +41,7 @@ def test_meta_of_a_copyset(deferred: Any) -> None:
     assert (again.index, again.chunks, len(again.deferred)) == (9, [1, 2, 3], len(deferred))
 
 
-def test_identity_of_a_disk(tmp_path: Path) -> None:
+def test_disk_identity_is_compatible_with_the_previous_release(tmp_path: Path) -> None:
     mine = Identity("u", 3, "secret", "cluster")
     identity.save(tmp_path, mine)
     read = old("chunkserver.identity").load(tmp_path)
@@ -50,7 +50,7 @@ def test_identity_of_a_disk(tmp_path: Path) -> None:
     assert identity.load(tmp_path) == mine
 
 
-def test_chunk_file(tmp_path: Path) -> None:
+def test_chunk_file_is_compatible_with_the_previous_release(tmp_path: Path) -> None:
     path = tmp_path / "chunk"
     path.write_bytes(bytes(chunk_file.FILE_SIZE))
     written = chunk_file.ChunkFile.create(path, GROUP, 7, 5, 0)
@@ -74,7 +74,7 @@ def _commit(shared: Any) -> None:
     shared.finish(batch)
 
 
-def test_log_also_with_entries_written_once_more(tmp_path: Path) -> None:
+def test_wal_with_relocated_entries_is_compatible_with_the_previous_release(tmp_path: Path) -> None:
     """One that several groups share, over several segments; entries that a group still needs are moved to its end."""
     config = LogConfig(segment_size=32 * KiB, max_size=8 * 32 * KiB)
     shared = shared_log.SharedLog(RealDisk(tmp_path), config)
@@ -113,7 +113,7 @@ def test_log_also_with_entries_written_once_more(tmp_path: Path) -> None:
     assert again.groups[GROUP].read(4, 4, 1 << 20)[0].header == b"of the release before"
 
 
-def test_messages_of_raft() -> None:
+def test_raft_messages_are_compatible_with_the_previous_release() -> None:
     message = messages.Message(messages.APPEND, GROUP, 1, 2, 3, index=4, entries=[Entry(5, 3, 0, b"h", b"p")])
     head = codec.BatchHead(1, 2, 9, 17)
     ((meta, payload),) = codec.encode(head, [message], 1 << 20)

@@ -22,7 +22,7 @@ def test_process_of_an_earlier_release_runs_its_own_code(release: str) -> None:
     assert found.stdout.startswith(str(source(release)))
 
 
-def test_earlier_release_lives_beside_the_present_one() -> None:
+def test_earlier_release_can_be_imported_alongside_the_current_one() -> None:
     old = package("0.1.0", "proto.mds_pb2")
     beat = mds_pb2.HeartbeatRequest(chunkserver_id=5, copysets=[mds_pb2.CopysetReport(epoch=3)])
     heard = old.HeartbeatRequest.FromString(beat.SerializeToString())

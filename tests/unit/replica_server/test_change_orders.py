@@ -23,10 +23,10 @@ PRESENT = Membership(voters=(1, 2, 3), learners=(4,), epoch=7)
         (CopysetOrder(kind=CopysetOrder.REMOVE_PEER, target=5), None),
     ],
 )
-def test_the_voters_an_order_asks_for(order: CopysetOrder, voters: tuple[int, ...] | None) -> None:
+def test_change_order_yields_the_requested_voters(order: CopysetOrder, voters: tuple[int, ...] | None) -> None:
     assert voters_after(order, PRESENT) == voters
 
 
-def test_nobody_can_be_the_last_to_leave() -> None:
+def test_change_order_cannot_remove_the_last_voter() -> None:
     with pytest.raises(FailedPrecondition, match="no voter"):
         voters_after(CopysetOrder(kind=CopysetOrder.REMOVE_PEER, target=1), Membership(voters=(1,), epoch=1))

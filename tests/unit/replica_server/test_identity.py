@@ -20,7 +20,7 @@ from curve_storage.system.atomic_file import seal, unseal, write_atomic
 from curve_storage.wire.token import Keyring, TokenVerifier
 
 
-def test_a_first_start_and_a_restart(tmp_path: Path) -> None:
+def test_disk_identity_is_created_on_first_start_and_kept_on_restart(tmp_path: Path) -> None:
     data = tmp_path / "new" / "data"
     first = identity.load(data)
     assert not first.registered
@@ -43,7 +43,7 @@ def test_a_directory_with_other_content_is_refused(tmp_path: Path) -> None:
     assert os.listdir(other) == ["holiday.jpg"]
 
 
-def test_a_damaged_identity_is_not_believed(tmp_path: Path) -> None:
+def test_corrupt_disk_identity_is_rejected(tmp_path: Path) -> None:
     identity.save(tmp_path, identity.Identity("uuid", 7, "secret", "cluster"))
     path = tmp_path / identity.FILE
     text = path.read_text()
@@ -79,7 +79,7 @@ def test_any_flipped_bit_of_the_identity_is_repaired_from_its_copy(
         assert identity.check(tmp_path, mine) == []
 
 
-def test_a_disk_of_another_cluster_or_number_is_refused() -> None:
+def test_disk_with_another_cluster_or_server_id_is_refused() -> None:
     mine = identity.Identity("uuid", 7, "secret", "one")
     assert mine.registered_as(7, "", "one", where="here") == mine
     with pytest.raises(FailedPrecondition, match="belongs to cluster one"):
@@ -88,7 +88,7 @@ def test_a_disk_of_another_cluster_or_number_is_refused() -> None:
         mine.registered_as(8, "secret", "one", where="here")
 
 
-def test_one_process_per_directory(tmp_path: Path) -> None:
+def test_data_directory_is_locked_by_one_process(tmp_path: Path) -> None:
     held = identity.lock(tmp_path)
     with pytest.raises(InUse):
         identity.lock(tmp_path)
@@ -96,7 +96,7 @@ def test_one_process_per_directory(tmp_path: Path) -> None:
     os.close(identity.lock(tmp_path))
 
 
-def test_sealed_files_are_whole_or_refused(tmp_path: Path) -> None:
+def test_checksummed_files_are_read_intact_or_rejected(tmp_path: Path) -> None:
     sealed = seal(b"12345678", b"body")
     assert unseal(b"12345678", sealed, where="x") == b"body"
     for position in range(len(sealed)):
@@ -149,7 +149,7 @@ def test_addresses_survive_a_restart(tmp_path: Path) -> None:
     assert AddressBook(path).address(1) is None
 
 
-def test_no_flipped_bit_of_the_addresses_leads_elsewhere(tmp_path: Path) -> None:
+def test_bit_flip_in_the_address_book_never_yields_a_wrong_address(tmp_path: Path) -> None:
     path = tmp_path / "addresses.json"
     known = {1: "10.0.0.1:8200", 12: "10.0.0.2:8200", 3: "10.0.0.3:8200"}
     AddressBook(path).update(known)
@@ -165,7 +165,7 @@ def test_no_flipped_bit_of_the_addresses_leads_elsewhere(tmp_path: Path) -> None
     assert path.read_bytes() == good
 
 
-def test_an_address_leads_to_the_node_that_has_it_now(tmp_path: Path) -> None:
+def test_reused_address_resolves_to_its_current_owner(tmp_path: Path) -> None:
     """A chunkserver with a new disk registers anew at its old address: frames for the old one must not go there."""
     book = AddressBook(tmp_path / "addresses.json")
     book.update({1: "a:8200", 2: "b:8200"})
@@ -197,7 +197,7 @@ def test_a_cluster_token_signed_while_the_clock_was_wrong_is_replaced() -> None:
     assert verifier.verify(token()).expires < right.wall() + 86500
 
 
-async def test_a_chunkserver_that_starts_while_no_mds_answers_goes_by_the_time_it_was_told(tmp_path: Path) -> None:
+async def test_chunkserver_uses_the_last_known_cluster_time_when_it_starts_without_an_mds(tmp_path: Path) -> None:
     """Tokens that were good then are good now: nobody can renew them."""
     clock = ManualClock()
 

@@ -163,7 +163,7 @@ async def mds() -> AsyncIterator[tuple[Mds, str]]:
     await server.stop(grace=0)
 
 
-async def test_replicas_of_another_kind_live_through_a_restart_and_are_removed(
+async def test_replicas_with_a_custom_state_machine_survive_a_restart_and_can_be_removed(
     tmp_path: Path, mds: tuple[Mds, str]
 ) -> None:
     heard, address = mds
@@ -204,7 +204,7 @@ async def test_replicas_of_another_kind_live_through_a_restart_and_are_removed(
     await second.daemon.stop()
 
 
-async def test_requests_that_need_the_log_may_be_repeated_while_it_is_read(
+async def test_requests_that_need_the_wal_are_retryable_during_wal_recovery(
     tmp_path: Path, mds: tuple[Mds, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = LogConfig(segment_size=9 * MiB, max_size=27 * MiB)
@@ -238,7 +238,9 @@ async def test_requests_that_need_the_log_may_be_repeated_while_it_is_read(
         await one.daemon.stop()
 
 
-async def test_a_disk_shows_its_age_until_the_mds_has_judged_it(tmp_path: Path, mds: tuple[Mds, str]) -> None:
+async def test_disk_reports_its_age_until_the_mds_has_checked_it_for_rollback(
+    tmp_path: Path, mds: tuple[Mds, str]
+) -> None:
     """Heartbeats may come before the registration. With the time that they bring, a disk that was set back would join
     at the next start, and a sound one that was away for hours would be refused."""
     heard, address = mds
@@ -264,7 +266,7 @@ async def test_a_disk_shows_its_age_until_the_mds_has_judged_it(tmp_path: Path, 
     await second.daemon.stop()
 
 
-async def test_a_start_with_a_shorter_election_timeout_knows_the_longer_one(
+async def test_restart_with_a_shorter_election_timeout_remembers_the_longer_one(
     tmp_path: Path, mds: tuple[Mds, str]
 ) -> None:
     log = LogConfig(segment_size=9 * MiB, max_size=27 * MiB)

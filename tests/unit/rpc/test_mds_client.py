@@ -91,7 +91,7 @@ def get(path: str) -> mds_pb2.GetVolumeRequest:
     return mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path=path))
 
 
-async def test_errors_arrive_whole(two: tuple[FakeMds, FakeMds]) -> None:
+async def test_errors_reach_the_client_with_all_fields(two: tuple[FakeMds, FakeMds]) -> None:
     client = MdsClient([two[0].address])
     with pytest.raises(AlreadyExists) as caught:
         await client.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path="/a"), timeout=10)
@@ -109,7 +109,7 @@ async def test_errors_arrive_whole(two: tuple[FakeMds, FakeMds]) -> None:
     await client.close()
 
 
-async def test_foreign_clients_get_a_status(two: tuple[FakeMds, FakeMds]) -> None:
+async def test_plain_grpc_clients_receive_a_status_code(two: tuple[FakeMds, FakeMds]) -> None:
     channel = tcp_channel(two[0].address)
     stub = mds_pb2_grpc.NamespaceStub(channel)
     with pytest.raises(aio.AioRpcError) as caught:
@@ -120,7 +120,7 @@ async def test_foreign_clients_get_a_status(two: tuple[FakeMds, FakeMds]) -> Non
     await channel.close()
 
 
-async def test_follows_the_leader(two: tuple[FakeMds, FakeMds]) -> None:
+async def test_client_follows_redirects_to_the_mds_leader(two: tuple[FakeMds, FakeMds]) -> None:
     first, second = two
     second.is_leader = False
     second.leader = first.address
@@ -134,7 +134,7 @@ async def test_follows_the_leader(two: tuple[FakeMds, FakeMds]) -> None:
     await client.close()
 
 
-async def test_takes_another_when_the_leader_dies(two: tuple[FakeMds, FakeMds]) -> None:
+async def test_client_fails_over_when_the_mds_leader_dies(two: tuple[FakeMds, FakeMds]) -> None:
     first, second = two
     second.is_leader, second.leader = False, first.address
     client = MdsClient([first.address, second.address])
@@ -149,7 +149,7 @@ async def test_takes_another_when_the_leader_dies(two: tuple[FakeMds, FakeMds]) 
     await client.close()
 
 
-async def test_no_leader_and_nobody_there(two: tuple[FakeMds, FakeMds]) -> None:
+async def test_call_fails_without_a_leader_or_a_reachable_mds(two: tuple[FakeMds, FakeMds]) -> None:
     for server in two:
         server.is_leader = False
     client = MdsClient([server.address for server in two])
@@ -165,14 +165,14 @@ async def test_no_leader_and_nobody_there(two: tuple[FakeMds, FakeMds]) -> None:
         await client.close()
 
 
-async def test_deadline(two: tuple[FakeMds, FakeMds]) -> None:
+async def test_call_fails_at_its_deadline(two: tuple[FakeMds, FakeMds]) -> None:
     client = MdsClient([two[0].address], deadline=0.3)
     with pytest.raises(DeadlineExceeded):
         await client.namespace.GetVolume(get("/hang"))
     await client.close()
 
 
-async def test_unix_socket(tmp_path: Path) -> None:
+async def test_client_connects_over_a_unix_socket(tmp_path: Path) -> None:
     path = tmp_path / "s" / "host.sock"
     for _ in range(2):  # the second time over a stale socket file
         mds = FakeMds()
@@ -186,7 +186,7 @@ async def test_unix_socket(tmp_path: Path) -> None:
         await mds.server.stop(None)
 
 
-async def test_mutual_tls_and_rotation(tmp_path: Path) -> None:
+async def test_mutual_tls_works_across_certificate_rotation(tmp_path: Path) -> None:
     old, new = Authority("old"), Authority("new")
     server_files = old.issue(tmp_path / "server", "mds")
     client_files = old.issue(tmp_path / "client", "node")
@@ -214,7 +214,7 @@ async def test_mutual_tls_and_rotation(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("gone", ["ca", "cert", "key"])
-async def test_certificates_that_vanish_stay_in_use(tmp_path: Path, gone: str) -> None:
+async def test_loaded_certificates_stay_in_use_when_their_files_are_deleted(tmp_path: Path, gone: str) -> None:
     """As when a Secret is deleted to be made anew. A volume takes a ConfigError for the end of its session."""
     authority, servers = Authority(), [FakeMds(), FakeMds()]
     addresses = [await each.start(authority.issue(tmp_path / "server", "mds")) for each in servers]
@@ -233,7 +233,7 @@ async def test_certificates_that_vanish_stay_in_use(tmp_path: Path, gone: str) -
 
 
 @pytest.mark.parametrize("of", ["mds", "etcd"])
-async def test_no_channel_goes_on_trying_certificates_that_were_replaced(tmp_path: Path, of: str) -> None:
+async def test_channels_stop_using_replaced_certificates(tmp_path: Path, of: str) -> None:
     """Also not the one to a peer that is not asked again, such as an MDS that does not lead."""
     handshakes = [0, 0]
 
@@ -287,7 +287,7 @@ async def test_long_calls_are_not_cut_by_keepalive(two: tuple[FakeMds, FakeMds])
     await client.close()
 
 
-async def test_a_call_that_its_server_cancels_is_repeated(two: tuple[FakeMds, FakeMds]) -> None:
+async def test_call_cancelled_by_the_server_is_retried(two: tuple[FakeMds, FakeMds]) -> None:
     """A server that is stopped cancels what it has under way: to the caller that is an MDS that went away."""
     client = MdsClient([each.address for each in two])
     assert (await client.namespace.GetVolume(get("/cancelled-once"), timeout=20)).volume.id == 7

@@ -49,7 +49,9 @@ class Mds(mds_pb2_grpc.NamespaceServicer):
         raise InUse("attached", where="node-1")
 
 
-async def test_through_another_mds_until_the_leader_is_reached_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_are_relayed_through_another_mds_until_the_leader_is_reachable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(leader_module, "_LOOK_EVERY", 0.1)
     (port,) = free_ports(1)
     leading = await Mds().start()
@@ -73,7 +75,7 @@ async def test_through_another_mds_until_the_leader_is_reached_again(monkeypatch
         await server.stop()
 
 
-async def test_only_calls_to_the_leader_are_passed_on_and_never_in_circles() -> None:
+async def test_only_leader_calls_are_relayed_and_never_in_a_loop() -> None:
     leading = await Mds().start()
     standby = await Mds(leading).start()
     client = MdsClient([standby.address])

@@ -16,7 +16,7 @@ TEXT = (
 )
 
 
-def test_fields() -> None:
+def test_mountinfo_fields_are_parsed() -> None:
     first, second, third = parse(TEXT)
     assert (first.device, first.root, first.target) == ((98, 0), "/mnt1", Path("/mnt2"))
     assert (first.filesystem, first.source, first.read_only) == ("ext3", "/dev/root", False)
@@ -32,13 +32,13 @@ def test_the_last_mount_of_a_target_is_the_visible_one() -> None:
     assert visible("/mnt1", table) is None
 
 
-def test_bytes_outside_of_utf8_survive() -> None:
+def test_non_utf8_bytes_in_mountinfo_are_preserved() -> None:
     name = os.fsdecode(b"/mnt/\xff")
     (mount,) = parse(f"1 2 0:1 / {name} rw - tmpfs tmpfs rw\n")
     assert os.fsencode(mount.target) == b"/mnt/\xff"
 
 
-def test_numbers_are_those_of_stat() -> None:
+def test_device_numbers_match_stat() -> None:
     root = visible("/", mounts())
     assert root is not None and root.number == os.stat("/").st_dev
     assert visible("/", mounts(os.getpid())) == root

@@ -26,7 +26,7 @@ async def fetch(port: int, request: str) -> tuple[int, str]:
     return int(head.split()[1]), body.decode()
 
 
-async def test_endpoint() -> None:
+async def test_http_endpoint_serves_metrics_and_health() -> None:
     reasons: dict[str, str | None] = {"health": None, "ready": "no leader yet"}
     metrics.counter("curve_test_things_total", "Things").inc(3)
     endpoint = HttpEndpoint("127.0.0.1", 0, metrics.registry(), lambda: reasons["health"], lambda: reasons["ready"])
@@ -56,7 +56,7 @@ async def test_endpoint() -> None:
         await endpoint.stop()
 
 
-async def test_a_page_of_metrics_is_made_once_for_many() -> None:
+async def test_metrics_page_is_rendered_once_for_many_requests() -> None:
     made = 0
 
     class Slow:
@@ -76,7 +76,7 @@ async def test_a_page_of_metrics_is_made_once_for_many() -> None:
     await endpoint.stop()
 
 
-async def test_a_failing_probe_is_a_500() -> None:
+async def test_failing_probe_returns_http_500() -> None:
     def broken() -> str | None:
         raise RuntimeError("probe broke")
 
@@ -105,7 +105,7 @@ def lines(stream: io.StringIO) -> list[dict[str, str]]:
     return [json.loads(line) for line in stream.getvalue().splitlines()]
 
 
-def test_log_lines() -> None:
+def test_log_lines_contain_the_event_and_its_fields() -> None:
     stream = io.StringIO()
     logs.configure("info", "mds", "node-1", stream)
     log = logs.get("mds.server")
@@ -153,7 +153,7 @@ async def test_request_contexts_do_not_mix() -> None:
     assert len(found) == 15 and all(line["request_id"] == line["of"] for line in found)
 
 
-async def test_who_asks_without_end_waits_and_nobody_else() -> None:
+async def test_client_that_floods_the_endpoint_is_throttled_without_delaying_others() -> None:
     """The pages are made on the loop that serves the disk, and everybody may ask."""
     endpoint = HttpEndpoint("127.0.0.1", 0, CollectorRegistry(), lambda: None, lambda: None)
     port = await endpoint.start()
@@ -182,7 +182,7 @@ async def test_who_asks_without_end_waits_and_nobody_else() -> None:
         await endpoint.stop()
 
 
-def test_a_line_repeated_without_end_is_left_out_and_counted() -> None:
+def test_repeated_log_lines_are_suppressed_and_counted() -> None:
     now = 100.0
     repeats = logs.Repeats(lambda: now)
 
@@ -202,7 +202,7 @@ def test_a_line_repeated_without_end_is_left_out_and_counted() -> None:
     assert len(passed(1000)) == repeats.BURST
 
 
-def test_the_log_of_a_process_is_limited() -> None:
+def test_log_output_of_a_process_is_rate_limited() -> None:
     out = io.StringIO()
     logs.configure("info", "volume", stream=out)
     log = logs.get("test.repeats")

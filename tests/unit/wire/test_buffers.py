@@ -11,7 +11,7 @@ def address(view: memoryview) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(view))
 
 
-def test_reuses_only_what_nobody_looks_at() -> None:
+def test_pool_reuses_only_unreferenced_buffers() -> None:
     pool = BufferPool(limit=4 * MiB)
     first = pool.take(MiB)
     first[:] = b"a" * MiB
@@ -29,7 +29,7 @@ def test_reuses_only_what_nobody_looks_at() -> None:
     assert all(len(view) == MiB - 5 for view in taken)
 
 
-def test_limit() -> None:
+def test_buffer_pool_respects_its_size_limit() -> None:
     pool = BufferPool(limit=MiB)
     views = [pool.take(200 * KiB) for _ in range(10)]
     assert pool.held == MiB  # 4 × 256 KiB kept

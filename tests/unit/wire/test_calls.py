@@ -28,7 +28,7 @@ async def connected(server: Server, token: bytes | None = None) -> AsyncIterator
 
 
 @pytest.mark.parametrize("size", [0, 1, 4096, 32767, 32768, 200_000, 4 * MiB])
-async def test_echo(size: int) -> None:
+async def test_echo_request_round_trips(size: int) -> None:
     server = Server(verifier=None)
     server.handle(MessageType.CHUNK_WRITE, lambda r: r.reply(r.meta, r.payload), scope="any")
     data = bytes(range(256)) * (size // 256 + 1)
@@ -45,7 +45,7 @@ async def test_echo(size: int) -> None:
     assert server.inflight == 0 and server.inflight_bytes == 0
 
 
-async def test_an_answer_is_told_once_and_its_mistakes_are_its_own() -> None:
+async def test_reply_callback_runs_once_and_its_exceptions_are_isolated() -> None:
     server = Server(verifier=None)
     server.handle(MessageType.CHUNK_READ, lambda request: request.reply(request.meta), scope="any")
     told: list[object] = []
@@ -66,7 +66,7 @@ async def test_an_answer_is_told_once_and_its_mistakes_are_its_own() -> None:
     assert isinstance(told[-1], Unavailable) and len(told) == 3, "the channel is closed"
 
 
-def test_an_answer_that_was_told_holds_nothing() -> None:
+def test_completed_call_releases_its_callback() -> None:
     """What a call refers to, such as its payload, is gone with it, and not only when garbage is collected."""
 
     class Call:
@@ -83,7 +83,7 @@ def test_an_answer_that_was_told_holds_nothing() -> None:
     assert answer.done() and remains() is None
 
 
-async def test_errors_travel_whole() -> None:
+async def test_errors_reach_the_client_with_all_fields() -> None:
     server = Server(verifier=None)
 
     def handler(request: Request) -> None:
@@ -100,7 +100,7 @@ async def test_errors_travel_whole() -> None:
             await channel.call(MessageType.CHUNK_INFO, b"", timeout=10)
 
 
-async def test_token_needed() -> None:
+async def test_server_requires_a_token() -> None:
     keyring = Keyring.generate()
     server = Server(verifier=TokenVerifier(keyring))
     server.handle(MessageType.CHUNK_INFO, lambda r: r.reply(b"ok"), scope="volume")
@@ -128,7 +128,7 @@ async def test_request_of_a_newer_version_is_refused_and_the_connection_stays(mo
     assert not server.violations
 
 
-async def test_a_server_whose_handlers_are_not_there_yet_asks_to_repeat() -> None:
+async def test_server_returns_a_retryable_error_before_its_handlers_are_registered() -> None:
     """A chunkserver listens before it is registered; its peers and clients must not take that for the end."""
     server = Server(verifier=None)
     server.not_ready = "the chunkserver is starting"

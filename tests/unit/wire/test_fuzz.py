@@ -154,7 +154,7 @@ def resident() -> int:
         return int(file.read().split()[1]) * resource.getpagesize()
 
 
-def test_malformed_streams() -> None:
+def test_server_survives_malformed_streams() -> None:
     print(f"CURVE_FUZZ_SEED={SEED}")
     uvloop.run(_malformed_streams())
 
@@ -205,7 +205,7 @@ async def _malformed_streams() -> None:
     await server.stop()
 
 
-def test_malformed_replies() -> None:
+def test_client_survives_malformed_replies() -> None:
     """The client's end survives the same: its calls fail, nothing else happens."""
     print(f"CURVE_FUZZ_SEED={SEED}")
 
@@ -232,7 +232,7 @@ def test_malformed_replies() -> None:
 
 
 @pytest.mark.parametrize("authenticated", [False, True])
-async def test_no_memory_before_the_checks(authenticated: bool) -> None:
+async def test_no_buffer_is_allocated_before_the_frame_header_is_validated(authenticated: bool) -> None:
     """A header alone must not make the server allocate what it announces, unless it is admitted and within limits."""
     keyring = Keyring.generate()
     token = keyring.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=4e9)
@@ -264,7 +264,7 @@ async def test_no_memory_before_the_checks(authenticated: bool) -> None:
         tracemalloc.stop()
 
 
-def test_header_layout() -> None:
+def test_frame_header_has_the_expected_layout() -> None:
     assert HEADER.size == 28
     frame = encode(16, b"meta", b"payload", flags=1, status=2, request_id=3)
     magic, version, flags, kind, status, request_id, meta, payload, _crc = struct.unpack("<HBBHHQIII", frame[:28])

@@ -43,7 +43,7 @@ async def until(condition: Callable[[], bool], timeout: float = 30) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_overloaded_by_count_is_said_at_once() -> None:
+async def test_request_over_the_count_limit_is_rejected_immediately() -> None:
     held: list[Request] = []
     server = Server(verifier=None, max_inflight=4)
     server.handle(INFO, held.append, scope="any")
@@ -67,7 +67,7 @@ async def test_overloaded_by_count_is_said_at_once() -> None:
 
 
 @pytest.mark.parametrize("size", [8 * KiB, MiB])
-async def test_overloaded_by_bytes(size: int) -> None:
+async def test_request_over_the_byte_limit_is_rejected(size: int) -> None:
     held: list[Request] = []
     server = Server(verifier=None, max_inflight_bytes=3 * size)
     server.handle(WRITE, held.append, scope="any")
@@ -93,7 +93,7 @@ async def test_a_lone_request_over_the_byte_limit_is_served() -> None:
         assert (await channel.call(WRITE, b"", bytes(MiB), timeout=30)).meta == b"%d" % MiB
 
 
-async def test_deadlines() -> None:
+async def test_calls_fail_at_their_deadline() -> None:
     held: list[Request] = []
     server = Server(verifier=None)
     server.handle(INFO, held.append, scope="any")
@@ -116,7 +116,7 @@ async def test_deadlines() -> None:
         assert (await channel.call(MessageType.PING, b"", timeout=30)).meta == b""
 
 
-async def test_deadline_while_connecting() -> None:
+async def test_deadline_applies_while_connecting() -> None:
     with socket.socket() as silent:  # accepts nothing: the backlog is full after a few connections
         silent.bind(("127.0.0.1", 0))
         silent.listen(0)
@@ -134,7 +134,7 @@ async def test_deadline_while_connecting() -> None:
             filler.close()
 
 
-async def test_handler_mistakes() -> None:
+async def test_handler_bugs_are_returned_as_errors() -> None:
     server = Server(verifier=None)
 
     def broken(request: Request) -> None:
@@ -168,7 +168,7 @@ async def test_handler_mistakes() -> None:
     assert server.inflight == 0
 
 
-async def test_connection_lost_and_made_again() -> None:
+async def test_channel_reconnects_after_connection_loss() -> None:
     held: list[Request] = []
     server = Server(verifier=None)
     server.handle(INFO, held.append, scope="any")
@@ -201,7 +201,7 @@ async def test_connection_lost_and_made_again() -> None:
     await second.stop()
 
 
-async def test_posts_arrive_in_order() -> None:
+async def test_one_way_messages_arrive_in_order() -> None:
     seen: list[int] = []
     server = Server(verifier=None, max_inflight=1)
     server.handle(MessageType.RAFT_BATCH, lambda request: seen.append(int(bytes(request.meta))), scope="cluster")
@@ -216,7 +216,7 @@ async def test_posts_arrive_in_order() -> None:
     assert seen == list(range(500))
 
 
-async def test_large_metas() -> None:
+async def test_large_frame_metadata_is_handled_within_limits() -> None:
     sizes: list[tuple[int, int]] = []
     server = Server(verifier=None)
     server.handle(
@@ -232,7 +232,7 @@ async def test_large_metas() -> None:
     assert sizes == wanted
 
 
-async def test_a_client_that_does_not_read_is_not_served_further() -> None:
+async def test_server_applies_backpressure_to_a_client_that_does_not_read() -> None:
     served = 0
     data = bytes(MiB)
 
@@ -262,7 +262,7 @@ async def test_a_client_that_does_not_read_is_not_served_further() -> None:
     await server.stop()
 
 
-async def test_a_server_that_does_not_read_is_not_sent_without_end() -> None:
+async def test_client_bounds_data_sent_to_a_server_that_does_not_read() -> None:
     accepted = []  # the event loop does not hold a connection that is not read: a garbage collection would close it
 
     async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -292,7 +292,7 @@ async def test_a_server_that_does_not_read_is_not_sent_without_end() -> None:
     deaf.close()
 
 
-async def test_several_connections() -> None:
+async def test_channel_uses_several_connections() -> None:
     peers = set()
     server = Server(verifier=None)
 
@@ -313,7 +313,7 @@ async def test_several_connections() -> None:
     await server.stop()
 
 
-async def test_connection_limit_and_silent_connections() -> None:
+async def test_server_limits_connections_and_closes_silent_ones() -> None:
     server = Server(verifier=None, max_connections=2)
     port = await server.start("127.0.0.1", 0)
     kept = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]

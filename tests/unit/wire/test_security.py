@@ -46,7 +46,7 @@ async def outcome(channel: Channel, kind: int) -> str:
         return f"{error.code}: {error.what}"
 
 
-async def test_scopes() -> None:
+async def test_token_scope_limits_allowed_requests() -> None:
     keyring = Keyring.generate()
     async with guarded(TokenVerifier(keyring)) as (_server, port):
         tokens = {
@@ -78,7 +78,7 @@ async def test_scopes() -> None:
     }
 
 
-async def test_the_refusal_says_why() -> None:
+async def test_token_rejection_states_the_reason() -> None:
     keyring = Keyring.generate()
     async with guarded(TokenVerifier(keyring)) as (_server, port):
         expired = keyring.sign(volume_scope(1), epoch=1, rights="r", expires=5.0)
@@ -87,7 +87,7 @@ async def test_the_refusal_says_why() -> None:
         await pool.close()
 
 
-async def test_expiry_and_renewal_on_a_living_connection() -> None:
+async def test_token_expires_and_is_renewed_on_an_open_connection() -> None:
     clock = ManualClock()
     keyring = Keyring.generate()
 
@@ -120,7 +120,7 @@ class SetWrong(ManualClock):
 
 
 @pytest.mark.parametrize("wrong_at_hello", [False, True])
-async def test_a_token_refused_while_the_clock_was_wrong_counts_again(wrong_at_hello: bool) -> None:
+async def test_token_rejected_during_clock_skew_is_accepted_afterwards(wrong_at_hello: bool) -> None:
     """The peer sees nothing wrong with its token: it would be refused until it renews it."""
     clock = SetWrong()
     keyring = Keyring.generate()
@@ -148,7 +148,7 @@ async def test_a_token_refused_while_the_clock_was_wrong_counts_again(wrong_at_h
         await pool.close()
 
 
-async def test_nothing_said_in_time() -> None:
+async def test_connection_without_a_timely_handshake_is_closed() -> None:
     async with guarded(TokenVerifier(Keyring.generate()), hello_timeout=0.1) as (server, port):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         assert b"did not send HELLO in time" in await asyncio.wait_for(reader.read(), 30)
@@ -156,7 +156,7 @@ async def test_nothing_said_in_time() -> None:
         assert server.violations == 0
 
 
-async def test_connections_whose_token_stays_refused_end(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_is_closed_when_its_token_stays_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "_SWEEP_INTERVAL", 0.05)
     keyring = Keyring.generate()
     hello = msgspec.msgpack.encode({"token": b"x" * 40, "client": "anybody"})
@@ -173,7 +173,7 @@ async def test_connections_whose_token_stays_refused_end(monkeypatch: pytest.Mon
         writer.close()
 
 
-def test_verifier() -> None:
+def test_verifier_accepts_only_valid_tokens() -> None:
     clock = ManualClock()
     keyring = Keyring.generate()
     verifier = TokenVerifier(keyring, clock)
@@ -193,7 +193,7 @@ def test_verifier() -> None:
         verifier.verify(token)
 
 
-def test_identity_check() -> None:
+def test_identity_check_enforces_volume_epoch_and_access_mode() -> None:
     reader = Identity(VOLUME, 9, 4, "r", 0.0)
     writer = Identity(VOLUME, 9, 4, "rw", 0.0)
     other = Identity("filesystem", 9, 4, "rw", 0.0)
@@ -205,7 +205,7 @@ def test_identity_check() -> None:
     Identity(CLUSTER_SCOPE, 0, 0, "rw", 0.0).check(VOLUME, 1234, write=True, epoch=9)
 
 
-def test_keyring_file_and_rotation(tmp_path: Path) -> None:
+def test_keyring_file_is_reloaded_after_key_rotation(tmp_path: Path) -> None:
     clock = ManualClock()
     path = tmp_path / "keyring.json"
     signer = Keyring.generate()
@@ -239,7 +239,7 @@ def test_keyring_file_and_rotation(tmp_path: Path) -> None:
     "text", ["", "[]", '{"active": "k1"}', '{"active": "k2", "keys": {"k1": "AAAAAAAAAAAAAAAAAAAAAAAAAAA="}}',
              json.dumps({"active": "k1", "keys": {"k1": "AAAA"}}), '{"active": "k1", "keys": {"k1": "***"}}'],
 )  # fmt: skip
-def test_bad_keyring_files(tmp_path: Path, text: str) -> None:
+def test_invalid_keyring_files_are_rejected(tmp_path: Path, text: str) -> None:
     path = tmp_path / "keyring.json"
     path.write_text(text)
     with pytest.raises(ConfigError) as caught:
@@ -288,14 +288,14 @@ async def test_mutual_tls_follows_rotated_files(tmp_path: Path) -> None:
     await server.stop()
 
 
-def test_unusable_tls_files(tmp_path: Path) -> None:
+def test_unusable_tls_files_are_rejected(tmp_path: Path) -> None:
     files = Authority().issue(tmp_path, "x")
     files.cert.write_text("nonsense")
     with pytest.raises(ConfigError, match="cannot use this TLS file"):
         ChannelPool(token=None, client="x", tls=files)
 
 
-async def test_a_good_client_gets_in_although_forged_tokens_hold_all_connections() -> None:
+async def test_valid_client_connects_although_forged_tokens_occupy_all_connections() -> None:
     keyring = Keyring.generate()
     hello = msgspec.msgpack.encode({"token": b"x" * 40, "client": "anybody"})
     good = keyring.sign(volume_scope(5), epoch=1, rights="rw", expires=4e9)
