@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile
 from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests import Reserve
@@ -60,7 +60,7 @@ class Admission:
     """
 
     def __init__(
-        self, partitions: Partitions, files: dict[int, OpenFile], start_flush: Callable[[OpenFile], None]
+        self, partitions: MetadataClient, files: dict[int, OpenFile], start_flush: Callable[[OpenFile], None]
     ) -> None:
         self._partitions = partitions
         self._files = files

@@ -24,7 +24,7 @@ from curve_storage.errors import CurveError, NoSpace
 from curve_storage.fs.client.data.base_version import Basis
 from curve_storage.fs.client.data.object_io import RecordObjects, all_or_undone
 from curve_storage.fs.client.data.staging import Stage
-from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import batches_of
 from curve_storage.fs.client.write_behind.client import WriteBehind
 from curve_storage.fs.client.write_behind.small_files import Cargo
@@ -92,7 +92,9 @@ def _cut_unreadable(folder: Path) -> set[str]:
     return missing
 
 
-async def staged_writes(folder: Path, partitions: Partitions, objects: RecordObjects, but: Container[str] = ()) -> None:
+async def staged_writes(
+    folder: Path, partitions: MetadataClient, objects: RecordObjects, but: Container[str] = ()
+) -> None:
     """Commit or reject each staging file, then remove it. Call this after the journals have been sent."""
     numbers: defaultdict[int, list[int]] = defaultdict(list)
     for name in os.listdir(folder) if folder.exists() else ():
@@ -107,7 +109,7 @@ async def staged_writes(folder: Path, partitions: Partitions, objects: RecordObj
 class _File:
     """Recovers the staging files of one inode, in order."""
 
-    def __init__(self, node: int, partitions: Partitions, objects: RecordObjects) -> None:
+    def __init__(self, node: int, partitions: MetadataClient, objects: RecordObjects) -> None:
         self._node = node
         self._partitions = partitions
         self._objects = objects

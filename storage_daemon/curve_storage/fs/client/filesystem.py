@@ -32,7 +32,7 @@ from curve_storage.fs.client.cache.disk_cache import Cache
 from curve_storage.fs.client.data import staging
 from curve_storage.fs.client.data.object_io import RecordObjects
 from curve_storage.fs.client.handles import Handles
-from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile, errno_of
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import LARGEST, Inode
@@ -103,7 +103,7 @@ class Filesystem:
     kernel: Kernel
 
     def __init__(
-        self, partitions: Partitions, objects: RecordObjects, folder: Path, clock: Clock, cache: Cache | None = None
+        self, partitions: MetadataClient, objects: RecordObjects, folder: Path, clock: Clock, cache: Cache | None = None
     ) -> None:
         self.cache = cache
         self.partitions = partitions

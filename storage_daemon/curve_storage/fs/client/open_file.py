@@ -31,7 +31,7 @@ from curve_storage.fs.client.data.base_version import Basis
 from curve_storage.fs.client.data.object_io import RecordObjects, all_or_undone
 from curve_storage.fs.client.data.reader import Content
 from curve_storage.fs.client.data.staging import Stage, forget_for_good
-from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import CARRIED, CHUNK, INLINE, Inode, Record
 from curve_storage.fs.protocol.requests import (
     MOST_RECORDS,
@@ -75,7 +75,7 @@ class OpenFile:
         self,
         node: int,
         folder: Path,
-        partitions: Partitions,
+        partitions: MetadataClient,
         objects: RecordObjects,
         on_changed: Callable[[Inode], None],
         on_dropped: Callable[[OpenFile, Exception], None],

@@ -23,6 +23,7 @@ from curve_storage.fs.client.data.object_io import RecordObjects
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.kept_writes import Aside
 from curve_storage.fs.client.meta.access_grant import FileGrant
+from curve_storage.fs.client.meta.client import Partitions
 from curve_storage.fs.client.write_behind.client import WriteBehind
 from curve_storage.fs.client.write_behind.small_files import Cargo
 from curve_storage.fs.mount.fuse_ops import HANDLERS, FileRequests
@@ -55,7 +56,8 @@ class Mount:
         self._grant = grant
         self._read_only = mount.read_only
         self.stall = StallMonitor(cluster.clock, grant.where)
-        self._partitions = WriteBehind(cluster, grant, self.stall, session=mount.id)
+        self._remote = Partitions(cluster, grant, self.stall, session=mount.id, patience=None)
+        self._partitions = WriteBehind(self._remote)
         self._objects = RecordObjects(grant.store(cluster), self._partitions, self.stall, grant.generation)
         self._filesystem: Filesystem | None = None
         self._late_limit = LATE_LIMIT
@@ -129,7 +131,7 @@ class Mount:
         filesystem = self._filesystem
         assert filesystem is not None
         filesystem.kernel = session
-        self._partitions.settled = lambda: session.settled and filesystem.settled
+        self._remote.settled = lambda: session.settled and filesystem.settled
         self._chores.start(read_only=self._read_only)
 
     async def finish(self) -> None:
@@ -195,7 +197,7 @@ class Mount:
 
     async def close(self) -> None:
         self.stop()
-        await self._partitions.close()
+        await self._remote.close()
         await self._grant.close()
 
 

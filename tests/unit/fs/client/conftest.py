@@ -163,8 +163,11 @@ async def mount(world: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Ca
     ) -> Client:
         filesystem = SimpleNamespace(id=1, partitions=[SimpleNamespace(number=0, pool_id=1, copyset_id=1)])
         grant: Any = SimpleNamespace(filesystem=filesystem, where="test", generation=generation)
-        made.append(WriteBehind(SimpleNamespace(clock=clock), grant, StallMonitor(clock, "test"), session=session))
-        made[-1].settled = lambda: settled
+        remote = Partitions(
+            SimpleNamespace(clock=clock), grant, StallMonitor(clock, "test"), session=session, patience=None
+        )
+        remote.settled = lambda: settled
+        made.append(WriteBehind(remote))
         (folder := world.folder / f"mount{session}").mkdir(exist_ok=True)
         await made[-1].change(ROOT, r.Renew())
         if recovered:

@@ -15,7 +15,6 @@ from curve_storage.clock import SystemClock
 from curve_storage.errors import StoreReadOnly
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.kept_writes import Aside
-from curve_storage.fs.client.meta import client as partitions
 from curve_storage.fs.client.write_behind.lease_policy import BUSY, FIRST_REST, LeasePolicy
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition
@@ -318,7 +317,7 @@ async def test_a_late_journal_is_not_refused_for_a_file_that_it_only_lets_go(mou
 async def test_a_journal_that_the_metaservers_do_not_know_is_not_taken_for_stored(mount: Mount) -> None:
     one = await mount(1)
     work = await one.busy_in(b"a")
-    await partitions.Partitions.change(one.behind, ROOT, r.GiveBack())
+    await one.behind.remote.change(ROOT, r.GiveBack())
     with pytest.raises(OSError) as raised:
         await one.behind.sync(await one.make(work, b"dropped"))
     assert raised.value.errno == errno.EIO

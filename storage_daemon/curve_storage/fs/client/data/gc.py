@@ -8,7 +8,7 @@ from curve_storage.aio import eager
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.data.object_io import names_of
-from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.requests import Garbage, Sweep
 from curve_storage.objectstore.api import MARK, ObjectStore
 
@@ -16,7 +16,7 @@ MAX_CONCURRENT_DELETIONS: Final = 8
 
 
 async def delete_batch(
-    store: ObjectStore, partitions: Partitions, first: int, batch: list[Garbage]
+    store: ObjectStore, partitions: MetadataClient, first: int, batch: list[Garbage]
 ) -> CurveError | None:
     """Delete the objects of a batch, and report the result to the partition that contains `partition_ino`.
 

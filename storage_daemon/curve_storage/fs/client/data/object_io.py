@@ -18,7 +18,7 @@ from curve_storage.aio import eager
 from curve_storage.client.retry import Backoff
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, Unavailable
-from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import BLOCK, PIECE, Objects, Record
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.units import MiB
@@ -61,7 +61,7 @@ class RecordObjects:
         healthy: Whether the most recent upload succeeded.
     """
 
-    def __init__(self, store: ObjectStore, partitions: Partitions, stall: StallMonitor, generation: int) -> None:
+    def __init__(self, store: ObjectStore, partitions: MetadataClient, stall: StallMonitor, generation: int) -> None:
         self.store = store
         self.works = False
         self._session = partitions.session

@@ -11,7 +11,7 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, NotFound
 from curve_storage.fs.client.data.extents import Extents
 from curve_storage.fs.client.data.object_io import RecordObjects
-from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import BLOCK, CHUNK, LARGEST, Inode, Record
 from curve_storage.fs.protocol.requests import GetInode, GetRecords, NextChunk
 
@@ -43,7 +43,7 @@ class Content:
         inode: The newest known inode. No read returns content older than this.
     """
 
-    def __init__(self, node: int, partitions: Partitions, objects: RecordObjects) -> None:
+    def __init__(self, node: int, partitions: MetadataClient, objects: RecordObjects) -> None:
         self.node = node
         self.inode: Inode | None = None
         self._partitions = partitions

@@ -1,4 +1,4 @@
-"""Send requests to the partitions of one file system, and retry them until they are answered.
+"""The interface to a file system's metadata, and the client that sends every request to the metaservers.
 
 Commands are numbered so that retries are applied exactly once. See `fs.metadata.sessions`.
 """
@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import Callable, Container
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Container
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import ANY_LENGTH, GroupCaller
 from curve_storage.client.sequence import Attempts, Sequence
 from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.clock import Clock
 from curve_storage.errors import Cancelled, CurveError, Unavailable
 from curve_storage.fs.client.kept_writes import Aside
 from curve_storage.fs.client.meta.access_grant import FileGrant
@@ -45,12 +47,82 @@ _RESERVATION_POLL_SECONDS: Final = 0.05
 _WORDS: Final = {META_OP: "metadata command", META_READ: "metadata query"}
 
 
-class Partitions:
-    """session: the mount's id, 0 for an administrator. patience: seconds for a request, None without end. settled: see
-    `Head`. Requests raise OSError for an errno that is not `expected`, and what `GroupCaller.call` raises."""
+class MetadataClient(ABC):
+    """Runs queries and commands on the metadata of one file system.
 
+    `RemoteMetadataClient` sends each request to the metaservers. `WriteBehindClient` wraps it and serves requests for
+    leased inodes locally. The methods about journals default to the behaviour of a client that has none.
+
+    A request raises OSError if its reply has an errno that is not in `expected`, and CurveError if it gets no reply.
+
+    Attributes:
+        session: The mount's ID, or 0 for an administrator.
+        calls: The transport to the metaservers. It also records the error that has stopped the client.
+    """
+
+    session: int
+    clock: Clock
+    calls: GroupCaller
     aside: Aside | None = None
-    """Where refused writes are kept. Without it they are dropped."""
+    """Where rejected writes are kept for export. Without it they are dropped."""
+
+    @property
+    @abstractmethod
+    def firsts(self) -> list[int]:
+        """One inode number for each partition, with which a request can be addressed to that partition."""
+
+    @abstractmethod
+    async def ask(self, node: int, query: Query, *, expected: Container[int] = ()) -> Reply:
+        """Run a query. `ino` is the inode that it concerns, or otherwise any inode of the partition."""
+
+    @abstractmethod
+    async def change(self, node: int, command: Command, unique: int = 0, *, expected: Container[int] = ()) -> Reply:
+        """Run a command exactly once.
+
+        `request_id` identifies the FUSE request that the calling coroutine serves, or is 0. The reply stays cached
+        under that ID until the coroutine has finished, so that the next data process gets the same reply.
+        """
+
+    @abstractmethod
+    def stop(self) -> None:
+        """Stop sending. Replies that the kernel has not received stay cached for the next data process."""
+
+    def carries(self, node: int, end: int) -> bool:
+        """Return whether `journal_with_data` may be called now for data of this file that ends at offset `end`."""
+        return False
+
+    def carry(self, command: Write, unique: int) -> Reply | None:
+        """Journal a write whose slices contain their data, which may be up to MAX_JOURNALED_DATA bytes.
+
+        Returns None if nothing was done. The caller must then upload the data and use `execute`.
+        """
+        return None
+
+    async def sync(self, node: int) -> None:
+        """Wait until all changes so far are durable. Raises EIO if journaled changes of this inode were lost."""
+        return None
+
+    def tell_loss(self, node: int) -> None:
+        """Raise EIO, once, if journaled changes of this inode were lost."""
+        return None
+
+    def keep_aside(self, path: Path) -> None:
+        """Keep a rejected journal or staging file for an administrator to export."""
+        if self.aside is not None:
+            self.aside.keep(path)
+
+
+class Partitions(MetadataClient):
+    """Sends each request to the leader of its partition, and retries until it is answered.
+
+    `timeout` limits each request, in seconds; None retries forever.
+
+    Attributes:
+        settled: Returns the current value for `RequestHeader.settled`.
+    """
+
+    on_own_lease: Callable[[int, Leased], Awaitable[None]] | None = None
+    """Resolves a conflict with a lease of this very mount, given an inode of the partition and the conflict."""
 
     def __init__(
         self, cluster: Cluster, grant: FileGrant, stall: StallMonitor, *, session: int = 0, patience: float | None
@@ -68,11 +140,13 @@ class Partitions:
 
     @property
     def firsts(self) -> list[int]:
-        """A node's number for each partition, by which requests find it."""
         return [number << NODE_BITS | ROOT for number in self._groups]
 
+    @property
+    def filesystem_id(self) -> int:
+        return self._grant.filesystem.id
+
     async def ask(self, node: int, query: Query, *, expected: Container[int] = ()) -> Reply:
-        """node: any of the partition."""
         await eager.in_a_task()
         head = self._head(node)
         packed, payload = head.pack(), encode(query)
@@ -87,7 +161,6 @@ class Partitions:
             await self._wait_for(node, reply.leased)
 
     async def change(self, node: int, command: Command, unique: int = 0, *, expected: Container[int] = ()) -> Reply:
-        """unique: the kernel's name for the request that this errand serves, and has answered when it is over."""
         await eager.in_a_task()
         while (reply := await self._attempt(self._head(node), command, unique)).leased is not None:
             if reply.leased.lease:
@@ -127,39 +200,22 @@ class Partitions:
 
     async def _wait_for(self, node: int, leased: Leased) -> None:
         """Recall a lease and wait until it has ended. `ino` is any inode of its partition."""
+        if leased.session == self.session and self.on_own_lease is not None:
+            await self.on_own_lease(node, leased)
+            return
         key, deadline, ticked = self.calls.next_key(), self.calls.deadline(), self.clock.monotonic()
         reason, delay = f"mount {leased.session:016x} to release its lease, for at most {LEASE_TTL:g} s", 0.002
         try:
-            while (await Partitions.ask(self, node, Recall(leased.lease, leased.node))).more:
+            while (await self.ask(node, Recall(leased.lease, leased.node))).more:
                 await self.calls.pause(key, delay, deadline, reason, Unavailable(reason))
                 delay = min(1.5 * delay, 0.1)
                 if self.clock.monotonic() - ticked >= 1.0:
+                    ticked = self.clock.monotonic()
                     # Send a command that changes nothing. If no mount is active, nothing else advances the partition's
                     # clock.
-                    ticked = self.clock.monotonic()
-                    await Partitions.change(self, node, Renew() if self.session else SetQuota(None, None))
+                    await self.change(node, Renew() if self.session else SetQuota(None, None))
         finally:
             self._stall.done(key)
-
-    def carries(self, node: int, end: int) -> bool:
-        """Whether `carry` may be called now, for data of this file that end at this offset."""
-        return False
-
-    def carry(self, command: Write, unique: int) -> Reply | None:
-        """As `change`, but its records have all their data, up to CARRIED. None: nothing was done, the store has to
-        get them first."""
-        return None
-
-    async def sync(self, node: int) -> None:
-        """All changes so far are durable. EIO: some of this node are lost."""
-
-    def keep_aside(self, path: Path) -> None:
-        """Keeps a refused journal or stage for the administrator."""
-        if self.aside is not None:
-            self.aside.keep(path)
-
-    def tell_loss(self, node: int) -> None:
-        """EIO, once, when changes of this node were lost."""
 
     def _head(self, node: int) -> Head:
         partition = node >> NODE_BITS
@@ -168,7 +224,6 @@ class Partitions:
         return Head(self._groups[partition], self._grant.filesystem.id, partition, self.session)
 
     def stop(self) -> None:
-        """Nothing more is sent: answers that this process has not passed on stay for its successor."""
         self.calls.die(Cancelled("the file system is closed", where=self._grant.where))
 
     async def close(self) -> None:

@@ -16,10 +16,7 @@ from typing import Final, get_args
 
 from curve_storage.aio import eager
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.client.cluster import Cluster
-from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.fs.client.meta.access_grant import FileGrant
-from curve_storage.fs.client.meta.client import ANY_ERRNO, Partitions, checked
+from curve_storage.fs.client.meta.client import MetadataClient, Partitions, checked
 from curve_storage.fs.client.write_behind.journal import Journal
 from curve_storage.fs.client.write_behind.lease import Home, Lease
 from curve_storage.fs.client.write_behind.lease_policy import LeasePolicy
@@ -51,18 +48,22 @@ _LOCAL: Final = frozenset({r.Lookup, r.GetInode, r.GetXattr, r.GetRecords, r.Nex
 _AFTER_JOURNALS: Final = frozenset({r.List, r.GetUsage})
 
 
-class WriteBehind(Partitions):
+class WriteBehind(MetadataClient):
     """A metadata client that applies changes locally while the mount holds a lease.
 
     Operations on leased inodes are applied to an in-memory copy, appended to a journal and sent to the metaserver in
-    batches. All other operations go directly to the metaserver.
+    batches. All other operations are passed to `remote`, which must not be used for commands directly.
 
     Call `recover` before the first request. Until then the client acquires no leases, and every operation is
     synchronous.
     """
 
-    def __init__(self, cluster: Cluster, grant: FileGrant, stall: StallMonitor, *, session: int) -> None:
-        super().__init__(cluster, grant, stall, session=session, patience=None)
+    def __init__(self, remote: Partitions) -> None:
+        self.session = remote.session
+        self.clock = remote.clock
+        self.calls = remote.calls
+        self.remote = remote
+        remote.on_own_lease = self._resolve_own_lease
         self._leases: tuple[Lease, ...] = ()
         self._takes_leases = False
         self._cargo: Cargo | None = None
@@ -74,6 +75,10 @@ class WriteBehind(Partitions):
         self._inherited: list[Journal] = []
         self._answers: dict[int, Reply] = {}
         """The replies in the journals of earlier data processes, by request ID."""
+
+    @property
+    def firsts(self) -> list[int]:
+        return self.remote.firsts
 
     async def recover(
         self, folder: Path, cargo: Cargo | None = None, *, take_leases: bool = True, but: Container[str] = ()
@@ -99,18 +104,14 @@ class WriteBehind(Partitions):
             self._answers |= {line.unique: line.reply for line in await lease.recover() if line.unique}
             self._inherited.append(lease.journal)
         for first in self.firsts:
-            await super().change(first, r.GiveBack())
+            await self.remote.change(first, r.GiveBack())
         self._takes_leases = take_leases
 
     def _home(self, first: int) -> Home:
-        return Home(
-            self._grant.filesystem.id, first >> NODE_BITS, self.clock,
-            send=lambda command: Partitions.change(self, first, command, expected=ANY_ERRNO),
-            ask=lambda query: Partitions.ask(self, first, query),
-            stopped=lambda: self.calls.dead is not None,
-            on_wanted=lambda directory: self._policy.wanted(directory, self.clock.monotonic()),
-            on_lost=self._lose, on_refused=self.keep_aside,
-        )  # fmt: skip
+        return Home(self.remote, first, on_wanted=self._on_contention, on_lost=self._lose, on_refused=self.keep_aside)
+
+    def _on_contention(self, directory: int) -> None:
+        self._policy.wanted(directory, self.clock.monotonic())
 
     def _lease(self, home: Home, number: int) -> Lease:
         return Lease(number, home, Journal(self._journals / f"{home.partition}.{number}"), self._cargo)
@@ -149,7 +150,7 @@ class WriteBehind(Partitions):
         if any(node in lease.leaving for lease in self._leases):
             await self._sent()
         while True:
-            reply = await super().ask(node, query, expected=expected)
+            reply = await self.remote.ask(node, query, expected=expected)
             if self._brought_up_to_date(reply, with_records=type(query) is r.GetRecords):
                 return reply
             await self._sent()
@@ -189,14 +190,14 @@ class WriteBehind(Partitions):
         if decode_inode(holding.inode).entries <= min(holding.missed * _NAMES_FOR_A_QUESTION, _MOST_NAMES):
             holding.missed, after, more = 0, b"", True
             while more:
-                reply = await super().ask(directory, r.GetEntries(directory, after))
+                reply = await self.remote.ask(directory, r.GetEntries(directory, after))
                 for after, entry in reply.pairs:
                     holding.learn(after, entry)
                 lease.looked_up += len(reply.pairs)
                 more = reply.more
             holding.whole = True
         else:
-            reply = await super().ask(directory, r.GetEntry(directory, name))
+            reply = await self.remote.ask(directory, r.GetEntry(directory, name))
             holding.learn(name, r.encode(Entry(reply.nodes[0], reply.number)) if reply.nodes else None)
             lease.looked_up += 1
         self._bound_memory()
@@ -214,7 +215,7 @@ class WriteBehind(Partitions):
             await self._let_go(node)
         elif kind is r.Renew:
             self._forget_inherited()
-        return await super().change(node, command, unique, expected=expected)
+        return await self.remote.change(node, command, unique, expected=expected)
 
     def carries(self, node: int, end: int) -> bool:
         lease = self._holder(node)
@@ -272,7 +273,7 @@ class WriteBehind(Partitions):
         metaservers can recognize those as duplicates.
         """
         asks = all(self._policy.asks(each, self.clock.monotonic()) for each in (node, directory))
-        if not (self._takes_leases and asks and self.settled()):
+        if not (self._takes_leases and asks and self.remote.settled()):
             return False
         home = self._homes.get(node >> NODE_BITS)
         async with self._acquiring:
@@ -321,23 +322,20 @@ class WriteBehind(Partitions):
                 await lease.round()
         await self._sent()
 
-    async def _wait_for(self, node: int, leased: r.Leased) -> None:
-        """Resolve a lease conflict: release the inode or lease if it is this mount's, or else wait for its holder."""
-        if leased.session != self.session:
-            return await super()._wait_for(node, leased)
+    async def _resolve_own_lease(self, node: int, leased: r.Leased) -> None:
+        """Release the inode or the lease of this mount that has blocked one of its own remote requests."""
         async with self._acquiring:
             lease = self._numbered(node, leased.lease)
             # The lease has just ended, or the reply that granted it never arrived.
             if lease is None:
                 await self._homes[node >> NODE_BITS].send(r.Replay(leased.lease, 0, [], last=True))
-                return None
+                return
         if leased.node in lease.held.nodes or leased.node in lease.leaving:
             await self._let_go(leased.node)
         else:
             if not leased.node:
                 self._policy.wanted(0, self.clock.monotonic())
             await lease.ended()
-        return None
 
     # ---- Durability
 
@@ -377,13 +375,13 @@ class WriteBehind(Partitions):
 
     def _forget_inherited(self) -> None:
         """Delete the journals of earlier data processes once the kernel can no longer resend their requests."""
-        if self._inherited and self.settled() and self.calls.dead is None:
+        if self._inherited and self.remote.settled() and self.calls.dead is None:
             self._answers.clear()
             while self._inherited:
                 self._inherited.pop().remove()
 
     def stop(self) -> None:
-        super().stop()
+        self.remote.stop()
         if self._cargo is not None:
             self._cargo.stop()
         self._tasks.cancel()

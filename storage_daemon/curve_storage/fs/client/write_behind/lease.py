@@ -7,17 +7,16 @@ A lease ends when another mount needs one of its inodes, after two idle seconds,
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
 from curve_storage.aio import eager
-from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
+from curve_storage.fs.client.meta.client import ANY_ERRNO, Partitions
 from curve_storage.fs.client.write_behind import small_files
 from curve_storage.fs.client.write_behind.journal import Journal, Line
 from curve_storage.fs.client.write_behind.leased_inodes import Held
@@ -27,7 +26,7 @@ from curve_storage.fs.metadata.ops import journaled
 from curve_storage.fs.metadata.ops.journaled import UnderLease
 from curve_storage.fs.metadata.state import State
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import CARRIED
+from curve_storage.fs.protocol.model import CARRIED, NODE_BITS
 from curve_storage.fs.protocol.requests import LEASE_TTL, MOST_CHANGES, PAGE, Reply
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB
@@ -89,26 +88,46 @@ class Numbers:
             self._blocks.append(range(grant.numbers, grant.numbers + r.NUMBERS))
 
 
-@dataclass
 class Home:
-    """What the leases of one mount in one partition share, including their callbacks into the client."""
+    """What the leases of one mount in one partition share.
 
-    filesystem: int
-    partition: int
-    clock: Clock
-    send: Callable[[r.Command], Awaitable[Reply]]
-    """Sends a command to the partition. An errno is returned in the reply; other failures raise CurveError."""
-    ask: Callable[[r.Query], Awaitable[Reply]]
-    stopped: Callable[[], bool]
-    on_wanted: Callable[[int], None]
-    """Called with the directory that another mount needs, or with 0 if no particular one is concerned."""
-    on_lost: Callable[[list[int]], None]
-    """Called with the inodes whose journaled changes were rejected."""
-    on_refused: Callable[[Path], None]
-    """Called with the path of a journal that was rejected."""
-    numbers: Numbers = field(default_factory=Numbers)
-    newest: int = 0
-    """The highest lease ID that the partition has granted to this process."""
+    Args:
+        partition_ino: Any inode number of the partition.
+        on_contention: Called with the directory that another mount needs, or with 0 if it is no particular one.
+        on_lost: Called with the inodes whose journaled changes were rejected.
+        on_rejected: Called with the path of a journal that was rejected.
+    """
+
+    def __init__(
+        self,
+        remote: Partitions,
+        first: int,
+        *,
+        on_wanted: Callable[[int], None],
+        on_lost: Callable[[list[int]], None],
+        on_refused: Callable[[Path], None],
+    ) -> None:
+        self.filesystem = remote.filesystem_id
+        self.partition = first >> NODE_BITS
+        self.clock = remote.clock
+        self.on_wanted = on_wanted
+        self.on_lost = on_lost
+        self.on_refused = on_refused
+        self.numbers = Numbers()
+        self.newest = 0
+        """The highest lease ID that the partition has granted to this process."""
+        self._remote = remote
+        self._partition_ino = first
+
+    async def send(self, command: r.Command) -> Reply:
+        """Send a command to the partition. An errno is returned in the reply; other failures raise CurveError."""
+        return await self._remote.change(self._partition_ino, command, expected=ANY_ERRNO)
+
+    async def ask(self, query: r.Query) -> Reply:
+        return await self._remote.ask(self._partition_ino, query)
+
+    def is_stopped(self) -> bool:
+        return self._remote.calls.dead is not None
 
 
 class _Unsent:
@@ -405,7 +424,7 @@ class Lease:
         if self._askers:
             self._answered = asyncio.Event()
             await self._answered.wait()
-        if not self._home.stopped() and not self._abandoned:
+        if not self._home.is_stopped() and not self._abandoned:
             self.journal.remove()
 
     async def recover(self) -> list[Line]:
