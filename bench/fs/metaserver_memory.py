@@ -54,13 +54,13 @@ async def fill(replica: Machine, files: int) -> list[int]:
     """Create the files, and return the inode numbers of their directories."""
     rng, numbers, directories, logged = random.Random(1), itertools.count(1), [], 0
 
-    def do(command: r.Command, session: int = 1) -> r.Reply:
+    def do(command: r.BaseCommand[r.ReplyT], session: int = 1) -> r.ReplyT:
         nonlocal logged
         number, payload = next(numbers), r.encode(command)
         header = state_machine.header(r.Head(1, 1, 0, session, 1, number, number).pack(), time.time())
         result = replica.apply(replica.applied + 1, 1, header, memoryview(payload))
         assert isinstance(result, bytes), result
-        reply = r.decode_reply(result)
+        reply = r.decode_reply(command, result)
         assert not reply.errno, reply
         logged += len(header) + len(payload)
         return reply
@@ -99,7 +99,8 @@ def look_up(replica: Machine, directories: list[int], files: int) -> None:
     rng = random.Random(2)
     for _ in range(min(_LOOKUPS, files)):
         number = rng.randrange(files)
-        assert replica.answer(r.Head(1, 1, 0), r.Lookup(directories[number // _IN_A_DIRECTORY], name(number))).inode
+        reply = replica.answer(r.Head(1, 1, 0), r.Lookup(directories[number // _IN_A_DIRECTORY], name(number)))
+        assert isinstance(reply, r.InodeReply) and reply.inode
 
 
 async def copy(replica: Machine) -> tuple[int, float]:

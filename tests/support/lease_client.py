@@ -62,7 +62,7 @@ class Link:
         self._recalls.watch((1, 0, query.lease), lambda node: told.done() or told.set_result(node))
         node = await told
         await self.up.wait()
-        return r.Reply(more=node is not None, number=node or 0)
+        return r.WatchReply(recalled_ino=node)
 
 
 class Client:

@@ -57,9 +57,9 @@ class Ledger:
                 self.world.counts["changes behind"] += len(command.changes)
                 written = [one for each in command.changes if isinstance(each, Write) for one in each.records]
                 self.world.counts["cargo kept"] += sum(bool(one.data) and one.end > INLINE for one in written)
-                self.world.counts["journals refused"] += bool(decode_reply(result).errno)
+                self.world.counts["journals refused"] += bool(decode_reply(command, result).errno)
             elif isinstance(command, LateWrite):
-                self.world.counts["late writes refused" if decode_reply(result).errno else "late writes"] += 1
+                self.world.counts["late writes refused" if decode_reply(command, result).errno else "late writes"] += 1
         self.after_command(partition)
         if (records := partition.below(keys.RECORD)) != self._records:
             self._records = records

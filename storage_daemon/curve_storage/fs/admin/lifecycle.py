@@ -14,7 +14,16 @@ from curve_storage.fs.client.data.gc import delete_batch
 from curve_storage.fs.client.meta.access_grant import FileGrant
 from curve_storage.fs.client.meta.client import Partitions
 from curve_storage.fs.protocol.model import ROOT, Usage
-from curve_storage.fs.protocol.requests import Backlog, Drop, Format, GetChores, GetUsage, SetQuota, Sweep
+from curve_storage.fs.protocol.requests import (
+    Backlog,
+    Drop,
+    Format,
+    GetChores,
+    GetDeletionBacklog,
+    GetUsage,
+    SetQuota,
+    Sweep,
+)
 from curve_storage.objectstore.api import MARK, ObjectStore
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
@@ -230,7 +239,7 @@ async def backlog(cluster: Cluster, name: str) -> Backlog:
     total = Backlog()
     async with administered(cluster, name) as (_, partitions):
         for first in partitions.firsts:
-            part = (await partitions.ask(first, GetChores(backlog=True))).backlog or Backlog()
+            part = (await partitions.ask(first, GetDeletionBacklog())).backlog
             total = Backlog(
                 total.objects + part.objects, total.size + part.size, max(total.age_seconds, part.age_seconds)
             )
@@ -251,7 +260,7 @@ async def collect(cluster: Cluster, name: str, *, seconds: float = 20.0) -> bool
         failure: CurveError | None = None
         for first in partitions.firsts:
             await partitions.change(first, Sweep())
-            while (due := await partitions.ask(first, GetChores())).garbage or due.more:
+            while (due := await partitions.ask(first, GetChores())).garbage or due.inodes_due:
                 if cluster.clock.monotonic() >= deadline:
                     return False
                 if due.garbage and not checked:

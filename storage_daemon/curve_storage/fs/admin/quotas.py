@@ -56,10 +56,10 @@ async def create(
 async def usage(cluster: Cluster, filesystem: str, name: str) -> Usage:
     """Return the usage and limits of a quota directory. Raises NotFound if it does not exist."""
     async with administered(cluster, filesystem) as (_, partitions):
-        found = (await partitions.ask(ROOT, GetTree(_encoded(name)), expected=_ABSENT)).trees
-    if not found:
+        found = (await partitions.ask(ROOT, GetTree(_encoded(name)), expected=_ABSENT)).tree
+    if found is None:
         raise _missing(filesystem, name)
-    return found[0].usage
+    return found.usage
 
 
 async def set_quota(
@@ -81,7 +81,8 @@ async def delete(cluster: Cluster, filesystem: str, name: str) -> None:
     second are removed later by mounts or by `lifecycle.collect_garbage`.
     """
     async with administered(cluster, filesystem) as (_, partitions):
-        for tree in (await partitions.ask(ROOT, GetTree(_encoded(name)), expected=_ABSENT)).trees:
+        tree = (await partitions.ask(ROOT, GetTree(_encoded(name)), expected=_ABSENT)).tree
+        if tree is not None:
             await partitions.change(ROOT, DeleteTree(tree.node, _now(cluster)))
     # The object store may be unreachable from here. The garbage stays recorded, so it is collected later.
     with suppress(CurveError, TimeoutError):

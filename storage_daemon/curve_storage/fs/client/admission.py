@@ -137,9 +137,11 @@ class Admission:
         # If the request is cancelled, this makes `renew` release whatever it may have reserved.
         account.valid_until = asked_at
         reply = await self._partitions.change(account.node, Reserve(tree, staged, wanted))
-        account.quota_bytes = max(0, reply.number - staged)
-        account.valid_until = asked_at + _VALID_SECONDS if reply.number and (staged or wanted) else float("-inf")
-        if reply.more:
+        account.quota_bytes = max(0, reply.reserved_bytes - staged)
+        account.valid_until = (
+            asked_at + _VALID_SECONDS if reply.reserved_bytes and (staged or wanted) else float("-inf")
+        )
+        if reply.recalled:
             account.paused_until = self._now() + _RECALL_COOLDOWN_SECONDS
             for file in self._staged_in(tree):
                 if not file.flushing.locked():

@@ -70,7 +70,7 @@ class Chores:
         for _, group in itertools.groupby(nodes, lambda node: node >> NODE_BITS):
             await self._hold(list(group))
         for first in self._partitions.firsts:
-            if (await self._partitions.change(first, Renew(limit=self._limit))).more:
+            if (await self._partitions.change(first, Renew(limit=self._limit))).overdue:
                 await self._set_aside(first >> NODE_BITS)
                 await self._partitions.change(first, Renew(resume=True))
 
@@ -86,15 +86,15 @@ class Chores:
         """Find out which of these open files are unlinked, and keep those from being garbage collected."""
         for first in range(0, len(nodes), PAGE):
             reply = await self._partitions.ask(nodes[0], GetChores(nodes[first : first + PAGE]))
-            if reply.nodes:
-                await self._partitions.change(nodes[0], Renew(reply.nodes))
-                self._filesystem.open_unlinked.update(reply.nodes)
+            if reply.unlinked:
+                await self._partitions.change(nodes[0], Renew(reply.unlinked))
+                self._filesystem.open_unlinked.update(reply.unlinked)
                 # The file may have been closed while the requests were in flight.
-                for node in reply.nodes:
+                for node in reply.unlinked:
                     await self._filesystem.uncharge_if_closed(node)
 
     async def _sweep(self) -> None:
         for first in self._partitions.firsts:
-            while (due := await self._partitions.ask(first, GetChores())).garbage or due.more:
+            while (due := await self._partitions.ask(first, GetChores())).garbage or due.inodes_due:
                 if error := await delete_batch(self._filesystem.objects.store, self._partitions, first, due.garbage):
                     _log.warning("failed to delete objects; they will be retried later", reason=str(error))

@@ -154,11 +154,11 @@ class Filesystem:
         file = self.files.get(inode.node)
         return inode if file is None else file.view(inode)
 
-    async def ask(self, node: int, query: r.Query) -> Inode:
+    async def ask(self, node: int, query: r.BaseQuery[r.InodeReply]) -> Inode:
         """Send a query that returns an inode, and return the local view of that inode."""
         return self.view((await self.partitions.ask(node, query)).inode)
 
-    async def change(self, node: int, command: r.Command, unique: int) -> Inode:
+    async def change(self, node: int, command: r.BaseCommand[r.InodeReply], unique: int) -> Inode:
         """Send a command that returns an inode, and return the local view of that inode."""
         return self.view((await self.partitions.change(node, command, unique)).inode)
 

@@ -37,7 +37,6 @@ from curve_storage.fs.protocol.requests import (
     MOST_RECORDS,
     Allocate,
     Append,
-    Command,
     SetAttributes,
     SetWriteError,
     Write,
@@ -371,7 +370,7 @@ class OpenFile:
             content = isinstance(command, Allocate) or command.size is not None
             return self._changed(await self._in_steps(unique, command), by_the_kernel=content)
 
-    async def _in_steps(self, unique: int, command: Command) -> Inode | None:
+    async def _in_steps(self, unique: int, command: SetAttributes | Allocate) -> Inode | None:
         while (reply := await self._partitions.change(self.node, command, unique, expected=(errno.EINPROGRESS,))).errno:
             pass
         return reply.inode

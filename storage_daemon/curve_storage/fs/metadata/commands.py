@@ -58,7 +58,7 @@ def execute(stored: Keys, head: Head, wall: int, command: r.Command) -> Outcome:
         try:
             return Outcome(encode(_administer(partition, command)), partition.changes())
         except (OSError, Occupied) as error:
-            return Outcome(encode(ended_by(error)), {})
+            return Outcome(encode(ended_by(command, error)), {})
     session = sessions.load(partition, head.session)
     if (refusal := session.refusal(head)) is not None:
         return Outcome(refusal, {})
@@ -70,7 +70,7 @@ def execute(stored: Keys, head: Head, wall: int, command: r.Command) -> Outcome:
         try:
             reply = _change(stored, partition, session, head.session, command)
         except (OSError, Occupied) as error:
-            reply, partition = ended_by(error), Partition(stored, head.filesystem, head.partition)
+            reply, partition = ended_by(command, error), Partition(stored, head.filesystem, head.partition)
             partition.tick(wall)
         result = encode(reply)
         if reply.leased is not None:
@@ -85,7 +85,7 @@ def _administer(partition: Partition, command: r.Command) -> Reply:
     """Execute an administrator's command. Raises OSError or LeaseConflictError."""
     match command:
         case r.Format():
-            return Reply(usage=partition.state.usage)
+            return r.UsageReply(usage=partition.state.usage)
         case r.SetQuota():
             return quotas.set_quota(partition, command)
         case r.MakeTree():
@@ -157,7 +157,7 @@ def _change(stored: Keys, partition: Partition, session: sessions.Session, numbe
             for node in command.held:
                 if (inode := partition.peek(node)) is not None and not inode.links:
                     gc.hold_open(partition, partition.inode(node))
-            return Reply(more=session.overdue)
+            return r.RenewReply(overdue=session.overdue)
         case r.OpenUnlinked():
             if (inode := partition.peek(command.node)) is not None and not inode.links:
                 gc.hold_open(partition, partition.inode(command.node))

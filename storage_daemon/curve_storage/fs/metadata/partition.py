@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Mapping
-from typing import Final, NoReturn, Protocol
+from typing import Any, Final, NoReturn, Protocol
 
 import msgspec
 
@@ -14,7 +14,15 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.state import Lease, Reservation, State
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import LARGEST, NODE_BITS, Inode, Tree, Usage
-from curve_storage.fs.protocol.requests import LEASE_TTL, Head, Leased, Reply, encode
+from curve_storage.fs.protocol.requests import (
+    LEASE_TTL,
+    Head,
+    Leased,
+    Reply,
+    Request,
+    encode,
+    reply_type,
+)
 
 LONGEST_TICK: Final = 5000
 """The most milliseconds by which one command can advance the partition's clock."""
@@ -52,9 +60,10 @@ def refuse(number: int) -> NoReturn:
     raise OSError(number, os.strerror(number))
 
 
-def ended_by(error: OSError | Occupied) -> Reply:
+def ended_by(request: Request[Any], error: OSError | Occupied) -> Reply:
     """Return the reply for a request that was aborted by an errno or a lease conflict."""
-    return Reply(leased=error.leased) if isinstance(error, Occupied) else Reply(error.errno or errno.EIO)
+    reply: type[Reply] = reply_type(request)
+    return reply(leased=error.leased) if isinstance(error, Occupied) else reply(error.errno or errno.EIO)
 
 
 def missing(head: Head) -> InvalidArgument:

@@ -39,7 +39,7 @@ def answer_in(partition: Partition, query: r.Query) -> Reply:
     try:
         return _answer(partition, query)
     except (OSError, Occupied) as error:
-        return ended_by(error)
+        return ended_by(query, error)
 
 
 def _answer(partition: Partition, query: r.Query) -> Reply:
@@ -49,9 +49,9 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
                 # The directory was removed, and its name may now refer to another one.
                 refuse(errno.ESTALE)
             entry = directories.find(partition, query.parent, query.name)
-            return Reply(errno.ENOENT) if entry is None else Reply(inode=partition.inode(entry.node))
+            return r.InodeReply(errno.ENOENT) if entry is None else r.InodeReply(inode=partition.inode(entry.node))
         case r.GetInode():
-            return Reply(inode=partition.inode(query.node))
+            return r.InodeReply(inode=partition.inode(query.node))
         case r.GetRecords():
             return _records(partition, query)
         case r.List():
@@ -62,36 +62,34 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
             partition.find(query.node)
             start = keys.key(keys.RECORD, query.node)
             found = partition.scan(keys.key(keys.RECORD, query.node, query.chunk), keys.behind(start), 1)
-            return Reply(number=keys.numbers(found[0][0], 2)[1]) if found else refuse(errno.ENXIO)
+            return r.NextChunkReply(chunk=keys.numbers(found[0][0], 2)[1]) if found else refuse(errno.ENXIO)
         case r.GetEntry():
-            found_entry = directories.find(partition, query.parent, query.name)
-            return Reply() if found_entry is None else Reply(nodes=[found_entry.node], number=found_entry.position)
+            return r.EntryReply(entry=directories.find(partition, query.parent, query.name))
         case r.GetEntries():
             start = keys.key(keys.ENTRY, query.parent)
             found = partition.scan(start + query.after + b"\0", keys.behind(start), PAGE)
-            return Reply(pairs=[(key[len(start) :], entry) for key, entry in found], more=len(found) == PAGE)
-        case r.Recall() | r.Watch():
-            return Reply(more=query.lease in partition.state.leases)
+            entries = [(key[len(start) :], encoded) for key, encoded in found]
+            return r.EntriesReply(entries=entries, has_more=len(found) == PAGE)
+        case r.Recall():
+            return r.RecallReply(still_held=query.lease in partition.state.leases)
+        case r.Watch():
+            # Recalls are not replicated, so the metaserver's service answers this query once it has been validated.
+            return r.WatchReply()
         case r.GetLock():
-            return Reply(lock=locks.in_the_way(partition, query.node, query.lock))
+            return r.LockReply(lock=locks.in_the_way(partition, query.node, query.lock))
         case r.ListLocks():
-            return Reply(locks=locks.held(partition, query.node))
+            return r.ListLocksReply(locks=locks.held(partition, query.node))
         case r.GetUsage():
-            return Reply(usage=quotas.room(partition, query.node) if query.node else partition.state.usage)
+            return r.UsageReply(usage=quotas.room(partition, query.node) if query.node else partition.state.usage)
         case r.GetTree():
-            return Reply(trees=[quotas.named(partition, query.name)])
+            return r.QuotaDirectoryReply(tree=quotas.named(partition, query.name))
         case r.ListTrees():
-            return Reply(trees=quotas.listed(partition, query.after))
+            return r.ListQuotaDirectoriesReply(trees=quotas.listed(partition, query.after))
         case r.GetChores():
-            if query.backlog:
-                return Reply(backlog=gc.backlog(partition))
-            nameless = [node for node in query.held if (inode := partition.peek(node)) and not inode.links]
-            return Reply(
-                nodes=nameless,
-                garbage=gc.garbage(partition),
-                more=gc.has_work(partition),
-                number=partition.state.keep,
-            )
+            unlinked = [node for node in query.held if (inode := partition.peek(node)) and not inode.links]
+            return r.GcWorkReply(unlinked=unlinked, garbage=gc.garbage(partition), inodes_due=gc.has_work(partition))
+        case r.GetDeletionBacklog():
+            return r.DeletionBacklogReply(backlog=gc.backlog(partition))
         case r.Export():
             # Exports need a snapshot of the database, so `fs.metaserver.exports` answers them.
             refuse(errno.EINVAL)
@@ -99,16 +97,16 @@ def _answer(partition: Partition, query: r.Query) -> Reply:
             assert_never(query)
 
 
-def _xattr(partition: Partition, query: r.GetXattr) -> Reply:
+def _xattr(partition: Partition, query: r.GetXattr) -> r.XattrReply:
     inode = partition.inode(query.node)
     if query.name is None:
-        return Reply(data=b"".join([name + b"\0" for name in attributes.xattr_names(partition, inode)]))
+        return r.XattrReply(data=b"".join([name + b"\0" for name in attributes.xattr_names(partition, inode)]))
     value = attributes.xattr(partition, inode, query.name)
-    return Reply(errno.ENODATA) if value is None else Reply(data=value)
+    return r.XattrReply(errno.ENODATA) if value is None else r.XattrReply(data=value)
 
 
-def _list(partition: Partition, query: r.List) -> Reply:
-    reply, size = Reply(inode=partition.inode(query.node)), 0
+def _list(partition: Partition, query: r.List) -> r.ListReply:
+    reply, size = r.ListReply(inode=partition.inode(query.node)), 0
     start, end = keys.key(keys.POSITION, query.node, query.after + 1), keys.key(keys.POSITION, query.node + 1)
     for key, value in partition.scan(start, end, query.limit):
         inode = partition.inode(int.from_bytes(value[:8]))
@@ -118,12 +116,12 @@ def _list(partition: Partition, query: r.List) -> Reply:
     return reply
 
 
-def _records(partition: Partition, query: r.GetRecords) -> Reply:
-    reply, size = Reply(inode=partition.inode(query.node)), 0
+def _records(partition: Partition, query: r.GetRecords) -> r.SlicesReply:
+    reply, size = r.SlicesReply(inode=partition.inode(query.node)), 0
     start = keys.key(keys.RECORD, query.node, query.chunk, query.after + 1)
     for key, value in partition.scan(start, keys.key(keys.RECORD, query.node, query.chunk + 1), PAGE):
         reply.records.append((keys.numbers(key, 3)[2], slices.decode_record(value)))
         if (size := size + len(value)) > _REPLY:
             break
-    reply.more = size > _REPLY or len(reply.records) == PAGE
+    reply.has_more = size > _REPLY or len(reply.records) == PAGE
     return reply

@@ -7,7 +7,7 @@ from typing import Final
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metaserver.kv_store import Engine, Frozen
-from curve_storage.fs.protocol.requests import Export, Head, Reply
+from curve_storage.fs.protocol.requests import Export, ExportReply, Head
 from curve_storage.units import KiB
 
 IDLE: Final = 60.0
@@ -25,19 +25,21 @@ class Exports:
         self._views: dict[int, Frozen] = {}
         self._idle_since: dict[int, float] = {}
 
-    def answer(self, head: Head, query: Export) -> Reply:
+    def answer(self, head: Head, query: Export) -> ExportReply:
         """Open, read or close a view, as described in `ExportPage`. Errors of the database are propagated."""
         if query.after is None:
             self._end(query.view)
-            return Reply()
+            return ExportReply()
         if query.view not in self._views:
             if query.after or len(self._views) >= _MOST:
-                return Reply(errno.ESTALE if query.after else errno.EBUSY)
+                return ExportReply(errno.ESTALE if query.after else errno.EBUSY)
             self._views[query.view] = self._engine.freeze()
         self._idle_since.pop(query.view, None)
         view, prefix = self._views[query.view], keys.prefix(head.filesystem, head.partition)
         view.seek(prefix + query.after + b"\0")
-        return Reply(pairs=[(key[len(prefix) :], value) for key, value in view.take(_PAGE) if key.startswith(prefix)])
+        return ExportReply(
+            pairs=[(key[len(prefix) :], value) for key, value in view.take(_PAGE) if key.startswith(prefix)]
+        )
 
     def expire(self, now: float) -> None:
         """Close idle views. Call it periodically with the monotonic time."""

@@ -27,7 +27,7 @@ from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.metaserver.state_machine import Machine
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import LARGEST, NODE_BITS
-from curve_storage.fs.protocol.requests import HEAD, META_OP, META_READ, SCOPE, Head, Reply, encode
+from curve_storage.fs.protocol.requests import HEAD, META_OP, META_READ, SCOPE, Head, encode
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
@@ -77,7 +77,7 @@ class MetaService:
                 "the metaserver's disk is full", todo="Free space on the disk; deleting files still works"
             )
         if self._store.full and isinstance(command, r.Acquire):
-            request.reply(b"", encode(Reply()))
+            request.reply(b"", encode(r.AcquireReply()))
             return
 
         def ended(result: Any, error: CurveError | None) -> None:
@@ -106,7 +106,7 @@ class MetaService:
             if isinstance(query, r.Watch):
                 self._watch(request, (head.filesystem, head.partition, query.lease))
                 return
-            if isinstance(query, r.Recall) and reply.more:
+            if isinstance(query, r.Recall) and isinstance(reply, r.RecallReply) and reply.still_held:
                 self._recalls.want((head.filesystem, head.partition, query.lease), query.node)
             request.reply(b"", encode(reply))
         except Corruption as error:
@@ -128,9 +128,7 @@ class MetaService:
         # A journal cannot be rejected for lack of space, so recall the lease to keep it from growing further.
         if self._store.full:
             self._recalls.want(name, 0)
-        self._recalls.watch(
-            name, lambda node: request.reply(b"", encode(Reply(more=node is not None, number=node or 0)))
-        )
+        self._recalls.watch(name, lambda node: request.reply(b"", encode(r.WatchReply(recalled_ino=node))))
 
     def _get_leader(self, request: Request) -> None:
         group = msgspec.msgpack.decode(request.meta, type=_Group).group

@@ -225,7 +225,7 @@ class FileRequests(Operations):
         command = r.Remove(node, _names(body)[0], directory, self._files.now())
         reply = await self._partitions.change(node, command, request.unique)
         self._cache.forget((node, command.name))
-        await self._files.charge_if_open(reply.nodes)
+        await self._files.charge_if_open(reply.unlinked)
         return b""
 
     async def _rmdir(self, request: Request, node: int, body: memoryview) -> bytes:
@@ -246,7 +246,7 @@ class FileRequests(Operations):
         self._cache.renaming((source, names[0]), (target, names[1]))
         reply = await self._partitions.change(source, command, request.unique)
         self._cache.renamed((source, names[0]), (target, names[1]), exchange=how[1])
-        await self._files.charge_if_open(reply.nodes)
+        await self._files.charge_if_open(reply.unlinked)
         return b""
 
     async def _readlink(self, request: Request, node: int, body: memoryview) -> bytes:

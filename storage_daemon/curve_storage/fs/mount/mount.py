@@ -163,7 +163,7 @@ class Mount:
         try:
             overdue = False
             for first in partitions.firsts:
-                overdue |= (await partitions.change(first, Renew(limit=int(self._late_limit * 1000)))).more
+                overdue |= (await partitions.change(first, Renew(limit=int(self._late_limit * 1000)))).overdue
             if overdue:
                 _log.error(
                     "a lost mount was recovered after the time limit; its unsynced writes are not applied",

@@ -126,8 +126,8 @@ class World:
         self.numbers = itertools.count(1)
         self._wall = 0
         self.apply(r.Head(1, 1, 0), r.Format(1, 600))
-        made = self.apply(r.Head(1, 1, 0, 99), r.Make(ROOT, b"file", stat.S_IFREG, 0, 0, 0, 1))
-        self.node = r.decode_reply(made).inode.node
+        create = r.Make(ROOT, b"file", stat.S_IFREG, 0, 0, 0, 1)
+        self.node = r.decode_reply(create, self.apply(r.Head(1, 1, 0, 99), create)).inode.node
 
     def apply(self, head: r.Head, command: r.Command) -> bytes:
         outcome = commands.execute(self.engine, head, self._wall, command)

@@ -242,7 +242,7 @@ def test_a_line_of_a_journal_counts_only_in_its_own_place(tmp_path: Path) -> Non
         (folder := tmp_path / mount / "journals").mkdir(parents=True, exist_ok=True)
         journal = Journal(folder / name)
         for node in range(3):
-            journal.append(Line(0, r.Yield(node), r.Reply(), []))
+            journal.append(Line(0, r.Yield(node), r.encode(r.Reply()), []))
         journal.close()
         return journal
 

@@ -166,7 +166,8 @@ async def test_a_copy_of_a_command_that_has_met_a_lease_never_takes_effect(mount
     other.link.up.clear()
     one.link.up.set()
     await one.behind.give_back()
-    assert r.decode_reply(world.apply(*other.link.commands[-1])).leased is not None
+    head, command = other.link.commands[-1]
+    assert r.decode_reply(command, world.apply(head, command)).leased is not None
     other.link.up.set()
     await making
 

@@ -43,7 +43,8 @@ async def _random_change(client: Client, rng: random.Random, top: int) -> Any:
         (node, r.SetXattr(node, b"user.x", rng.choice([None, name]), time)),
     ])  # fmt: skip
     try:
-        inode = (await client.do(where, command)).inode
+        reply = await client.do(where, command)
+        inode = reply.inode if isinstance(reply, r.InodeReply) else None
     except OSError as error:
         return error.errno
     return inode and (inode.mode, inode.links, inode.size, inode.stored, inode.mtime, inode.ctime)
@@ -90,7 +91,7 @@ async def test_mounts_side_by_side_with_kills_leave_a_sound_tree(
         for session in (1, 2):
             clients[session] = await mount(session, generation)
             clients[session].behind._policy.asks = lambda *_: rng.random() < 0.8
-        top = queries.answer(world.engine, r.Head(1, 1, 0), r.GetTree(b"claim")).trees[0].node
+        top = queries.answer(world.engine, r.Head(1, 1, 0), r.GetTree(b"claim")).tree.node
         tasks = {n: [asyncio.create_task(work(each, top)) for _ in range(3)] for n, each in clients.items()}
         for _ in range(rng.randrange(300)):
             await asyncio.sleep(0)

@@ -66,8 +66,8 @@ async def test_a_mount_stays_overdue_until_it_resumes_in_time(world: Any) -> Non
     mount, _, _ = await silent_mount(world)
     change = mount.files.partitions.change
     world.wait(LIMIT + 1)
-    assert (await change(ROOT, r.Renew())).more and (await change(ROOT, r.Renew())).more
+    assert (await change(ROOT, r.Renew())).overdue and (await change(ROOT, r.Renew())).overdue
     assert (await change(ROOT, r.Acquire(world.node, False))).grant is None
     world.wait(LIMIT + 1)
-    assert (await change(ROOT, r.Renew(resume=True))).more
-    assert not (await change(ROOT, r.Renew(resume=True))).more
+    assert (await change(ROOT, r.Renew(resume=True))).overdue
+    assert not (await change(ROOT, r.Renew(resume=True))).overdue

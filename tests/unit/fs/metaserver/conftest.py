@@ -39,7 +39,11 @@ class Replica:
         """The Reply, or a CurveError."""
         header = state_machine.header(head.pack(), self.wall)
         result = self.machine.apply(self.machine.applied + 1, 1, header, memoryview(encode(command)))
-        return result if isinstance(result, CurveError) else decode_reply(result)
+        if isinstance(result, CurveError):
+            return result
+        reply = decode_reply(command, result)
+        assert encode(reply) == result, "the reply has a field that the command's reply type lacks"
+        return reply
 
     def do(self, command: r.Command, session: int = 1, filesystem: int = 1) -> Reply:
         number = next(self._numbers)
@@ -50,7 +54,9 @@ class Replica:
         return reply
 
     def ask(self, query: r.Query, filesystem: int = 1) -> Reply:
-        return self.machine.answer(Head(1, filesystem, 0), query)
+        reply = self.machine.answer(Head(1, filesystem, 0), query)
+        assert type(reply) is r.reply_type(query)
+        return reply
 
     def make(self, name: bytes, mode: int = stat.S_IFREG | 0o644, parent: int = ROOT) -> int:
         return self.do(r.Make(parent, name, mode, 0, 0, 0, 1)).inode.node

@@ -94,7 +94,7 @@ def test_paths_are_found(filled: Any) -> None:
 
 def test_a_tree_that_is_being_taken_apart_is_no_damage(filled: Any) -> None:
     filled.do(r.DeleteTree(TREE, 1))
-    while filled.ask(r.GetChores()).more:
+    while filled.ask(r.GetChores()).inodes_due:
         assert not list(consistency.problems(view(filled)))
         filled.do(r.Sweep())
 

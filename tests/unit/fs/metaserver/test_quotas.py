@@ -180,11 +180,11 @@ def test_a_deleted_tree_goes_in_steps_and_leaves_nothing(replica: Any, session: 
     assert write(replica, node, 10, 10) == replica.ask(r.GetUsage(node)).errno == errno.ESTALE
     again = tree(replica, b"a")
     replica.do(r.DeleteTree(top, 1))
-    assert replica.ask(r.GetTree(b"a")).trees[0].node == again
+    assert replica.ask(r.GetTree(b"a")).tree.node == again
     replica.do(r.DeleteTree(again, 1))
 
     objects, steps = set(), 0
-    while (due := replica.ask(r.GetChores())).garbage or due.more:
+    while (due := replica.ask(r.GetChores())).garbage or due.inodes_due:
         objects |= {(each.node, each.record.offset) for each in due.garbage}
         assert not replica.do(r.Sweep([each.key for each in due.garbage]), session).errno
         steps += 1

@@ -37,7 +37,7 @@ def collect(replica: Any) -> set[int]:
     deleted = set()
     for _ in range(3):
         replica.wait(61)
-        while (due := replica.ask(r.GetChores())).garbage or due.more:
+        while (due := replica.ask(r.GetChores())).garbage or due.inodes_due:
             deleted |= {each.record.objects.number for each in due.garbage}
             assert not replica.do(r.Sweep([each.key for each in due.garbage])).errno
     return deleted
@@ -137,7 +137,7 @@ def test_a_file_without_a_name_stays_while_it_is_held(replica: Any) -> None:
     for name in (b"held", b"forgotten"):
         replica.do(r.Remove(ROOT, name, False, 1))
     replica.wait(50)
-    replica.do(r.Renew(replica.ask(r.GetChores([ROOT, held])).nodes))
+    replica.do(r.Renew(replica.ask(r.GetChores([ROOT, held])).unlinked))
     replica.wait(50)
     replica.do(r.Sweep())
     assert [replica.ask(r.GetInode(node)).errno for node in (held, forgotten)] == [0, errno.ESTALE]
@@ -149,7 +149,7 @@ def test_neither_an_outage_nor_a_wrong_clock_ends_anything(replica: Any) -> None
     for jump in (86400, -2 * 86400, 86400):
         replica.wall += jump
         replica.wait(1)
-    assert not replica.ask(r.GetChores()).more
+    assert not replica.ask(r.GetChores()).inodes_due
 
 
 def test_what_the_quota_refuses_changes_nothing(replica: Any) -> None:
@@ -172,7 +172,7 @@ def test_postponed_garbage_does_not_block_other_garbage(replica: Any) -> None:
         while due := replica.ask(r.GetChores()).garbage:
             locked = [each.key for each in due if each.record.objects.number <= 200]
             assert not replica.do(r.Sweep([each.key for each in due if each.key not in locked], locked)).errno
-    backlog = replica.ask(r.GetChores(backlog=True)).backlog
+    backlog = replica.ask(r.GetDeletionBacklog()).backlog
     assert (backlog.objects, backlog.size) == (200, 2000) and backlog.age_seconds >= 60
     assert collect(replica) == set(range(1, 201))
-    assert replica.ask(r.GetChores(backlog=True)).backlog == r.Backlog()
+    assert replica.ask(r.GetDeletionBacklog()).backlog == r.Backlog()

@@ -131,7 +131,7 @@ class Content:
                 for order, record in reply.records:
                     chunk.extents.cover(record.offset, record.end, record)
                     chunk.after = order
-                if not reply.more:
+                if not reply.has_more:
                     chunk.version = reply.inode.version
             return chunk.extents
 
@@ -143,12 +143,12 @@ class Content:
             reply = await self._partitions.ask(self.node, NextChunk(self.node, number), expected=(errno.ENXIO,))
             if reply.errno:
                 return found
-            number, after, more = reply.number, order, True
+            number, after, more = reply.chunk, order, True
             while more:
-                reply = await self._partitions.ask(self.node, GetRecords(self.node, number, after))
-                self.learn(reply.inode)
-                found += [(record.offset, record.end) for _, record in reply.records]
-                after, more = reply.records[-1][0] if reply.records else after, reply.more
+                page = await self._partitions.ask(self.node, GetRecords(self.node, number, after))
+                self.learn(page.inode)
+                found += [(record.offset, record.end) for _, record in page.records]
+                after, more = page.records[-1][0] if page.records else after, page.has_more
             number += 1
 
     async def next_data(self, offset: int) -> int:
@@ -161,7 +161,7 @@ class Content:
             reply = await self._partitions.ask(self.node, NextChunk(self.node, number + 1), expected=(errno.ENXIO,))
             if reply.errno:
                 return LARGEST
-            offset = reply.number * CHUNK
+            offset = reply.chunk * CHUNK
 
     async def next_hole(self, offset: int) -> int:
         """Return the first offset at or after `offset` that has no data."""

@@ -27,14 +27,15 @@ from curve_storage.fs.protocol.requests import (
     LEASE_TTL,
     META_OP,
     META_READ,
-    Command,
+    BaseCommand,
+    BaseQuery,
     Head,
+    InodeReply,
     Leased,
-    Query,
     Recall,
     RecallReservations,
     Renew,
-    Reply,
+    ReplyT,
     SetQuota,
     Write,
     decode_reply,
@@ -72,11 +73,13 @@ class MetadataClient(ABC):
         """One inode number for each partition, with which a request can be addressed to that partition."""
 
     @abstractmethod
-    async def ask(self, node: int, query: Query, *, expected: Container[int] = ()) -> Reply:
+    async def ask(self, node: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
         """Run a query. `ino` is the inode that it concerns, or otherwise any inode of the partition."""
 
     @abstractmethod
-    async def change(self, node: int, command: Command, unique: int = 0, *, expected: Container[int] = ()) -> Reply:
+    async def change(
+        self, node: int, command: BaseCommand[ReplyT], unique: int = 0, *, expected: Container[int] = ()
+    ) -> ReplyT:
         """Run a command exactly once.
 
         `request_id` identifies the FUSE request that the calling coroutine serves, or is 0. The reply stays cached
@@ -91,7 +94,7 @@ class MetadataClient(ABC):
         """Return whether `journal_with_data` may be called now for data of this file that ends at offset `end`."""
         return False
 
-    def carry(self, command: Write, unique: int) -> Reply | None:
+    def carry(self, command: Write, unique: int) -> InodeReply | None:
         """Journal a write whose slices contain their data, which may be up to MAX_JOURNALED_DATA bytes.
 
         Returns None if nothing was done. The caller must then upload the data and use `execute`.
@@ -146,7 +149,7 @@ class Partitions(MetadataClient):
     def filesystem_id(self) -> int:
         return self._grant.filesystem.id
 
-    async def ask(self, node: int, query: Query, *, expected: Container[int] = ()) -> Reply:
+    async def ask(self, node: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
         await eager.in_a_task()
         head = self._head(node)
         packed, payload = head.pack(), encode(query)
@@ -156,11 +159,13 @@ class Partitions(MetadataClient):
 
         while True:
             answer = await self.calls.call(META_READ, head.group, pack, payload, length=ANY_LENGTH)
-            if (reply := decode_reply(answer.payload)).leased is None:
+            if (reply := decode_reply(query, answer.payload)).leased is None:
                 return checked(reply, expected)
             await self._wait_for(node, reply.leased)
 
-    async def change(self, node: int, command: Command, unique: int = 0, *, expected: Container[int] = ()) -> Reply:
+    async def change(
+        self, node: int, command: BaseCommand[ReplyT], unique: int = 0, *, expected: Container[int] = ()
+    ) -> ReplyT:
         await eager.in_a_task()
         while (reply := await self._attempt(self._head(node), command, unique)).leased is not None:
             if reply.leased.lease:
@@ -170,7 +175,7 @@ class Partitions(MetadataClient):
                 await asyncio.sleep(_RESERVATION_POLL_SECONDS)
         return checked(reply, expected)
 
-    async def _attempt(self, head: Head, command: Command, unique: int) -> Reply:
+    async def _attempt(self, head: Head, command: BaseCommand[ReplyT], unique: int) -> ReplyT:
         sequence = self._sequences[head.partition]
         number = present = sequence.begin()
         attempts: Attempts | None = None
@@ -189,7 +194,7 @@ class Partitions(MetadataClient):
         kept = bool(unique)
         try:
             answer = await self.calls.call(META_OP, head.group, pack, encode(command), length=ANY_LENGTH)
-            reply = decode_reply(answer.payload)
+            reply = decode_reply(command, answer.payload)
             kept = kept and reply.leased is None
             return reply
         finally:
@@ -206,14 +211,17 @@ class Partitions(MetadataClient):
         key, deadline, ticked = self.calls.next_key(), self.calls.deadline(), self.clock.monotonic()
         reason, delay = f"mount {leased.session:016x} to release its lease, for at most {LEASE_TTL:g} s", 0.002
         try:
-            while (await self.ask(node, Recall(leased.lease, leased.node))).more:
+            while (await self.ask(node, Recall(leased.lease, leased.node))).still_held:
                 await self.calls.pause(key, delay, deadline, reason, Unavailable(reason))
                 delay = min(1.5 * delay, 0.1)
                 if self.clock.monotonic() - ticked >= 1.0:
                     ticked = self.clock.monotonic()
                     # Send a command that changes nothing. If no mount is active, nothing else advances the partition's
                     # clock.
-                    await self.change(node, Renew() if self.session else SetQuota(None, None))
+                    if self.session:
+                        await self.change(node, Renew())
+                    else:
+                        await self.change(node, SetQuota(None, None))
         finally:
             self._stall.done(key)
 
@@ -230,7 +238,7 @@ class Partitions(MetadataClient):
         await self.calls.close(Cancelled("the file system is closed", where=self._grant.where))
 
 
-def checked(reply: Reply, expected: Container[int]) -> Reply:
+def checked(reply: ReplyT, expected: Container[int]) -> ReplyT:
     """Return the reply, or raise its errno as OSError unless that is in `expected`."""
     if reply.errno and reply.errno not in expected:
         raise OSError(reply.errno, os.strerror(reply.errno))

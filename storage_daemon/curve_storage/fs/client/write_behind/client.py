@@ -12,7 +12,7 @@ import os
 from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, get_args
+from typing import Final, cast, get_args
 
 from curve_storage.aio import eager
 from curve_storage.aio.tasks import TaskSet
@@ -24,8 +24,8 @@ from curve_storage.fs.client.write_behind.leased_inodes import Unknown
 from curve_storage.fs.client.write_behind.small_files import Cargo
 from curve_storage.fs.metadata.partition import decode_inode
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import INLINE, NODE_BITS, Entry, Inode
-from curve_storage.fs.protocol.requests import Command, Query, Reply
+from curve_storage.fs.protocol.model import INLINE, NODE_BITS, Inode
+from curve_storage.fs.protocol.requests import BaseCommand, BaseQuery, Reply, ReplyT
 from curve_storage.units import MiB
 
 MOST_LEASES: Final = 16
@@ -73,8 +73,8 @@ class WriteBehind(MetadataClient):
         self._homes = {first >> NODE_BITS: self._home(first) for first in self.firsts}
         self._lost: set[int] = set()
         self._inherited: list[Journal] = []
-        self._answers: dict[int, Reply] = {}
-        """The replies in the journals of earlier data processes, by request ID."""
+        self._answers: dict[int, bytes] = {}
+        """The encoded replies in the journals of earlier data processes, by request ID."""
 
     @property
     def firsts(self) -> list[int]:
@@ -132,7 +132,7 @@ class WriteBehind(MetadataClient):
 
     # ---- Queries
 
-    async def ask(self, node: int, query: Query, *, expected: Container[int] = ()) -> Reply:
+    async def ask(self, node: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
         if type(query) in _AFTER_JOURNALS:
             await self._sent()
         while type(query) in _LOCAL and (lease := await self._trusted_holder(node)) is not None:
@@ -143,7 +143,8 @@ class WriteBehind(MetadataClient):
             if name is not None:
                 await self._look_up(lease, node, name)
             elif missing != node:
-                return await self.ask(missing, r.GetInode(missing), expected=expected)
+                # Only `Lookup` reads a second inode, and it has the same reply type as `GetInode`.
+                return cast(ReplyT, await self.ask(missing, r.GetInode(missing), expected=expected))
             else:
                 # The file had slices before it was leased, and only the metaserver knows them.
                 break
@@ -166,7 +167,11 @@ class WriteBehind(MetadataClient):
         The metaserver does not have the changes that are still in the journal. Returns False if the reply cannot be
         corrected, in which case the query must be repeated.
         """
-        places: list[Reply | r.Listed] = [reply, *reply.entries]
+        if not isinstance(reply, r.InodeReply):
+            return True
+        places: list[r.InodeReply | r.Listed] = [reply]
+        if isinstance(reply, r.ListReply):
+            places += reply.entries
         for place in places:
             inode = place.inode
             if inode is None or not inode.lease:
@@ -191,25 +196,27 @@ class WriteBehind(MetadataClient):
             holding.missed, after, more = 0, b"", True
             while more:
                 reply = await self.remote.ask(directory, r.GetEntries(directory, after))
-                for after, entry in reply.pairs:
+                for after, entry in reply.entries:
                     holding.learn(after, entry)
-                lease.looked_up += len(reply.pairs)
-                more = reply.more
+                lease.looked_up += len(reply.entries)
+                more = reply.has_more
             holding.whole = True
         else:
-            reply = await self.remote.ask(directory, r.GetEntry(directory, name))
-            holding.learn(name, r.encode(Entry(reply.nodes[0], reply.number)) if reply.nodes else None)
+            found = (await self.remote.ask(directory, r.GetEntry(directory, name))).entry
+            holding.learn(name, None if found is None else r.encode(found))
             lease.looked_up += 1
         self._bound_memory()
 
     # ---- Commands
 
-    async def change(self, node: int, command: Command, unique: int = 0, *, expected: Container[int] = ()) -> Reply:
+    async def change(
+        self, node: int, command: BaseCommand[ReplyT], unique: int = 0, *, expected: Container[int] = ()
+    ) -> ReplyT:
         kind = type(command)
         if kind in _JOURNALED:
             if self._answers and unique in self._answers:
-                return self._answers[unique]
-            if (reply := await self._behind(node, command, unique)) is not None:  # type: ignore[arg-type]
+                return r.decode_reply(command, self._answers[unique])
+            if (reply := await self._behind(node, command, unique)) is not None:
                 return reply
         if kind not in _OF_NO_NODE:
             await self._let_go(node)
@@ -223,14 +230,14 @@ class WriteBehind(MetadataClient):
             return False
         return end <= INLINE or (self._cargo is not None and self._cargo.has_room)
 
-    def carry(self, command: r.Write, unique: int) -> Reply | None:
+    def carry(self, command: r.Write, unique: int) -> r.InodeReply | None:
         lease = self._holder(command.node)
         assert lease is not None
         reply = lease.change(command.node, command, unique)
         self._bound_memory()
         return reply
 
-    async def _behind(self, node: int, command: r.Journaled, unique: int) -> Reply | None:
+    async def _behind(self, node: int, command: BaseCommand[ReplyT], unique: int) -> ReplyT | None:
         """Try to run a command under a lease, acquiring one if useful. Return None if the metaserver must run it."""
         of_names, acquired, waited = type(command) in _OF_NAMES, 0, False
         if of_names and self._takes_leases:

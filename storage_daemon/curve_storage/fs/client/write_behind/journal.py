@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 from crc32c import crc32c
 
-from curve_storage.fs.protocol.requests import Journaled, Reply, encode
+from curve_storage.fs.protocol.requests import Journaled, encode
 from curve_storage.telemetry import logs
 
 _HEAD: Final = Struct("<II")
@@ -27,11 +27,11 @@ _log = logs.get("files")
 
 
 class Line(msgspec.Struct, array_like=True):
-    """One journaled command, with its FUSE request ID, its reply and the inodes that it changed."""
+    """One journaled command, with its FUSE request ID, its encoded reply and the inodes that it changed."""
 
     unique: int
     command: Journaled
-    reply: Reply
+    reply: bytes
     nodes: list[int]
 
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from msgspec.structs import replace
 
@@ -27,7 +27,7 @@ from curve_storage.fs.metadata.ops.journaled import UnderLease
 from curve_storage.fs.metadata.state import State
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import CARRIED, NODE_BITS
-from curve_storage.fs.protocol.requests import LEASE_TTL, MOST_CHANGES, PAGE, Reply
+from curve_storage.fs.protocol.requests import LEASE_TTL, MOST_CHANGES, PAGE, ReplyT
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB
 
@@ -119,11 +119,11 @@ class Home:
         self._remote = remote
         self._partition_ino = first
 
-    async def send(self, command: r.Command) -> Reply:
+    async def send(self, command: r.BaseCommand[ReplyT]) -> ReplyT:
         """Send a command to the partition. An errno is returned in the reply; other failures raise CurveError."""
         return await self._remote.change(self._partition_ino, command, expected=ANY_ERRNO)
 
-    async def ask(self, query: r.Query) -> Reply:
+    async def ask(self, query: r.BaseQuery[ReplyT]) -> ReplyT:
         return await self._remote.ask(self._partition_ino, query)
 
     def is_stopped(self) -> bool:
@@ -209,12 +209,12 @@ class Lease:
     def _partition(self) -> UnderLease:
         return UnderLease(self.held, self._home.filesystem, self._home.partition, self._state, self.number)
 
-    def answer(self, query: r.Query) -> Reply:
+    def answer(self, query: r.BaseQuery[ReplyT]) -> ReplyT:
         """Answer a query from the local copy. Raises NotCachedError if the copy is insufficient."""
-        return queries.answer_in(self._partition(), query)
+        return cast(ReplyT, queries.answer_in(self._partition(), cast(r.Query, query)))
 
-    def change(self, node: int, command: r.Journaled, unique: int) -> Reply | None:
-        """Apply a command to the local copy and append it to the journal. Requires `has_capacity`.
+    def change(self, node: int, request: r.BaseCommand[ReplyT], unique: int) -> ReplyT | None:
+        """Apply a `JournaledCommand` to the local copy and append it to the journal. Requires `has_capacity`.
 
         Returns:
             The reply, or None if the command cannot run under the lease, at least until the next renewal.
@@ -223,6 +223,7 @@ class Lease:
             NotCachedError: The command needs an inode or a name that the local copy lacks.
             OSError: The command fails, for example with EEXIST.
         """
+        command = cast(r.Journaled, request)
         numbers, holding = self._home.numbers, self.held.nodes[node]
         if isinstance(command, r.Make):
             if command.name is None or not numbers.next:
@@ -231,7 +232,7 @@ class Lease:
         elif journaled.of_content(command) and (not holding.whole or len(holding.keys) > _MOST_KEYS):
             return None
         partition = self._partition()
-        reply = journaled.change(partition, command)
+        reply = cast(ReplyT, journaled.change(partition, command))
         inodes, size, files = partition.inodes, partition.more_bytes, partition.more_files
         if reply.errno or (size > 0 and self._spent_bytes + size > self._grant.bytes):
             return None
@@ -239,7 +240,7 @@ class Lease:
             return None
         if not inodes:
             return reply
-        line = Line(unique, command, reply, list(inodes))
+        line = Line(unique, command, r.encode(reply), list(inodes))
         before = self.journal.size
         try:
             self.journal.append(line)
@@ -351,7 +352,7 @@ class Lease:
         last = self.ending and count == len(self._unsent)
         reply = await self._home.send(r.Replay(self.number, self._reached, changes, last, self._home.numbers.scarce))
         # The journal is also lost if the metaserver no longer has a record of it.
-        if reply.errno or (changes and not last and not reply.more):
+        if reply.errno or (changes and not last and not reply.journal_open):
             return await self._refused()
         self._unsent_size -= sum([each.size for each in self._unsent[:count]])
         del self._unsent[:count]
@@ -408,14 +409,14 @@ class Lease:
 
     async def _watch(self) -> None:
         while not self.ending:
-            reply: Reply | None = None
+            reply: r.WatchReply | None = None
             with suppress(CurveError):
                 reply = await self._home.ask(r.Watch(self.number))
             if reply is None:
                 await asyncio.sleep(_RETRY)
-            elif reply.more:
-                holding = self.held.nodes.get(reply.number)
-                self.wanted = reply.number if holding is None else holding.directory
+            elif reply.recalled_ino is not None:
+                holding = self.held.nodes.get(reply.recalled_ino)
+                self.wanted = reply.recalled_ino if holding is None else holding.directory
                 self._home.on_wanted(self.wanted)
                 self.end()
 
@@ -431,7 +432,7 @@ class Lease:
         """Send the rest of an earlier process's journal, end its lease, and return the entries that took effect."""
         lines = self.journal.read()[: self.journal.applied_before_refusal()]
         reply = await self._home.send(r.Replay(self.number, 0, []))
-        self.ending, self._reached = True, reply.number if reply.more else len(lines)
+        self.ending, self._reached = True, reply.applied if reply.journal_open else len(lines)
         for line in lines[self._reached :]:
             self._queue(line, 0)
         while not self.over:

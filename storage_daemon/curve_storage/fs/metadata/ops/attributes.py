@@ -10,17 +10,17 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import acl, slices
 from curve_storage.fs.metadata.partition import Partition, refuse
 from curve_storage.fs.protocol.model import LARGEST_XATTR, LONGEST_NAME, MAX_XATTR_BYTES, XATTR_OVERHEAD, Inode
-from curve_storage.fs.protocol.requests import Reply, SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests import InodeReply, SetAttributes, SetXattr
 
 
-def set_attributes(partition: Partition, wanted: SetAttributes) -> Reply:
+def set_attributes(partition: Partition, wanted: SetAttributes) -> InodeReply:
     """Change an inode's attributes. Returns EINPROGRESS if a truncation needs another step."""
     inode = partition.inode(wanted.node)
     partition.changed(inode, wanted.time)
     if wanted.size is not None:
         inode.mtime = wanted.time
         if not slices.resize(partition, inode, wanted.size):
-            return Reply(errno.EINPROGRESS)
+            return InodeReply(errno.EINPROGRESS)
     if wanted.drop_setid:
         inode.mode = inode.mode_without_setid
     if wanted.mode is not None:
@@ -31,7 +31,7 @@ def set_attributes(partition: Partition, wanted: SetAttributes) -> Reply:
     inode.gid = inode.gid if wanted.gid is None else wanted.gid
     inode.atime = inode.atime if wanted.atime is None else wanted.atime
     inode.mtime = inode.mtime if wanted.mtime is None else wanted.mtime
-    return Reply(inode=inode)
+    return InodeReply(inode=inode)
 
 
 def xattr(partition: Partition, inode: Inode, name: bytes) -> bytes | None:
@@ -44,7 +44,7 @@ def xattr_names(partition: Partition, inode: Inode) -> list[bytes]:
     return [key[len(start) :] for key, _ in partition.below(start)] if inode.xattr_names else []
 
 
-def set_xattr(partition: Partition, wanted: SetXattr) -> Reply:
+def set_xattr(partition: Partition, wanted: SetXattr) -> InodeReply:
     """Set or remove an extended attribute, and charge the change in size to the quotas."""
     inode, name, value = partition.inode(wanted.node), wanted.name, wanted.value
     if not 0 < len(name) <= LONGEST_NAME or b"\0" in name:
@@ -62,7 +62,7 @@ def set_xattr(partition: Partition, wanted: SetXattr) -> Reply:
     _store(partition, inode, name, value)
     slices.charge(partition, inode, before)
     partition.changed(inode, wanted.time)
-    return Reply(inode=inode)
+    return InodeReply(inode=inode)
 
 
 def _take_acl(inode: Inode, name: bytes, value: bytes | None, drop_setgid: bool) -> bytes | None:

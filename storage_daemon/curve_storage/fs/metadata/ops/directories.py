@@ -15,7 +15,7 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import attributes, gc, slices
 from curve_storage.fs.metadata.partition import Partition, refuse
 from curve_storage.fs.protocol.model import LONGEST_NAME, LONGEST_TARGET, MOST_LINKS, ROOT, Entry, Inode
-from curve_storage.fs.protocol.requests import Link, Make, Remove, Rename, Reply, encode
+from curve_storage.fs.protocol.requests import InodeReply, Link, Make, Remove, Rename, UnlinkReply, encode
 
 DIRECTORY_SIZE: Final = 4096
 _TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
@@ -46,7 +46,7 @@ def find(partition: Partition, parent: int, name: bytes) -> Entry | None:
     return None if found is None else decode_entry(found)
 
 
-def make(partition: Partition, wanted: Make) -> Reply:
+def make(partition: Partition, wanted: Make) -> InodeReply:
     """Create an inode and, unless it is an unnamed temporary file, its directory entry."""
     parent, kind, time = directory(partition, wanted.parent), stat.S_IFMT(wanted.mode & 0xFFFF), wanted.time
     if kind not in _TYPES or (wanted.name is None and kind != stat.S_IFREG):
@@ -56,7 +56,7 @@ def make(partition: Partition, wanted: Make) -> Reply:
     if wanted.name is not None and (there := find(partition, parent.node, wanted.name)) is not None:
         other = partition.inode(there.node)
         allowed = wanted.uid == 0 or (wanted.uid == other.uid and other.mode & 0o600 == 0o600)
-        return Reply(inode=other) if wanted.or_open and other.is_file and allowed else refuse(errno.EEXIST)
+        return InodeReply(inode=other) if wanted.or_open and other.is_file and allowed else refuse(errno.EEXIST)
     node = partition.new_node(wanted.node)
     inode = Inode(node, wanted.mode & 0xFFFF, wanted.uid, wanted.gid, 0, time, time, time, device=wanted.device)
     inode.tree, inode.lease = parent.tree, partition.lease
@@ -73,10 +73,10 @@ def make(partition: Partition, wanted: Make) -> Reply:
         inode.links += 1
         partition.count(inode, inode.charged_bytes, 1)
         _enter(partition, parent, wanted.name, inode, time)
-    return Reply(inode=inode)
+    return InodeReply(inode=inode)
 
 
-def link(partition: Partition, wanted: Link) -> Reply:
+def link(partition: Partition, wanted: Link) -> InodeReply:
     inode, parent = partition.inode(wanted.node), directory(partition, wanted.parent)
     if inode.is_directory:
         refuse(errno.EPERM)
@@ -96,10 +96,10 @@ def link(partition: Partition, wanted: Link) -> Reply:
         partition.count(inode, 0, 1)
     inode.links += 1
     _enter(partition, parent, wanted.name, inode, wanted.time)
-    return Reply(inode=inode)
+    return InodeReply(inode=inode)
 
 
-def remove(partition: Partition, wanted: Remove) -> Reply:
+def remove(partition: Partition, wanted: Remove) -> UnlinkReply:
     parent = directory(partition, wanted.parent)
     entry = find(partition, parent.node, wanted.name) or refuse(errno.ENOENT)
     inode = partition.inode(entry.node)
@@ -109,7 +109,7 @@ def remove(partition: Partition, wanted: Remove) -> Reply:
     return _unlink(partition, inode)
 
 
-def rename(partition: Partition, wanted: Rename) -> Reply:
+def rename(partition: Partition, wanted: Rename) -> UnlinkReply:
     source, target, time = directory(partition, wanted.parent), directory(partition, wanted.new_parent), wanted.time
     entry = find(partition, source.node, wanted.name) or refuse(errno.ENOENT)
     there = find(partition, target.node, wanted.new_name)
@@ -118,7 +118,7 @@ def rename(partition: Partition, wanted: Rename) -> Reply:
     if there is None and wanted.exchange:
         refuse(errno.ENOENT)
     if there is not None and there.node == entry.node:
-        return Reply()
+        return UnlinkReply()
     inode = partition.inode(entry.node)
     _refuse_tree(inode)
     if source.tree != target.tree:
@@ -131,7 +131,7 @@ def rename(partition: Partition, wanted: Rename) -> Reply:
     if there is None:
         # Within one directory the entry keeps its position, so that a concurrent listing returns it exactly once.
         _enter(partition, target, wanted.new_name, inode, time, entry.position if source is target else 0)
-        return Reply()
+        return UnlinkReply()
     other = partition.inode(there.node)
     _refuse_tree(other)
     if wanted.exchange:
@@ -142,7 +142,7 @@ def rename(partition: Partition, wanted: Rename) -> Reply:
     _enter(partition, target, wanted.new_name, inode, time, there.position)
     if wanted.exchange:
         _enter(partition, source, wanted.name, other, time, entry.position)
-        return Reply()
+        return UnlinkReply()
     return _unlink(partition, other)
 
 
@@ -203,11 +203,11 @@ def _count(partition: Partition, parent: Inode, inode: Inode, more: int, time: i
     partition.changed(inode, time)
 
 
-def _unlink(partition: Partition, inode: Inode) -> Reply:
-    """The reply names the inode if this was its last link, so that a mount that has it open can report that."""
+def _unlink(partition: Partition, inode: Inode) -> UnlinkReply:
+    """Drop one link of an inode whose entry has been removed, and queue the inode for removal if it was the last."""
     inode.links = 0 if inode.is_directory else inode.links - 1
     partition.count(inode, 0 if inode.links else -inode.charged_bytes, -1)
     if inode.links:
-        return Reply()
+        return UnlinkReply()
     gc.hold(partition, inode)
-    return Reply(nodes=[inode.node])
+    return UnlinkReply(unlinked=[inode.node])

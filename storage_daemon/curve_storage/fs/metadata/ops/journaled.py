@@ -46,7 +46,7 @@ class UnderLease(Partition):
         self.charged = inode
 
 
-def of_content(command: r.Request) -> bool:
+def of_content(command: r.Command | r.Journaled) -> bool:
     """Return whether the command changes the content or size of a file."""
     if isinstance(command, r.SetAttributes):
         return command.size is not None

@@ -47,7 +47,7 @@ _OF_A_NODE: Final = 17
 """The length of the part of a key that holds the partition prefix, the letter and the inode number."""
 
 
-def acquire(partition: Partition, session: Session, number: int, wanted: r.Acquire) -> Reply:
+def acquire(partition: Partition, session: Session, number: int, wanted: r.Acquire) -> r.AcquireReply:
     """Add an inode to the calling mount's lease for its quota directory, creating the lease if necessary.
 
     Returns:
@@ -59,24 +59,24 @@ def acquire(partition: Partition, session: Session, number: int, wanted: r.Acqui
     """
     # A new journal could contain staged writes that are too old to be applied.
     if session.overdue:
-        return Reply()
+        return r.AcquireReply()
     try:
         inode = partition.inode(wanted.node)
     except Occupied as occupied:
         refuse(errno.EAGAIN if occupied.leased.session == number else errno.EBUSY)
     xattrs = _xattrs(partition, inode)
     if xattrs is None or not inode.links or partition.doomed(inode) or partition.get(keys.key(keys.LOCKS, inode.node)):
-        return Reply()
+        return r.AcquireReply()
     state = partition.state
     inode.lease = next((n for n, each in state.leases.items() if (each.session, each.tree) == (number, inode.tree)), 0)
     if not inode.lease:
         if len(state.leases) >= MOST_LEASES:
-            return Reply()
+            return r.AcquireReply()
         inode.lease = state.leased = state.leased + 1
         state.leases[inode.lease] = Lease(number, inode.tree)
         session.journals[inode.lease] = 0
     partition.changed(inode)
-    return Reply(inode=inode, xattrs=xattrs, grant=_renew(partition, inode.lease, wanted.numbers))
+    return r.AcquireReply(inode=inode, xattrs=xattrs, grant=_renew(partition, inode.lease, wanted.numbers))
 
 
 def _xattrs(partition: Partition, inode: Inode) -> dict[bytes, bytes] | None:
@@ -110,14 +110,14 @@ def _renew(partition: Partition, number: int, with_numbers: bool) -> Grant:
     return grant
 
 
-def replay(stored: Keys, partition: Partition, session: Session, wanted: r.Replay) -> Reply:
+def replay(stored: Keys, partition: Partition, session: Session, wanted: r.Replay) -> r.ReplayReply:
     """Apply a batch of journal entries atomically, skipping those that were applied before.
 
     If any entry cannot be applied, none is, the lease ends and the reply has ESTALE.
     """
     reached = session.journals.get(wanted.lease)
     if reached is None:
-        return Reply()
+        return r.ReplayReply()
     changes = wanted.changes[reached - wanted.first :]
     try:
         if wanted.first > reached or (changes and wanted.lease <= session.last_late_lease):
@@ -126,16 +126,16 @@ def replay(stored: Keys, partition: Partition, session: Session, wanted: r.Repla
     except OSError:
         # End the lease now, because the mount's following `InvalidateInodes` would otherwise wait for it.
         partition.state.leases.pop(wanted.lease, None)
-        return Reply(errno.ESTALE)
+        return r.ReplayReply(errno.ESTALE)
     reached = session.journals[wanted.lease] = reached + len(changes)
     if wanted.last:
         del session.journals[wanted.lease]
         partition.state.leases.pop(wanted.lease, None)
     if (lease := partition.state.leases.get(wanted.lease)) is None:
-        return Reply(number=reached, more=not wanted.last)
+        return r.ReplayReply(applied=reached, journal_open=not wanted.last)
     lease.used_bytes += size
     lease.used_files += files
-    return Reply(number=reached, more=True, grant=_renew(partition, wanted.lease, wanted.numbers))
+    return r.ReplayReply(applied=reached, journal_open=True, grant=_renew(partition, wanted.lease, wanted.numbers))
 
 
 def _apply(stored: Keys, partition: Partition, lease: int, changes: list[r.Journaled]) -> tuple[int, int]:

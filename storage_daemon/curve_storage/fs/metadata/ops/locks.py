@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition, refuse
 from curve_storage.fs.protocol.model import Lock
-from curve_storage.fs.protocol.requests import CloseLocks, Reply, SetLock, encode
+from curve_storage.fs.protocol.requests import CloseLocks, InodeReply, Reply, SetLock, encode
 
 MOST_LOCKS: Final = 4096
 """The maximum number of locks on one file."""
@@ -96,7 +96,7 @@ def refuse_late(partition: Partition, node: int, session: int) -> None:
         refuse(errno.EBUSY)
 
 
-def set_lock(partition: Partition, wanted: SetLock, session: int) -> Reply:
+def set_lock(partition: Partition, wanted: SetLock, session: int) -> InodeReply:
     """Acquire or release a lock. Acquiring revokes all locks on the file of expired sessions that conflict."""
     inode, lock = partition.inode(wanted.node), replace(wanted.lock, session=session)
     if lock.start > lock.last:
@@ -113,7 +113,7 @@ def set_lock(partition: Partition, wanted: SetLock, session: int) -> Reply:
     if len(locks.held) > MOST_LOCKS:
         refuse(errno.ENOLCK)
     _store(partition, inode.node, locks)
-    return Reply(inode=inode)
+    return InodeReply(inode=inode)
 
 
 def close_locks(partition: Partition, wanted: CloseLocks, session: int) -> Reply:

@@ -13,7 +13,7 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import directories, gc
 from curve_storage.fs.metadata.partition import Partition, decode_tree, refuse
 from curve_storage.fs.protocol.model import LARGEST, ROOT, Tree, Usage
-from curve_storage.fs.protocol.requests import PAGE, DeleteTree, Make, MakeTree, Reply, SetQuota
+from curve_storage.fs.protocol.requests import PAGE, DeleteTree, Make, MakeTree, Reply, SetQuota, UsageReply
 
 
 def named(partition: Partition, name: bytes) -> Tree:
@@ -28,17 +28,17 @@ def listed(partition: Partition, after: int) -> list[Tree]:
     return [decode_tree(value) for _, value in found]
 
 
-def make(partition: Partition, wanted: MakeTree) -> Reply:
+def make(partition: Partition, wanted: MakeTree) -> UsageReply:
     """Create a quota directory, or return the usage of an existing one without changing it."""
     if (entry := directories.find(partition, ROOT, wanted.name)) is not None:
-        return Reply(usage=(partition.tree(entry.node) or refuse(errno.EEXIST)).usage)
+        return UsageReply(usage=(partition.tree(entry.node) or refuse(errno.EEXIST)).usage)
     mode = stat.S_IFDIR | stat.S_IMODE(wanted.mode & 0xFFFF)
     root = directories.make(partition, Make(ROOT, wanted.name, mode, 0, 0, 0, wanted.time)).inode
     assert root is not None
     root.tree = root.node
     tree = Tree(root.node, wanted.name, Usage(root.charged_bytes, 1, wanted.most_bytes, wanted.most_files))
     partition.store_tree(tree)
-    return Reply(usage=tree.usage)
+    return UsageReply(usage=tree.usage)
 
 
 def delete(partition: Partition, wanted: DeleteTree) -> Reply:
@@ -52,7 +52,7 @@ def delete(partition: Partition, wanted: DeleteTree) -> Reply:
     return Reply()
 
 
-def set_quota(partition: Partition, wanted: SetQuota) -> Reply:
+def set_quota(partition: Partition, wanted: SetQuota) -> UsageReply:
     """Change the limits of a quota. Lowering a limit waits for the leases that hold a share of it."""
     tree = None if wanted.tree is None else named(partition, wanted.tree)
     usage = partition.state.usage if tree is None else tree.usage
@@ -62,7 +62,7 @@ def set_quota(partition: Partition, wanted: SetQuota) -> Reply:
     usage.most_files = usage.most_files if wanted.most_files is None else wanted.most_files
     if tree is not None:
         partition.store_tree(tree)
-    return Reply(usage=usage)
+    return UsageReply(usage=usage)
 
 
 def _lowers(new: int | None, old: int) -> bool:

@@ -14,7 +14,7 @@ from typing import Final
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metadata.state import Reservation
 from curve_storage.fs.protocol.model import LARGEST
-from curve_storage.fs.protocol.requests import RecallReservations, Reply, Reserve
+from curve_storage.fs.protocol.requests import RecallReservations, Reply, Reserve, ReserveReply
 from curve_storage.units import MiB
 
 MAX_SPARE_BYTES: Final = 64 * MiB
@@ -23,27 +23,27 @@ MAX_RESERVATIONS: Final = 1024
 """The limit for one partition. Mounts that get no reservation write synchronously."""
 
 
-def reserve(partition: Partition, session: int, request: Reserve) -> Reply:
+def reserve(partition: Partition, session: int, request: Reserve) -> ReserveReply:
     """Replace the session's reservation in a quota directory, and reply with its new size."""
     reservations = partition.state.reservations
     old = partition.reservation(session, request.tree)
     if old is not None and old.recalled and request.staged:
         old.bytes = min(old.bytes, request.staged)
-        return Reply(number=old.bytes, more=True)
+        return ReserveReply(reserved_bytes=old.bytes, recalled=True)
     if old is not None:
         reservations.remove(old)
         if old.recalled:
-            return Reply(more=True)
+            return ReserveReply(recalled=True)
     free, needed = partition.unpromised_bytes(request.tree), request.staged + request.wanted
     if free == LARGEST:
-        return Reply(number=LARGEST)
+        return ReserveReply(reserved_bytes=LARGEST)
     if request.wanted and needed <= free and len(reservations) < MAX_RESERVATIONS:
         granted = needed + min(MAX_SPARE_BYTES, (free - needed) // 4)
     else:
         granted = min(request.staged, max(free, 0 if old is None else old.bytes))
     if granted:
         reservations.append(Reservation(session, request.tree, granted, partition.state.clock))
-    return Reply(number=granted)
+    return ReserveReply(reserved_bytes=granted)
 
 
 def recall(partition: Partition, request: RecallReservations) -> Reply:

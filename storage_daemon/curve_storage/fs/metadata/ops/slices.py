@@ -17,7 +17,15 @@ import msgspec
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition, refuse
 from curve_storage.fs.protocol.model import CARRIED, CHUNK, INLINE, LARGEST, PIECE, Inode, Record
-from curve_storage.fs.protocol.requests import Allocate, Append, LateWrite, Reply, SetWriteError, Write, encode
+from curve_storage.fs.protocol.requests import (
+    Allocate,
+    Append,
+    InodeReply,
+    LateWrite,
+    SetWriteError,
+    Write,
+    encode,
+)
 
 STEP: Final = 512
 """After removing this many slices, a command starts no further chunk, because it blocks all other commands."""
@@ -34,7 +42,7 @@ Older slices are left for compaction.
 decode_record: Final = msgspec.msgpack.Decoder(Record).decode
 
 
-def write(partition: Partition, wanted: Write) -> Reply:
+def write(partition: Partition, wanted: Write) -> InodeReply:
     """Add slices to a file and charge the growth to the quotas."""
     inode = partition.inode(wanted.node)
     if not all(map(fits, wanted.records)):
@@ -43,10 +51,10 @@ def write(partition: Partition, wanted: Write) -> Reply:
     _add(partition, inode, wanted.records)
     _count(partition, inode, before)
     inode.mtime, inode.ctime = wanted.time, max(inode.ctime, wanted.time)
-    return Reply(inode=inode)
+    return InodeReply(inode=inode)
 
 
-def late_write(partition: Partition, wanted: LateWrite) -> Reply:
+def late_write(partition: Partition, wanted: LateWrite) -> InodeReply:
     """Apply a recovered write, or fail with ESTALE if the file has changed since the write was staged."""
     inode = partition.inode(wanted.write.node)
     if (
@@ -58,7 +66,7 @@ def late_write(partition: Partition, wanted: LateWrite) -> Reply:
     return write(partition, wanted.write)
 
 
-def append(partition: Partition, wanted: Append) -> Reply:
+def append(partition: Partition, wanted: Append) -> InodeReply:
     """Add slices at the current end of a file. Returns ERANGE and the inode if they are not valid there."""
     inode = partition.inode(wanted.node)
     if inode.size + sum(record.length for record in wanted.records) > LARGEST:
@@ -68,11 +76,11 @@ def append(partition: Partition, wanted: Append) -> Reply:
         placed.append(msgspec.structs.replace(record, offset=end))
         end += record.length
     if not all(fits(record) and (record.objects or record.end <= INLINE) for record in placed):
-        return Reply(errno.ERANGE, inode=inode)
+        return InodeReply(errno.ERANGE, inode=inode)
     return write(partition, Write(wanted.node, placed, wanted.time))
 
 
-def allocate(partition: Partition, wanted: Allocate) -> Reply:
+def allocate(partition: Partition, wanted: Allocate) -> InodeReply:
     """Extend a file or zero a range of it. Returns EINPROGRESS if another step is needed."""
     inode, end = partition.inode(wanted.node), wanted.offset + wanted.length
     if end > LARGEST:
@@ -83,15 +91,15 @@ def allocate(partition: Partition, wanted: Allocate) -> Reply:
     if done and not wanted.keep_size:
         inode.size = max(inode.size, end)
     _count(partition, inode, before)
-    return Reply(inode=inode) if done else Reply(errno.EINPROGRESS)
+    return InodeReply(inode=inode) if done else InodeReply(errno.EINPROGRESS)
 
 
-def set_write_error(partition: Partition, request: SetWriteError) -> Reply:
+def set_write_error(partition: Partition, request: SetWriteError) -> InodeReply:
     """Record or clear the error with which a mount has dropped writes to a file."""
     inode = partition.inode(request.node)
     inode.write_error = request.errno
     partition.changed(inode)
-    return Reply(inode=inode)
+    return InodeReply(inode=inode)
 
 
 def resize(partition: Partition, inode: Inode, size: int) -> bool:
