@@ -242,7 +242,7 @@ class Filesystem:
         self.handles.clear_reported(node, handle)
         with self.using(node) as file:
             if flags & (os.O_APPEND | _IN_STEP):
-                await self._flush_or_say(file)
+                await self._flush_quietly(file)
             else:
                 if file.fullness >= 2:
                     await file.flush()
@@ -338,7 +338,7 @@ class Filesystem:
         """Handle fsync(2) of a file, or without a handle of a directory. Raises ENOSPC or EIO for dropped writes."""
         with self.using(node) as file:
             commits = bool(file.stages)
-            await self._flush_or_say(file)
+            await self._flush_quietly(file)
             # If there was something to commit, its reply has already brought the current `write_error`.
             if not commits:
                 # The file may have been deleted.
@@ -389,7 +389,7 @@ class Filesystem:
     async def seek(self, node: int, offset: int, *, data: bool) -> int:
         """Return the offset for lseek(2) with SEEK_DATA or, if `data` is false, SEEK_HOLE."""
         with self.using(node) as file:
-            await self._flush_or_say(file)
+            await self._flush_quietly(file)
             size = (await file.content.refresh()).size
             found = LARGEST
             if 0 <= offset < size:
@@ -406,7 +406,7 @@ class Filesystem:
             last = self.handles.of.get(node, {}).keys() <= {handle}
             try:
                 if last or may_write(handle):
-                    await self._flush_or_say(file)
+                    await self._flush_quietly(file)
             finally:
                 version = file.kernel_has.pop(handle, None)
             self.handles.released(node, handle)
@@ -502,7 +502,7 @@ class Filesystem:
     def flush_beside(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
         async def flush() -> None:
             with self.using(file.node) as mine:
-                await self._flush_or_say(mine, up_to)
+                await self._flush_quietly(mine, up_to)
 
         self.start(flush())
 
@@ -510,10 +510,10 @@ class Filesystem:
         """Flush every file. Failures are recorded for fsync and close, not raised."""
         for node in [node for node, file in self.files.items() if file.stages]:
             with self.using(node) as file:
-                await self._flush_or_say(file)
+                await self._flush_quietly(file)
 
-    async def _flush_or_say(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
-        # `_on_writes_dropped` has already recorded the error for fsync, or the mount has ended.
+    async def _flush_quietly(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
+        """Flush without raising. A failure has been recorded for fsync and close, unless the mount has ended."""
         with suppress(OSError, CurveError):
             await file.flush(up_to)
 

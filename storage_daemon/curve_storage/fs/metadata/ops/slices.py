@@ -49,7 +49,7 @@ def write(partition: Partition, wanted: Write) -> InodeReply:
         refuse(errno.EINVAL)
     before = _new_version(partition, inode)
     _add(partition, inode, wanted.records)
-    _count(partition, inode, before)
+    charge(partition, inode, before)
     inode.mtime, inode.ctime = wanted.time, max(inode.ctime, wanted.time)
     return InodeReply(inode=inode)
 
@@ -90,7 +90,7 @@ def allocate(partition: Partition, wanted: Allocate) -> InodeReply:
     done = not wanted.clear or _clear(partition, inode, wanted.offset, min(end, inode.size)) <= wanted.offset
     if done and not wanted.keep_size:
         inode.size = max(inode.size, end)
-    _count(partition, inode, before)
+    charge(partition, inode, before)
     return InodeReply(inode=inode) if done else InodeReply(errno.EINPROGRESS)
 
 
@@ -109,7 +109,7 @@ def resize(partition: Partition, inode: Inode, size: int) -> bool:
         # Truncation would have removed the dropped writes anyway.
         inode.write_error = 0
     inode.size = _clear(partition, inode, size, LARGEST, inode.size) if size < inode.size else size
-    _count(partition, inode, before)
+    charge(partition, inode, before)
     return inode.size == size
 
 
@@ -121,10 +121,6 @@ def _new_version(partition: Partition, inode: Inode) -> int:
     inode.version += 1
     inode.origin = partition.lease
     return inode.charged_bytes
-
-
-def _count(partition: Partition, inode: Inode, before: int) -> None:
-    charge(partition, inode, before)
 
 
 def charge(partition: Partition, inode: Inode, before: int) -> None:
