@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.telemetry import logs
 
 ORIGIN: Final = "origin.json"
@@ -50,6 +51,11 @@ class Aside:
             _log.error("unsynced writes are not applied but kept aside; see `curve fs kept`", path=str(target))
             with suppress(OSError):
                 (self._folder / ORIGIN).write_text(self._origin)
+            # The mount now removes its own name and syncs that removal. Without this, a power failure could lose both
+            # names. Any of the directories may have just been created.
+            with suppress(OSError):
+                for directory in target.parents[:4]:
+                    fsync_directory(directory)
         except OSError as error:
             _log.error("failed to keep rejected writes for export; they are lost", path=str(path), reason=str(error))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -71,3 +72,14 @@ async def test_a_mount_stays_overdue_until_it_resumes_in_time(world: Any) -> Non
     world.wait(LIMIT + 1)
     assert (await change(ROOT, r.Renew(resume=True))).overdue
     assert not (await change(ROOT, r.Renew(resume=True))).overdue
+
+
+def test_kept_file_and_its_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced: list[Path] = []
+    monkeypatch.setattr("curve_storage.fs.client.kept_writes.fsync_directory", synced.append)
+    journal, kept = tmp_path / "mount" / "journals" / "0.1", tmp_path / "kept" / "mount"
+    journal.parent.mkdir(parents=True)
+    journal.write_bytes(b"entries")
+    Aside(kept, "shared", "/mnt").keep(journal)
+    assert (kept / "journals" / "0.1").samefile(journal)
+    assert synced == [kept / "journals", kept, kept.parent, tmp_path]
