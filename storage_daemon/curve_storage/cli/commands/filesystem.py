@@ -441,15 +441,19 @@ def upgrade(host_socket: HostOption = None, output: OutputOption = Format.TABLE)
 
 
 def _data(held: dict[str, Any]) -> str:
-    return size(held["bytes"]) + (f" of {size(held['most_bytes'])}" if held["most_bytes"] else "")
+    return size(held["bytes"]) + (f" of {size(held['max_bytes'])}" if held["max_bytes"] else "")
 
 
 def _files(held: dict[str, Any]) -> str:
-    return str(held["files"]) + (f" of {held['most_files']}" if held["most_files"] else "")
+    return str(held["files"]) + (f" of {held['max_files']}" if held["max_files"] else "")
+
+
+def _usage_fields(usage: Usage) -> dict[str, Any]:
+    return {"bytes": usage.bytes, "files": usage.files, "max_bytes": usage.most_bytes, "max_files": usage.most_files}
 
 
 def _show_usage(held: Usage, output: Format, **more: Any) -> None:
-    data = msgspec.structs.asdict(held)
+    data = _usage_fields(held)
     show_fields(data | more, (("data", _data(data)), ("files", _files(data))), output)
 
 
@@ -462,7 +466,7 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
         return held, await quotas.usages(cluster, name), await lifecycle.backlog(cluster, name)
 
     held, of_trees, backlog = on_cluster(config, work)
-    rows = [{"name": tree, **msgspec.structs.asdict(each)} for tree, each in of_trees.items()]
+    rows = [{"name": tree, **_usage_fields(each)} for tree, each in of_trees.items()]
     _show_usage(held, output, trees=rows, deletion_backlog=msgspec.structs.asdict(backlog))
     if backlog.objects and output is Format.TABLE:
         print(f"\n{backlog.objects} objects ({size(backlog.size)}) could not be deleted for {backlog.age_seconds} s")
