@@ -158,7 +158,7 @@ class WriteBehind(MetadataClient):
             async with self._acquiring:
                 lease = self._holder(node) if type(query) in _LOCAL else None
             # The inode was leased while the query was in flight.
-            if lease is not None and lease.held.nodes[node].whole:
+            if lease is not None and lease.held.nodes[node].complete:
                 return await self.ask(node, query, expected=expected)
 
     def _brought_up_to_date(self, reply: Reply, *, with_records: bool) -> bool:
@@ -200,7 +200,7 @@ class WriteBehind(MetadataClient):
                     holding.learn(after, entry)
                 lease.looked_up += len(reply.entries)
                 more = reply.has_more
-            holding.whole = True
+            holding.complete = True
         else:
             found = (await self.remote.ask(directory, r.GetEntry(directory, name))).entry
             holding.learn(name, None if found is None else r.encode(found))

@@ -229,7 +229,7 @@ class Lease:
             if command.name is None or not numbers.next:
                 return None
             command = replace(command, node=numbers.next)
-        elif journaled.of_content(command) and (not holding.whole or len(holding.keys) > _MOST_KEYS):
+        elif journaled.of_content(command) and (not holding.complete or len(holding.keys) > _MOST_KEYS):
             return None
         partition = self._partition()
         reply = cast(ReplyT, journaled.change(partition, command))

@@ -41,12 +41,12 @@ class Holding:
         keys: Its slices and extended attributes, by key.
     """
 
-    __slots__ = ("directory", "entries", "inode", "keys", "missed", "whole")
+    __slots__ = ("complete", "directory", "entries", "inode", "keys", "missed")
 
-    def __init__(self, inode: bytes, directory: int, *, whole: bool) -> None:
+    def __init__(self, inode: bytes, directory: int, *, complete: bool) -> None:
         self.inode = inode
         self.directory = directory
-        self.whole = whole
+        self.complete = complete
         self.missed = 0
         self.entries: dict[bytes, bytes | None] = {}
         self.keys: dict[bytes, bytes] = {}
@@ -65,7 +65,9 @@ class Held:
 
     def add(self, inode: Inode, xattrs: Mapping[bytes, bytes], directory: int) -> None:
         holding = Holding(
-            encode(inode), inode.node if inode.is_directory else directory, whole=not (inode.entries or inode.records)
+            encode(inode),
+            inode.node if inode.is_directory else directory,
+            complete=not (inode.entries or inode.records),
         )
         start = self._prefix + keys.key(keys.XATTR, inode.node)
         holding.keys = {start + name: value for name, value in xattrs.items()}
@@ -80,14 +82,14 @@ class Held:
             return holding.inode
         if kind != keys.ENTRY:
             return holding.keys.get(key)
-        if not holding.whole and key[_NAME:] not in holding.entries:
+        if not holding.complete and key[_NAME:] not in holding.entries:
             raise Unknown(node, key[_NAME:])
         return holding.entries.get(key[_NAME:])
 
     def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
         kind, node = start[_KIND:_NODE], int.from_bytes(start[_NODE:_NAME])
         holding = self.nodes.get(node)
-        if holding is None or kind not in _SCANNED or (kind == keys.RECORD and not holding.whole):
+        if holding is None or kind not in _SCANNED or (kind == keys.RECORD and not holding.complete):
             raise Unknown(node)
         return sorted((pair for pair in holding.keys.items() if start <= pair[0] < end), reverse=backwards)[:limit]
 
@@ -103,7 +105,7 @@ class Held:
             elif node in nodes:
                 nodes[node].inode = encode(inode)
             else:
-                nodes[node] = Holding(encode(inode), node if inode.is_directory else directory, whole=True)
+                nodes[node] = Holding(encode(inode), node if inode.is_directory else directory, complete=True)
         for key, value in changes.items():
             kind = key[_KIND:_NODE]
             if (kind != keys.ENTRY and kind not in _SCANNED) or not (
