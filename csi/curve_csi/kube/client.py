@@ -1,4 +1,9 @@
-"""Calls and watches at the API server as plain JSON, without threads: a watch must end when it is cancelled."""
+"""Requests and watches on the Kubernetes API, as plain JSON, through the official asynchronous client.
+
+The library provides authentication, TLS and transport. Its generated models are not used, because they would multiply
+the driver's memory usage. This module adds the timeouts and connection reuse that recovery from a node failure needs,
+when the failed node may have run one of the API servers.
+"""
 
 from __future__ import annotations
 
@@ -9,47 +14,65 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 import aiohttp
+from kubernetes.aio.client import ApiClient
+from kubernetes.aio.client.rest import RESTClientObject
+from kubernetes.aio.config import ConfigException
 
 from curve_csi.kube.credentials import Access
 from curve_storage.errors import Aborted, CurveError, NotFound, PermissionDenied, Unavailable
 
 Manifest = dict[str, Any]
-DEADLINE: Final = 20.0
-"""Seconds for the whole of a call on a connection of its own."""
-CONNECT: Final = 5.0
-"""Seconds. The Service leads to the API server of a lost node for a while yet."""
-SILENCE: Final = 5.0
-"""Seconds on a kept connection. Short, for the API server at its other end may have been on the lost node."""
-_KEPT: Final = 16
-_IDLE: Final = 300.0
-_BUFFER: Final = 1 << 30
-"""Bytes: never full. When aiohttp goes on after a full one it starts the timer of SILENCE anew, also at the end of an
-answer, and that fails the next call on the connection."""
+REQUEST_TIMEOUT: Final = 20.0
+"""The total timeout, in seconds, of a request on its own connection."""
+CONNECT_TIMEOUT: Final = 5.0
+"""The connect timeout in seconds. For a while, the Service still routes to the API server of a failed node."""
+READ_TIMEOUT: Final = 5.0
+"""The read timeout, in seconds, on a reused connection. It is short because that API server may have failed."""
+_MAX_CONNECTIONS: Final = 16
+_KEEPALIVE_SECONDS: Final = 300.0
+_READ_BUFFER_BYTES: Final = 1 << 30
+"""A buffer limit that is never reached.
+
+When aiohttp resumes reading after a full buffer, it restarts the read timer even at the end of a response. That timer
+then fails the next request on the connection.
+"""
 _ERRORS: Final[Mapping[int, type[CurveError]]] = {403: PermissionDenied, 404: NotFound, 409: Aborted}
 _METADATA: Final = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
+_RETRY_HINT: Final = "The request will be retried"
+
+
+class _KeepAliveTransport(RESTClientObject):
+    """The library's transport, changed to keep an idle connection open for longer than aiohttp's 15 seconds."""
+
+    def _create_connector(self) -> aiohttp.TCPConnector:
+        return aiohttp.TCPConnector(ssl=self.ssl_context, keepalive_timeout=_KEEPALIVE_SECONDS)
 
 
 class Api:
-    """All methods raise Aborted for a conflict, PermissionDenied, NotFound, and Unavailable for all else.
+    """A Kubernetes API client for the CSI drivers.
 
-    Connections are kept until `close`: after the loss of a node, one that works is better than a new one. A watch has
-    its own. seldom: so has each call, with more patience, and there is nothing to close."""
+    Methods raise Aborted for a conflict, PermissionDenied, NotFound, and Unavailable for any other failure.
+
+    Connections are reused until `close`, because after a node failure a working connection is more reliable than a new
+    one. Each watch has its own connection. With `short_lived`, so has each request; it then gets a longer timeout, and
+    the client does not need to be closed.
+    """
 
     def __init__(self, access: Access, *, seldom: bool = False) -> None:
         self._access = access
-        self._seldom = seldom
-        self._room = asyncio.Semaphore(_KEPT)
-        self._kept: list[aiohttp.ClientSession] = []
-        self._idle: list[aiohttp.ClientSession] = []
-        """Each has one connection, and the last is used next: one session would use them in turns, the dead too."""
+        self._short_lived = seldom
+        self._slots = asyncio.Semaphore(_MAX_CONNECTIONS)
+        self._open: set[ApiClient] = set()
+        self._idle: list[ApiClient] = []
+        """A stack of clients with one connection each, so that the connection that worked last is used next.
+
+        A single client would rotate through all its connections, including those to a failed API server.
+        """
 
     async def watch(self, path: str, query: Mapping[str, str], seconds: int) -> AsyncIterator[Manifest]:
-        """Events {type, object}, for so long."""
+        """Yield watch events, each with the keys `type` and `object`, for the given number of seconds."""
         query = {**query, "watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(seconds)}
-        async with (
-            self._session(kept=False, seconds=seconds + DEADLINE) as session,
-            self._request(session, "GET", path, None, query) as response,
-        ):
+        async with self._request("GET", path, None, query, total_timeout=seconds + REQUEST_TIMEOUT) as response:
             rest = b""
             async for part in response.content.iter_any():
                 *lines, rest = (rest + part).split(b"\n")
@@ -57,8 +80,8 @@ class Api:
                     yield json.loads(line)
 
     async def read(self, path: str, **query: str) -> Manifest:
-        """An object that has to be there, or a page of a list."""
-        return await self._ask("GET", path, query=query)
+        """Return an object that must exist, or one page of a list."""
+        return await self._call("GET", path, query=query)
 
     async def get(self, path: str) -> Manifest | None:
         try:
@@ -68,35 +91,35 @@ class Api:
 
     async def items(self, path: str, *, only_metadata: bool = False, **query: str) -> list[Manifest]:
         headers = {"Accept": _METADATA} if only_metadata else {}
-        return (await self._ask("GET", path, query=query, headers=headers))["items"] or []
+        return (await self._call("GET", path, query=query, headers=headers))["items"] or []
 
     async def create(self, path: str, manifest: Manifest) -> Manifest:
-        return await self._ask("POST", path, manifest)
+        return await self._call("POST", path, manifest)
 
-    async def patch(self, path: str, seen: Manifest, changes: Manifest) -> Manifest:
-        """A merge patch of the object as it was `seen`; returns what it is then."""
-        metadata = {**changes.get("metadata", {}), "resourceVersion": seen["metadata"]["resourceVersion"]}
+    async def patch(self, path: str, observed: Manifest, changes: Manifest) -> Manifest:
+        """Apply a merge patch and return the result. Raise Aborted if the object has changed since `observed`."""
+        metadata = {**changes.get("metadata", {}), "resourceVersion": observed["metadata"]["resourceVersion"]}
         headers = {"Content-Type": "application/merge-patch+json"}
-        return await self._ask("PATCH", path, {**changes, "metadata": metadata}, headers=headers)
+        return await self._call("PATCH", path, {**changes, "metadata": metadata}, headers=headers)
 
     async def patch_status(self, path: str, uid: str, status: Manifest) -> None:
-        """Conditions are merged by their type. Never of a successor of the same name."""
+        """Patch the status of the object with this UID, if it still exists. Conditions are merged by type."""
         headers = {"Content-Type": "application/strategic-merge-patch+json"}
         with suppress(NotFound, Aborted):
-            await self._ask("PATCH", f"{path}/status", {"metadata": {"uid": uid}, "status": status}, headers=headers)
+            await self._call("PATCH", f"{path}/status", {"metadata": {"uid": uid}, "status": status}, headers=headers)
 
     async def delete(self, path: str, uid: str, *, force: bool = False) -> None:
-        """Never a successor of the same name. force: without waiting for its kubelet."""
+        """Delete the object with this UID, if it still exists. `force` does not wait for the kubelet."""
         options = {"preconditions": {"uid": uid}, **({"gracePeriodSeconds": 0} if force else {})}
         with suppress(NotFound, Aborted):
-            await self._ask("DELETE", path, options)
+            await self._call("DELETE", path, options)
 
     async def close(self) -> None:
-        kept, self._kept, self._idle = self._kept, [], []
-        for session in kept:
-            await session.close()
+        clients, self._open, self._idle = self._open, set(), []
+        for client in clients:
+            await client.rest_client.close()
 
-    async def _ask(
+    async def _call(
         self,
         method: str,
         path: str,
@@ -104,58 +127,77 @@ class Api:
         query: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Manifest:
-        async with (
-            self._session(kept=not self._seldom) as session,
-            self._request(session, method, path, body, query, headers) as response,
-        ):
-            answer: Manifest = await response.json()
-            return answer
+        total_timeout = REQUEST_TIMEOUT if self._short_lived else None
+        async with self._request(method, path, body, query, headers, total_timeout=total_timeout) as response:
+            result: Manifest = await response.json()
+            return result
+
+    def _new_client(self) -> ApiClient:
+        configuration = self._access()
+        # The CAs of older clusters lack the key identifiers that strict verification requires.
+        configuration.disable_strict_ssl_verification = True
+        # A proxy in the environment is meant for S3, not for the API server.
+        configuration.client_session_kwargs = {"trust_env": False, "read_bufsize": _READ_BUFFER_BYTES}
+        client = ApiClient(configuration)
+        client.rest_client = _KeepAliveTransport(configuration)
+        client.user_agent = "curve-csi"
+        return client
 
     @asynccontextmanager
-    async def _session(self, *, kept: bool, seconds: float = DEADLINE) -> AsyncIterator[aiohttp.ClientSession]:
-        """For one request. seconds: for the whole of it, unless its connection is kept."""
-        if not kept:
-            async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(seconds, sock_connect=CONNECT)) as session:
-                yield session
+    async def _client(self, *, reuse: bool) -> AsyncIterator[ApiClient]:
+        """Provide a client for one request."""
+        if not reuse:
+            async with self._new_client() as client:
+                yield client
             return
-        async with self._room:
-            idle = self._idle
-            if not idle:
-                connector = aiohttp.TCPConnector(keepalive_timeout=_IDLE)
-                patience = aiohttp.ClientTimeout(sock_connect=CONNECT, sock_read=SILENCE)
-                idle.append(aiohttp.ClientSession(connector=connector, timeout=patience, read_bufsize=_BUFFER))
-                self._kept.append(idle[0])
-            session = idle.pop()
+        async with self._slots:
+            client = self._idle.pop() if self._idle else self._new_client()
+            self._open.add(client)
             try:
-                yield session
+                yield client
+            except (aiohttp.ClientError, OSError):
+                # Replace the client, so that the next request loads the CA again in case it has been rotated.
+                self._open.discard(client)
+                await client.rest_client.close()
+                raise
             finally:
-                idle.append(session)
+                if client in self._open:
+                    self._idle.append(client)
 
     @asynccontextmanager
     async def _request(
         self,
-        session: aiohttp.ClientSession,
         method: str,
         path: str,
         body: Manifest | None,
         query: Mapping[str, str] | None,
         headers: Mapping[str, str] | None = None,
+        *,
+        total_timeout: float | None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        access = self._access
+        """Send a request: on its own connection if it has a `total_timeout`, and on a reused one otherwise."""
+        reuse = total_timeout is None
+        timeout = aiohttp.ClientTimeout(
+            total_timeout, sock_connect=CONNECT_TIMEOUT, sock_read=READ_TIMEOUT if reuse else None
+        )
         try:
-            async with session.request(
-                method,
-                access.server + path,
-                json=body,
-                params=query,
-                headers={"Accept": "application/json", **access.headers(), **(headers or {})},
-                ssl=access.trust(),
-            ) as response:
-                if response.status >= 400:
-                    said = (await response.text())[:400]
-                    todo = "Check the driver's ClusterRoles" if response.status == 403 else "It is tried again"
-                    kind = _ERRORS.get(response.status, Unavailable)
-                    raise kind(f"Kubernetes answers {method} with {response.status}: {said}", where=path, todo=todo)
-                yield response
-        except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise Unavailable(f"Kubernetes does not answer: {error!r}", where=path, todo="It is tried again") from error
+            async with self._client(reuse=reuse) as client:
+                request = await client.param_serialize(
+                    method,
+                    path,
+                    query_params=list((query or {}).items()),
+                    header_params={"Accept": "application/json", **(headers or {})},
+                    body=body,
+                    auth_settings=["BearerToken"],
+                )
+                async with (await client.call_api(*request, _request_timeout=timeout)).response as response:
+                    if response.status >= 400:
+                        details = (await response.text())[:400]
+                        raise _ERRORS.get(response.status, Unavailable)(
+                            f"Kubernetes API request {method} failed with status {response.status}: {details}",
+                            where=path,
+                            todo="Check the driver's ClusterRoles" if response.status == 403 else _RETRY_HINT,
+                        )
+                    yield response
+        except (aiohttp.ClientError, ConfigException, OSError, ValueError) as error:
+            raise Unavailable(f"cannot reach the Kubernetes API: {error!r}", where=path, todo=_RETRY_HINT) from error

@@ -1,24 +1,22 @@
-"""A small Kubernetes client: the handful of calls an operator makes, asynchronous, with deadlines.
+"""The operator's Kubernetes API client: a few generic operations on plain manifests, with timeouts.
 
-The official client is synchronous and most of an operator's memory; kopf finds the credentials for both of us.
+The official asynchronous client, `kubernetes.aio`, provides the configuration, credentials and transport. Its generated
+API classes and models are not used: they would multiply the operator's memory usage, and planning works on dicts.
 """
 
 from __future__ import annotations
 
 import asyncio
-import base64
 import builtins
 import json
-import ssl
-import tempfile
-import time
+import os
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Any
 
 import aiohttp
-import kopf
+from kubernetes.aio.client import ApiClient, Configuration
+from kubernetes.aio.config import ConfigException, incluster_config, load_kube_config
 
 from curve_operator import names
 from curve_operator.api import kinds
@@ -39,9 +37,10 @@ from curve_storage.errors import (
 Manifest = dict[str, Any]
 
 TIMEOUT = 20.0
+"""The total timeout of a request, in seconds."""
 PAGE = 250
-TOKEN_LIFE = 60.0
-"""Seconds after which a mounted service-account token is read again; the kubelet renews it."""
+"""The number of objects in one page of a list."""
+MAX_CONNECTIONS = 32
 
 RESOURCES: dict[tuple[str, str], str] = {
     ("v1", "ConfigMap"): "configmaps",
@@ -66,13 +65,14 @@ CLUSTER_SCOPED = {"certificatesigningrequests", "csidrivers", "nodes", "persiste
 
 
 class Kube:
-    """Use as `async with connect() as kube`."""
+    """A client for the kinds in RESOURCES. Create it with `async with connect() as kube`.
 
-    def __init__(self, info: kopf.ConnectionInfo, session: aiohttp.ClientSession) -> None:
-        self._info = info
-        self._session = session
-        self._token = info.token
-        self._token_read = time.monotonic()
+    Methods raise the CurveError that corresponds to the HTTP status, DeadlineExceeded on a timeout, and Unavailable if
+    the API server cannot be reached.
+    """
+
+    def __init__(self, client: ApiClient) -> None:
+        self._client = client
 
     async def get(self, api: str, kind: str, name: str, namespace: str = "") -> Manifest | None:
         try:
@@ -90,7 +90,13 @@ class Kube:
         fields: str = "",
         keep: Callable[[Manifest], Manifest] = lambda item: item,
     ) -> list[Manifest]:
-        """Every object, read in pages. selector: by labels; fields: by fields. keep: what is needed of one."""
+        """Return all matching objects, fetching them in pages.
+
+        Args:
+            selector: A label selector.
+            fields: A field selector.
+            keep: Reduces each object to the fields that the caller needs, which saves memory.
+        """
         items: list[Manifest] = []
         token = ""
         while True:
@@ -101,50 +107,48 @@ class Kube:
                 query["fieldSelector"] = fields
             if token:
                 query["continue"] = token
-            answer = await self._call("GET", _path(api, kind, namespace), query=query)
-            for item in answer.get("items") or []:
+            page = await self._call("GET", _path(api, kind, namespace), query=query)
+            for item in page.get("items") or []:
                 items.append(keep({"apiVersion": api, "kind": kind, **item}))
-            token = answer.get("metadata", {}).get("continue", "")
+            token = page.get("metadata", {}).get("continue", "")
             if not token:
                 return items
 
     async def watch(self, api: str, kind: str, selector: str, seconds: int) -> AsyncIterator[Manifest]:
-        """Every object of all namespaces, and then for so long each one that changes."""
-        path, token = _path(api, kind), self._bearer()
+        """Yield all matching objects in all namespaces, and then each one that changes within `seconds`."""
+        path = _path(api, kind)
+        query = {"watch": "true", "labelSelector": selector, "timeoutSeconds": str(seconds)}
         try:
-            async with self._session.get(
-                self._info.server.rstrip("/") + path,
-                params={"watch": "true", "labelSelector": selector, "timeoutSeconds": str(seconds)},
-                headers={"Authorization": f"Bearer {token}"} if token else {},
-                timeout=aiohttp.ClientTimeout(total=seconds + TIMEOUT),
-            ) as response:
-                if response.status >= 400:
-                    raise _error(response.status, await response.text(), path)
+            async with self._request("GET", path, query=query, timeout=seconds + TIMEOUT) as response:
                 rest = b""
                 async for part in response.content.iter_any():
                     *lines, rest = (rest + part).split(b"\n")
                     for event in map(json.loads, lines):
                         if event["type"] == "ERROR":
-                            raise Unavailable(f"the watch has ended: {event['object'].get('message')}", where=path)
+                            raise Unavailable(f"the watch failed: {event['object'].get('message')}", where=path)
                         if event["type"] != "DELETED":
                             yield event["object"]
-        except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            raise Unavailable(f"the watch has ended: {error!r}", where=path) from error
+        except (aiohttp.ClientError, ConfigException, OSError, ValueError) as error:
+            raise Unavailable(f"the watch failed: {error!r}", where=path) from error
 
     async def list_known(self, kind: str, namespace: str = "") -> builtins.list[Manifest]:
-        """Resources of one of our kinds; there are none of a kind whose definition is not installed."""
+        """Return the custom resources of one of the operator's kinds, or none if its CRD is not installed."""
         try:
             return await self.list(names.API, kind, namespace)
         except NotFound:
             return []
 
     async def set_finalizers(self, kind: str, metadata: Mapping[str, Any], finalizers: Sequence[str]) -> None:
-        """Of one of our resources, as it was read. Raises Aborted: one that was added meanwhile must not be lost."""
+        """Replace the finalizers of one of the operator's custom resources.
+
+        Raises:
+            Aborted: The resource has changed since `metadata` was read, so a new finalizer could be lost.
+        """
         body = {"metadata": {"finalizers": [*finalizers], "resourceVersion": metadata["resourceVersion"]}}
         await self.patch(names.API, kind, metadata["name"], metadata["namespace"], body)
 
     async def apply(self, manifest: Manifest, manager: str) -> Manifest:
-        """Server-side apply; fields that others own and this manifest names are taken over."""
+        """Apply the manifest server-side, taking over any of its fields that other managers own."""
         metadata = manifest["metadata"]
         path = _path(manifest["apiVersion"], manifest["kind"], metadata.get("namespace", ""), metadata["name"])
         query = {"fieldManager": manager, "force": "true"}
@@ -155,7 +159,7 @@ class Kube:
         return await self._call("POST", path, manifest)
 
     async def replace(self, manifest: Manifest) -> Manifest:
-        """Fails with Aborted when the object has changed since it was read."""
+        """Replace an object. Raise Aborted if it has changed since it was read."""
         metadata = manifest["metadata"]
         path = _path(manifest["apiVersion"], manifest["kind"], metadata.get("namespace", ""), metadata["name"])
         return await self._call("PUT", path, manifest)
@@ -163,12 +167,12 @@ class Kube:
     async def patch(
         self, api: str, kind: str, name: str, namespace: str, body: Any, *, subresource: str = ""
     ) -> Manifest:
-        """Merge patch; lists are replaced whole."""
+        """Apply a JSON merge patch, which replaces lists as a whole."""
         path = _path(api, kind, namespace, name) + (f"/{subresource}" if subresource else "")
         return await self._call("PATCH", path, body, "application/merge-patch+json")
 
     async def delete(self, api: str, kind: str, name: str, namespace: str = "", *, version: str = "") -> None:
-        """An object that is gone already is success. version: one that has changed since is left alone."""
+        """Delete an object if it exists and, if `version` is set, still has that resourceVersion."""
         options: Manifest = {"propagationPolicy": "Background"}
         if version:
             options["preconditions"] = {"resourceVersion": version}
@@ -183,7 +187,7 @@ class Kube:
     async def disown(
         self, api: str, kind: str, name: str, namespace: str, owners: Sequence[str], annotations: Mapping[str, str]
     ) -> None:
-        """In one step: these owners (uids) are forgotten, the annotations are set. Other owners stay."""
+        """Atomically remove the owner references with the UIDs `owners` and set the annotations."""
         references = [{"$patch": "delete", "uid": uid} for uid in owners]
         body = {"metadata": {"ownerReferences": references, "annotations": dict(annotations)}}
         try:
@@ -199,73 +203,74 @@ class Kube:
         content_type: str = "application/json",
         query: dict[str, str] | None = None,
     ) -> Manifest:
-        headers = {"Accept": "application/json"}
-        data = None
-        if body is not None:
-            headers["Content-Type"] = content_type
-            data = json.dumps(body)
-        token = self._bearer()
-        if token:
-            headers["Authorization"] = f"Bearer {token}"
         API_REQUESTS.inc()
-        url = self._info.server.rstrip("/") + path
         try:
-            async with self._session.request(method, url, params=query, data=data, headers=headers) as response:
+            async with self._request(method, path, body, content_type, query, timeout=TIMEOUT) as response:
                 text = await response.text()
-                if response.status >= 400:
-                    raise _error(response.status, text, path)
-                answer = json.loads(text) if text else {}
-                return answer if isinstance(answer, dict) else {}
         except TimeoutError as error:
-            raise DeadlineExceeded("the API server did not answer in time", where=path) from error
-        except aiohttp.ClientError as error:
-            raise Unavailable(f"the API server cannot be reached: {error}", where=self._info.server) from error
+            raise DeadlineExceeded("the request to the API server timed out", where=path) from error
+        except (aiohttp.ClientError, ConfigException, OSError) as error:
+            server = self._client.configuration.host
+            raise Unavailable(f"the API server cannot be reached: {error}", where=server) from error
+        result = json.loads(text) if text else {}
+        return result if isinstance(result, dict) else {}
 
-    def _bearer(self) -> str | None:
-        """The token of the service account is read again every minute: the kubelet replaces it every hour."""
-        if self._info.token and time.monotonic() - self._token_read > TOKEN_LIFE:
-            fresh = kopf.login_with_service_account(settings=kopf.OperatorSettings())
-            if fresh is not None and fresh.server == self._info.server:
-                self._token = fresh.token
-            self._token_read = time.monotonic()
-        return self._token
+    @asynccontextmanager
+    async def _request(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        content_type: str = "application/json",
+        query: Mapping[str, str] | None = None,
+        *,
+        timeout: float,
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Send a request and provide its unread response. Raise a CurveError if its status is an error."""
+        request = await self._client.param_serialize(
+            method,
+            path,
+            query_params=[*(query or {}).items()],
+            header_params={"Accept": "application/json", "Content-Type": content_type},
+            body=body,
+            auth_settings=["BearerToken"],
+        )
+        reply = await self._client.call_api(*request, _request_timeout=aiohttp.ClientTimeout(total=timeout))
+        async with reply.response as response:
+            if response.status >= 400:
+                raise _error(response.status, await response.text(), path)
+            yield response
 
 
 @asynccontextmanager
 async def connect() -> AsyncIterator[Kube]:
-    """From the pod's service account or the user's kubeconfig. Raises ConfigError when there is neither."""
-    settings = kopf.OperatorSettings()
-    info = kopf.login_with_service_account(settings=settings) or kopf.login_with_kubeconfig(settings=settings)
-    if info is None:
+    """Connect with the pod's service account if there is one, and with the user's kubeconfig otherwise.
+
+    The library rereads the service account's token every minute, because the kubelet rotates it.
+
+    Raises:
+        ConfigError: There are no usable credentials.
+    """
+    configuration = Configuration(connection_pool_maxsize=MAX_CONNECTIONS)
+    try:
+        if os.path.exists(incluster_config.SERVICE_TOKEN_FILENAME):
+            incluster_config.load_incluster_config(configuration)  # type: ignore[no-untyped-call]
+        else:
+            path = os.environ.get("KUBECONFIG")
+            await load_kube_config(path, client_configuration=configuration, persist_config=False)  # type: ignore[no-untyped-call]
+    except (ConfigException, OSError) as error:
         raise ConfigError(
-            "no Kubernetes credentials", where="service account, $KUBECONFIG", todo="Run in a pod or set KUBECONFIG"
-        )
-    connector = aiohttp.TCPConnector(ssl=_ssl(info), limit=32)
-    timeout = aiohttp.ClientTimeout(total=TIMEOUT)
-    async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
-        yield Kube(info, session)
-
-
-def _ssl(info: kopf.ConnectionInfo) -> ssl.SSLContext:
-    context = ssl.create_default_context(
-        cafile=str(info.ca_path) if info.ca_path else None,
-        cadata=base64.b64decode(info.ca_data).decode() if info.ca_data else None,
-    )
-    # CAs made before RFC 5280 strictness (minikube, old kubeadm) lack key identifiers
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    if info.insecure:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    if info.certificate_path and info.private_key_path:
-        context.load_cert_chain(str(info.certificate_path), str(info.private_key_path))
-    elif info.certificate_data and info.private_key_data:
-        with tempfile.TemporaryDirectory() as directory:
-            cert, key = Path(directory) / "cert", Path(directory) / "key"
-            cert.write_bytes(base64.b64decode(info.certificate_data))
-            key.touch(mode=0o600)
-            key.write_bytes(base64.b64decode(info.private_key_data))
-            context.load_cert_chain(str(cert), str(key))
-    return context
+            f"no Kubernetes credentials: {error}",
+            where="service account, $KUBECONFIG",
+            todo="Run in a pod or set KUBECONFIG",
+        ) from error
+    # The CAs of minikube and of old kubeadm clusters lack the key identifiers that strict verification requires.
+    configuration.disable_strict_ssl_verification = True
+    # A proxy in the environment is meant for S3, not for the API server.
+    configuration.client_session_kwargs = {"trust_env": False}
+    async with ApiClient(configuration) as client:
+        client.user_agent = names.FIELD_MANAGER
+        yield Kube(client)
 
 
 def _path(api: str, kind: str, namespace: str = "", name: str = "") -> str:
@@ -298,14 +303,18 @@ def _error(status: int, text: str, path: str) -> CurveError:
         return AlreadyExists(message, where=path)
     todo = ""
     if status == 403:
-        # such a namespace takes nothing new, whatever rights one has
-        ending = "being terminated" in message
-        todo = "Wait for the namespace's end" if ending else "Grant the operator's service account this right"
+        # A terminating namespace rejects new objects regardless of permissions.
+        terminating = "being terminated" in message
+        todo = (
+            "Wait until the namespace has been deleted"
+            if terminating
+            else "Grant the operator's service account this permission"
+        )
     return _BY_STATUS.get(status, Unavailable)(message or f"HTTP {status}", where=path, todo=todo)
 
 
 async def pause(seconds: float, wake: asyncio.Event) -> bool:
-    """Sleep until `wake` is set or the time is over; True when it was set. Clears it."""
+    """Wait up to `seconds` for `wake`, clear it, and return whether it was set."""
     try:
         await asyncio.wait_for(wake.wait(), seconds)
     except TimeoutError:

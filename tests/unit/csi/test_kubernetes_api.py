@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import ssl
 from collections import Counter
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import test_utils, web
 from cryptography.hazmat.primitives.asymmetric import ec
+from kubernetes.aio.client import Configuration
 
 from curve_csi.kube import client, node_certificate
 from curve_csi.kube.credentials import Access, of_account
@@ -22,15 +22,16 @@ from curve_csi.recovery.pod_policy import Pod
 from curve_operator.pki import authority
 from curve_storage.clock import SystemClock
 from curve_storage.errors import Aborted, CurveError, NotFound, PermissionDenied, Unavailable
+from tests.support.service_account import after_a_minute, serving_context
 
 
 async def test_a_watch_does_not_wait_its_whole_time_for_a_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The Service leads there for a while yet; the next connection may reach another."""
-    monkeypatch.setattr(client, "CONNECT", 0.05)
+    monkeypatch.setattr(client, "CONNECT_TIMEOUT", 0.05)
     (tmp_path / "ca.crt").write_bytes(authority.new_authority("kubernetes", datetime.now(UTC)).bundle())
-    (tmp_path / "token").touch()
+    (tmp_path / "token").write_text("token")
     with socket.create_server(("127.0.0.1", 0)) as silent:
         api = client.Api(of_account(f"https://127.0.0.1:{silent.getsockname()[1]}", tmp_path))
         with pytest.raises(Unavailable):
@@ -41,7 +42,7 @@ async def test_a_watch_does_not_wait_its_whole_time_for_a_connection(
 async def test_a_connection_for_objects_is_kept_until_it_is_silent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "ca.crt").write_bytes(authority.new_authority("kubernetes", datetime.now(UTC)).bundle())
+    context = serving_context(tmp_path)
     (tmp_path / "token").write_text("first")
 
     async def answer(request: web.BaseRequest) -> web.Response:
@@ -51,25 +52,51 @@ async def test_a_connection_for_objects_is_kept_until_it_is_silent(
         seen = {"port": request.transport.get_extra_info("peername")[1], "as": request.headers["Authorization"]}
         return web.json_response(seen, status=int(request.path[1:]))
 
-    async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.Api(of_account(f"http://127.0.0.1:{server.port}", tmp_path))
+    server = test_utils.RawTestServer(answer)
+    await server.start_server(ssl=context)
+    async with server, asyncio.timeout(30):
+        api = client.Api(of_account(f"https://127.0.0.1:{server.port}", tmp_path))
         first = await api.get("/200") or {}
         (tmp_path / "token").write_text("renewed")
-        assert await api.get("/200") == {**first, "as": "Bearer renewed"}
+        after_a_minute(monkeypatch)
+        assert await api.get("/200") == {**first, "as": "bearer renewed"}
         assert await api.get("/404") is None
         with pytest.raises(PermissionDenied):
             await api.get("/403")
         await api.close()
-        monkeypatch.setattr(client, "SILENCE", 0.05)
+        monkeypatch.setattr(client, "READ_TIMEOUT", 0.05)
         with pytest.raises(Unavailable):
             async with asyncio.timeout(3):
                 await api.get("/silent")
         await api.close()
 
 
+async def test_rotated_ca_is_loaded_after_a_failed_connection(tmp_path: Path) -> None:
+    async def respond(request: web.BaseRequest) -> web.Response:
+        return web.json_response({"ok": True})
+
+    (tmp_path / "token").write_text("token")
+    server = test_utils.RawTestServer(respond)
+    await server.start_server(ssl=serving_context(tmp_path))
+    current = (tmp_path / "ca.crt").read_bytes()
+    (tmp_path / "ca.crt").write_bytes(authority.new_authority("previous", datetime.now(UTC)).bundle())
+    async with server, asyncio.timeout(30):
+        api = client.Api(of_account(f"https://127.0.0.1:{server.port}", tmp_path))
+        with pytest.raises(Unavailable, match="certificate"):
+            await api.get("/node")
+        (tmp_path / "ca.crt").write_bytes(current)
+        assert await api.get("/node") == {"ok": True}
+        await api.close()
+
+
+async def test_missing_token_fails_the_request_as_unavailable(tmp_path: Path) -> None:
+    api = client.Api(of_account("https://127.0.0.1:1", tmp_path))
+    with pytest.raises(Unavailable, match="token"):
+        await api.get("/node")
+
+
 def plain(port: int | None) -> Access:
-    trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    return Access(f"http://127.0.0.1:{port}", lambda: trust, dict)
+    return lambda: Configuration(host=f"http://127.0.0.1:{port}")
 
 
 async def test_the_connection_that_worked_last_is_used_next() -> None:
@@ -124,7 +151,7 @@ async def test_a_pause_after_a_large_answer_is_no_silence(size: int, monkeypatch
         loop = asyncio.get_running_loop()
         await api.get("/large")
         now = loop.time
-        monkeypatch.setattr(loop, "time", lambda: now() + client.SILENCE + 1)
+        monkeypatch.setattr(loop, "time", lambda: now() + client.READ_TIMEOUT + 1)
         await asyncio.sleep(0.01)
         try:
             assert await api.get("/small") == {"text": ""}

@@ -58,7 +58,6 @@ NOTHING_TO_LOSE = {
     "curve_storage/volumehost/worker/memory_protection.py": "a setting of the kernel",
     "curve_storage/wire/token.py": "a copy of the keyring that the administrator keeps",
     "curve_operator/codegen/crd.py": "generates sources",
-    "curve_operator/kube/client.py": "certificates, from the API server at each start",
     "curve_operator/clients/mds.py": "certificates, from the API server at each start",
 }
 
