@@ -3,6 +3,7 @@
 `etcd`, `mds`, `chunkserver` and `metaserver` each parse their section of the spec and implement the `base.Component`
 protocol. `replica_server` has what chunkservers and metaservers share. `disruption_budget` plans the one
 PodDisruptionBudget of all daemons with data on a node.
+`daemon_placement` computes where all daemons run.
 """
 
 from curve_operator.components import chunkserver, etcd, mds, metaserver

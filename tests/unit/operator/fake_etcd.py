@@ -10,9 +10,9 @@ from typing import Any
 from curve_operator import names
 from curve_operator.components import etcd
 from curve_operator.components.base import Situation
+from curve_operator.components.daemon_placement import place
 from curve_operator.components.disruption_budget import plan_budget
 from curve_operator.controllers.cluster.etcd_cleanup import plan_leftovers
-from curve_operator.controllers.cluster.plan import place
 from curve_operator.etcd.member_list import claim
 from curve_operator.etcd.member_sync import EMPTIED
 from curve_operator.model.actions import Apply, ChangeEtcd, Delete, Plan

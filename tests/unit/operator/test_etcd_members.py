@@ -11,9 +11,9 @@ import pytest
 from curve_operator import names
 from curve_operator.components import etcd as role
 from curve_operator.components.base import Situation
+from curve_operator.components.daemon_placement import place
 from curve_operator.components.disruption_budget import budget
 from curve_operator.controllers.cluster.deletion import wipe_jobs
-from curve_operator.controllers.cluster.plan import place
 from curve_operator.controllers.cluster.status import _health
 from curve_operator.model.actions import Delete
 from curve_operator.model.etcd_status import CORRUPT, NOSPACE

@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from curve_operator import names
+from curve_operator.components.daemon_placement import place
 from curve_operator.controllers.cluster import deletion, path_conflicts
-from curve_operator.controllers.cluster.plan import place
 from curve_operator.model.actions import CreatePool, Delete, RaiseFeatureLevel
 from curve_operator.model.observed import NO_MDS, FilesystemView, PoolView, StoreView
 from curve_operator.model.placement import Node

@@ -8,8 +8,8 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.components import ROLES, etcd
+from curve_operator.components.daemon_placement import place
 from curve_operator.controllers.cluster.parse_spec import interpret
-from curve_operator.controllers.cluster.plan import place
 from curve_operator.model.observed import Observed, host_path
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import Settings

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import replace
 from datetime import datetime
 
 from curve_operator import names
-from curve_operator.components import ROLES, chunkserver, metaserver
+from curve_operator.components import ROLES
 from curve_operator.components.base import Progress, Situation
+from curve_operator.components.daemon_placement import place
 from curve_operator.components.disruption_budget import plan_budget
 from curve_operator.controllers.cluster import backup, deletion, etcd_ca
 from curve_operator.controllers.cluster.deletion_blockers import blockers
@@ -16,10 +15,9 @@ from curve_operator.controllers.cluster.etcd_cleanup import plan_leftovers
 from curve_operator.controllers.cluster.secrets import plan_renewal, plan_security
 from curve_operator.model.actions import Finding, Plan, SetFinalizers
 from curve_operator.model.observed import Observed
-from curve_operator.model.placement import Layout, layout
+from curve_operator.model.placement import Layout
 from curve_operator.model.settings import Settings
 from curve_operator.planning import manifests, zone_spread
-from curve_operator.planning.metaserver_placement import with_metaservers
 from curve_operator.planning.rollout import keep
 
 
@@ -85,24 +83,3 @@ def make_plan(settings: Settings, observed: Observed, now: datetime) -> tuple[Pl
     zone_spread.tell(where, plan)
     plan_leftovers(settings, observed, here.roster, plan)
     return plan, where
-
-
-def place(settings: Settings, observed: Observed) -> Layout:
-    """Return the desired placement of all daemons, taking the existing ones into account."""
-    nodes, taken = observed.nodes, observed.taken
-    etcd = _etcd_now(settings, observed.etcd_nodes())
-    where = layout(settings, nodes, observed.existing("chunkserver"), etcd, observed.remembered("chunkserver"), taken)
-    where = with_metaservers(where, settings, observed)
-    frozen = bool(settings.paused or settings.problems)
-    pool = chunkserver.pool_of(settings.storage)
-    slots, left = zone_spread.grow(observed, where.slots, where.own_zones, pool, frozen=frozen)
-    metaservers, meta_left = where.metaservers, None
-    if settings.metaserver is not None:
-        pool = metaserver.pool_of(settings.metaserver)
-        metaservers, meta_left = zone_spread.grow(observed, metaservers, where.meta_zones, pool, frozen=frozen)
-    return replace(where, slots=slots, metaservers=metaservers, spread=tuple(filter(None, (left, meta_left))))
-
-
-def _etcd_now(settings: Settings, nodes: Mapping[str, str]) -> dict[int, str]:
-    members = {index: settings.etcd_member(index) for index in range(settings.etcd.count)}
-    return {index: nodes[name] for index, name in members.items() if name in nodes}
