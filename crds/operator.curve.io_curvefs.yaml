@@ -890,7 +890,7 @@ spec:
                     server:
                       description: Server name under which the daemon registers with the MDS
                       type: string
-                    joins:
+                    targetZone:
                       description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:
@@ -940,7 +940,7 @@ spec:
                     server:
                       description: Server name under which the daemon registers with the MDS
                       type: string
-                    joins:
+                    targetZone:
                       description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:

@@ -76,7 +76,9 @@ def grow(site: Site) -> None:
         node.start()
     site.wait("the nodes have joined", lambda: len(site.box.get("nodes")["items"]) == NODES)
     _set_storage(site, [*_storage(site), *(disks(node.name, 0, size=2 * SMALL_DISK) for node in new)])
-    site.wait("replicas spread across nodes", lambda: site.condition("Spread").get("reason") == "Apart", 1800)
+    site.wait(
+        "replicas spread across nodes", lambda: site.condition("ZonesSpread").get("reason") == "SpreadComplete", 1800
+    )
     site.wait("etcd members spread across nodes", lambda: len(set(_voters(site).values())) == NODES)
     site.await_healthy()
     where = {
@@ -261,7 +263,7 @@ def _lose_etcd(site: Site, bring_back: Callable[[], None]) -> None:
         _lose_data(site, f"{member}-0")
 
     def advice() -> list[str]:
-        return re.findall(r"operator\.curve\.io/start-etcd-anew=[\w-]+", " ".join(site.status()["reasons"]))
+        return re.findall(r"operator\.curve\.io/recreate-etcd=[\w-]+", " ".join(site.status()["reasons"]))
 
     site.wait("recovery instructions in the CurveCluster status", advice)
     site.kubectl("annotate", "--overwrite", "curvecluster", CLUSTER, advice()[0])

@@ -13,7 +13,7 @@ API_REQUESTS = metrics.counter(
 CLUSTERS = metrics.gauge("curve_operator_clusters", "Clusters that this operator reconciles")
 FILESYSTEMS = metrics.gauge("curve_operator_filesystems", "CurveFilesystems that this operator reconciles")
 UNSERVED = metrics.gauge(
-    "curve_operator_clusters_left_behind", "Clusters in namespaces that this operator no longer watches"
+    "curve_operator_unmanaged_clusters", "Clusters in namespaces that this operator no longer watches"
 )
 LEADER = metrics.gauge("curve_operator_leader", "1 when this process is the active operator")
 WATCH_EVENTS = metrics.counter("curve_operator_watch_events_total", "Watch events received", ["kind"])

@@ -77,7 +77,7 @@ class DiskStatus(ApiModel):
     path: str
     zone: str = ""
     server: str = Field(default="", description="Server name under which the daemon registers with the MDS")
-    joins: str = Field(
+    target_zone: str = Field(
         default="", description="Zone to which the disk is moving while replicas are spread over more nodes"
     )
     state: Literal["Waiting", "Preparing", "Formatting", "Ready", "Failed", "Removed"] = "Waiting"

@@ -118,7 +118,7 @@ def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Pro
             Finding(
                 "EtcdReady",
                 False,
-                "NotReady",
+                "AdoptingExistingData",
                 "stopping the current etcd members so that the members listed in the annotation "
                 f"{names.ANNOTATION_ETCD_MEMBERS} can start with their existing data. No action is required",
             )

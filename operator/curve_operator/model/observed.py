@@ -256,7 +256,9 @@ class Observed(OfResource):
         if not self.status.get("clusterId"):
             return []
         return [
-            Existing(item["name"], item["node"], item["path"], *(item.get(k, "") for k in ("zone", "server", "joins")))
+            Existing(
+                item["name"], item["node"], item["path"], *(item.get(k, "") for k in ("zone", "server", "targetZone"))
+            )
             for item in self.status.get("disks" if role == "chunkserver" else "metaservers") or []
         ]
 

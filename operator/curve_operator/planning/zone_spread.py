@@ -20,8 +20,8 @@ from curve_operator.model.observed import ChunkserverView, Observed
 from curve_operator.model.placement import Layout, Slot, Spread
 from curve_operator.planning.scale_in import doubt_of, no_room
 
-CONDITION = "Spread"
-MOVING, WAITING, NO_ROOM, TOO_FEW = "Moving", "Waiting", "NoRoom", "TooFewNodes"
+CONDITION = "ZonesSpread"
+MOVING, WAITING, NO_ROOM, TOO_FEW = "Moving", "Waiting", "InsufficientSpace", "TooFewNodes"
 _FROZEN = "the cluster is paused or its spec is invalid"
 
 
@@ -121,4 +121,4 @@ def tell(where: Layout, plan: Plan) -> None:
         text = "; ".join(each.text for each in found)
         plan.findings.append(Finding(CONDITION, False, (under_way or found)[0].reason, text))
     else:
-        plan.findings.append(Finding(CONDITION, True, "Apart", "no node has disks in more than one zone"))
+        plan.findings.append(Finding(CONDITION, True, "SpreadComplete", "no node has disks in more than one zone"))

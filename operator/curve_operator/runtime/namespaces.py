@@ -84,7 +84,7 @@ async def follow(teller: Teller, me: str, namespaces: Sequence[str], served: Seq
                 )
                 log.warning(text)
                 if lease := await kube.get("coordination.k8s.io/v1", "Lease", name, namespace):
-                    await teller.event(lease, EventText("Warning", "ClustersLeftBehind", text))
+                    await teller.event(lease, EventText("Warning", "UnmanagedClusters", text))
                 told = (left, teller.wall())
         except CurveError as error:
             log.warning("failed to check for clusters in unwatched namespaces", error=str(error))

@@ -80,4 +80,4 @@ class Ownership:
             f"kubectl annotate {self.teller.kind.lower()} {name} -n {namespace} --overwrite "
             f"{names.ANNOTATION_OPERATOR}={self.me}"
         )
-        await self.teller.event(resource, EventText("Warning", "OfAnotherOperator", text))
+        await self.teller.event(resource, EventText("Warning", "ManagedByAnotherOperator", text))

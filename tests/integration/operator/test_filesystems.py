@@ -233,7 +233,7 @@ async def test_one_node_grows_to_three(site: Site, monkeypatch: pytest.MonkeyPat
     await site.kube.patch(
         names.API, site.kind, "files", site.namespace, {"spec": {"storage": {"nodes": ["n0", "n1", "n2"]}}}
     )
-    status = await site.until(site.kind, "files", lambda status: condition(status, "Spread")["status"] == "True")
+    status = await site.until(site.kind, "files", lambda status: condition(status, "ZonesSpread")["status"] == "True")
     assert [item["node"] for item in status["metaservers"]] == ["n0", "n1", "n2"]
     nodes = {item["id"]: item["node"] for item in (*status["disks"], *status["metaservers"])}
     cluster = await site.cluster()

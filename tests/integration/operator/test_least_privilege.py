@@ -176,17 +176,17 @@ def test_two_operators_do_not_fight(kubernetes: ControlPlane, tmp_path: Path) ->
         until("the first has made daemons", chunkservers)
         with operator(kubernetes, "second", tmp_path):
             first = {"curve:first,1"}
-            until("the second has looked", lambda: event("team", "OfAnotherOperator") or chunkservers() != first)
+            until("the second has looked", lambda: event("team", "ManagedByAnotherOperator") or chunkservers() != first)
             assert chunkservers() == first
-            advice = event("team", "OfAnotherOperator").strip().rpartition("kubectl ")[2]
+            advice = event("team", "ManagedByAnotherOperator").strip().rpartition("kubectl ")[2]
             run(kubernetes, *advice.split())
             until("it is handed over", lambda: chunkservers() == {"curve:second,2"})
             until(
                 "the first has let go",
-                lambda: "ignoring this resource because operator second/" in event("team", "OfAnotherOperator"),
+                lambda: "ignoring this resource because operator second/" in event("team", "ManagedByAnotherOperator"),
             )
             assert chunkservers() == {"curve:second,2"}
-            assert "unserved/forgotten" in event("second", "ClustersLeftBehind")
+            assert "unserved/forgotten" in event("second", "UnmanagedClusters")
     query = 'jsonpath={.status.conditions[?(@.type=="Reconciling")].status}'
     assert run(kubernetes, "get", "curvecluster", "wanted", "-n", "team", "-o", query) == "True"
 

@@ -257,7 +257,7 @@ class TestTwoOperators:
                 events = [api.objects.pop(key) for key in list(api.objects) if key[0] == "Event"]
                 rounds += [item["reason"] for item in events]
             await self.operator(api, me, rounds, names.FILESYSTEM_KIND).round("a", "files")
-        assert rounds == [*["one/lease"] * 3, "OfAnotherOperator"]
+        assert rounds == [*["one/lease"] * 3, "ManagedByAnotherOperator"]
 
 
 def test_left_behind_are_clusters_elsewhere_that_were_ours_or_of_a_nameless_operator() -> None:

@@ -141,7 +141,7 @@ class Cluster:
         return len(self.groups) == 30 and all(self._apart(group.members) == 3 for group in self.groups.values())
 
     def said(self) -> tuple[str, str]:
-        found = next(item for item in self.world.status().conditions if item.type == "Spread")
+        found = next(item for item in self.world.status().conditions if item.type == "ZonesSpread")
         return found.reason, found.message
 
     def metaservers(self) -> list[tuple[str, str]]:
@@ -168,9 +168,9 @@ def test_every_copy_ends_on_a_node_of_its_own(make_world: Any, others: Any, arri
         world.nodes.extend(Node(name, {}) for name in nodes)
         world.resource["spec"]["logLevel"] = "debug" if len(world.nodes) > 2 else "info"  # and a rollout beside it
         cluster.run()
-    assert cluster.is_apart() and cluster.said()[0] == "Apart"
+    assert cluster.is_apart() and cluster.said()[0] == "SpreadComplete"
     status = world.status()
-    assert all((disk.zone, disk.server, disk.joins) == (disk.node, disk.node, "") for disk in status.disks)
+    assert all((disk.zone, disk.server, disk.target_zone) == (disk.node, disk.node, "") for disk in status.disks)
     assert len({node for node, _ in cluster.metaservers()}) == len(world.metaservers()) == 3
     assert (status.health, status.notes, status.waiting_for) == ("Healthy", [], [])
     assert all(view.copysets for view in world.mds.chunkservers), "the first node's disks stay in use"
@@ -186,7 +186,7 @@ def test_a_rollout_takes_the_disks_of_a_node_together_only_when_no_copies_share_
     cluster.world.nodes.extend([Node("n1", {}), Node("n2", {})])
     while "still have two replicas in one zone" not in cluster.said()[1]:
         cluster.run(rounds=1)
-        assert cluster.said()[0] != "Apart"
+        assert cluster.said()[0] != "SpreadComplete"
     cluster.world.resource["spec"]["storage"]["config"] = {"open_chunks": "99"}
     cluster.run()
     assert cluster.is_apart()
@@ -204,7 +204,7 @@ def test_zones_of_labels_are_taken_and_no_copies_gathered_for_them(make_world: A
 @pytest.mark.parametrize(
     ("lack", "reason", "words"),
     [
-        ("room", "NoRoom", "insufficient space for 3 replicas of 1 TiB in 3 zones: add disks"),
+        ("room", "InsufficientSpace", "insufficient space for 3 replicas of 1 TiB in 3 zones: add disks"),
         ("mds", "Waiting", "upgraded first"),
     ],
 )
@@ -214,7 +214,7 @@ def test_it_says_why_it_waits(make_world: Any, lack: str, reason: str, words: st
     cluster.world.nodes.extend([Node("n1", {}), Node("n2", {})])
     cluster.run()
     assert cluster.said()[0] == reason and words in cluster.said()[1]
-    assert cluster.world.status().health == "Healthy" and not any(d.joins for d in cluster.world.status().disks)
+    assert cluster.world.status().health == "Healthy" and not any(d.target_zone for d in cluster.world.status().disks)
     cluster.capacity, cluster.tells_crowded = {}, True
     cluster.run(rounds=1)
     cluster.run()
@@ -229,7 +229,7 @@ def test_the_charts_defaults_wait_on_one_node_and_become_a_cluster_on_three(make
     for nodes in arrivals:
         cluster.world.nodes.extend(Node(name, {}) for name in nodes)
         cluster.run()
-    assert cluster.is_apart() and (cluster.world.status().health, cluster.said()[0]) == ("Healthy", "Apart")
+    assert cluster.is_apart() and (cluster.world.status().health, cluster.said()[0]) == ("Healthy", "SpreadComplete")
 
 
 def test_named_metaservers_follow_their_list(make_world: Any) -> None:

@@ -90,7 +90,7 @@ def _finding(settings: Settings, observed: Observed) -> Finding:
             text = f"the metadata backup failed; {since}. Job {job['metadata']['name']}: {why}"
             return Finding(CONDITION, False, "JobFailed", text)
     if not last:
-        return Finding(CONDITION, None, "NoneYet", "the first backup has not run yet")
+        return Finding(CONDITION, None, "NoBackupYet", "the first backup has not run yet")
     return Finding(CONDITION, True, "Succeeded", f"the last successful backup was at {last}")
 
 

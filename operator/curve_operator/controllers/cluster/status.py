@@ -241,7 +241,7 @@ def _disks(
             path=item.path,
             zone=item.zone,
             server=item.server,
-            joins=item.joins,
+            target_zone=item.joins,
             state="Removed",
             message=plan.leaving.get(item.name, ""),
             removed_at=before.get(item.name, {}).get("removedAt") or now.strftime("%Y-%m-%dT%H:%M:%SZ"),
@@ -261,7 +261,7 @@ def _identified(disk: DiskStatus, identity: Identity, observed: Observed) -> Dis
 def _disk(slot: Slot, observed: Observed) -> DiskStatus:
     seen = observed.view_of(slot.name)
     base = DiskStatus(
-        name=slot.name, node=slot.node, path=slot.disk.path, zone=slot.zone, server=slot.server, joins=slot.joins
+        name=slot.name, node=slot.node, path=slot.disk.path, zone=slot.zone, server=slot.server, target_zone=slot.joins
     )
     why = next((text for text in (trouble(pod) for pod in observed.pods_of(slot.name)) if text), "")
     if seen is not None and seen.online:

@@ -111,7 +111,7 @@ def plan_teardown(wanted: Wanted, seen: Seen, now: datetime, plan: FilesystemPla
         kept = True
         text = f"{CLAIM} {names.store_claim(wanted.name)} is kept because it may hold the data of another file system"
         if reached:
-            plan.findings.append(Finding("DataRemoved", False, "ClaimOfAnother", text))
+            plan.findings.append(Finding("DataRemoved", False, "ClaimConflict", text))
     left = [
         (kind, name, item["apiVersion"])
         for (kind, name), item in sorted(seen.objects.items(), reverse=True)
@@ -124,7 +124,7 @@ def plan_teardown(wanted: Wanted, seen: Seen, now: datetime, plan: FilesystemPla
         return
     if seen.volume is not None and namesake:
         text = f"{seen.place} is kept because it may hold the data of another file system"
-        plan.findings.append(Finding("DataRemoved", False, "VolumeOfAnother", text))
+        plan.findings.append(Finding("DataRemoved", False, "VolumeConflict", text))
     elif seen.volume is not None:
         if running := [pod["metadata"]["name"] for pod in seen.pods if not _overdue(pod, now)]:
             plan.wait(f"pods to terminate: {names.some(running)}")

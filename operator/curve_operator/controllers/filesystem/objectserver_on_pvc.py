@@ -78,7 +78,7 @@ def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPl
             f"PersistentVolumeClaim {claim_name} has data of cluster {owner}: recreate that cluster from its disks, "
             "give this file system another name, or delete the claim with its data"
         )
-        return Finding("StoreReady", False, "ClaimOfAnother", seen.answers.error or text)
+        return Finding("StoreReady", False, "ClaimConflict", seen.answers.error or text)
     _plan_claim(wanted, cluster, claim, owner, plan)
     labels = names.store_labels(cluster.name, wanted.name)
     config = configuration(wanted, cluster, {"data": daemon_config.DATA})

@@ -43,7 +43,7 @@ def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
     silent = seen.answers.error
     if not started and leaving:
         silent = f"cluster {wanted.spec.cluster_name} is being deleted"
-    _tell(plan, Finding("ClusterReady", not silent, "NotReady" if silent else "Answers", silent))
+    _tell(plan, Finding("ClusterReady", not silent, "NotReady" if silent else "Reachable", silent))
     if seen.cluster is None or (silent and not started):
         return plan
     told = _plan_store(wanted, seen, now, plan)
@@ -51,12 +51,12 @@ def make_plan(wanted: Wanted, seen: Seen, now: datetime) -> FilesystemPlan:
     record = seen.own(wanted.store)
     made = record is not None and record.state == "ready"
     if wrong is None and seen.answers.store_error:
-        wrong = Finding("StoreReady", False, "NotReached", seen.answers.store_error)
+        wrong = Finding("StoreReady", False, "Unreachable", seen.answers.store_error)
     # An existing file system continues with the credentials that the MDS already has.
     if seen.options is None:
         _tell(plan, Finding("CredentialsRead", False, "BadSecret", seen.options_error))
     if wrong is not None or made:
-        _tell(plan, wrong or told or Finding("StoreReady", True, "Answers", wanted.store))
+        _tell(plan, wrong or told or Finding("StoreReady", True, "Reachable", wanted.store))
     if silent:
         return plan
     if record is not None and made:
@@ -136,7 +136,9 @@ def _keep(wanted: Wanted, seen: Seen, record: Record, plan: FilesystemPlan) -> N
     usage = answers.usage
     if text := adoption.dedicated_claims(wanted, seen):
         plan.findings.append(Finding("ClaimsAdopted", False, "FoundByRestore", text))
-    _tell(plan, Finding("MetadataReady", usage is not None, "Answers" if usage else "NotReached", answers.usage_error))
+    _tell(
+        plan, Finding("MetadataReady", usage is not None, "Reachable" if usage else "Unreachable", answers.usage_error)
+    )
     if (backlog := answers.backlog) is not None and backlog.objects:
         text = (
             f"the object store has refused to delete {backlog.objects} objects ({format_size(backlog.size)}) for "

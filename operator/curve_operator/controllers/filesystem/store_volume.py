@@ -42,7 +42,7 @@ def plan_volume(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemP
             f"curvefilesystem {wanted.name} -n {wanted.namespace} "
             f"{names.ANNOTATION_STORE_VOLUME}={answers.volume.id} --overwrite"
         )
-        return _wrong("VolumeOfAnother", text)
+        return _wrong("VolumeConflict", text)
     if size > volume.size:
         plan.calls.append(GrowVolume(wanted.name, volume.id, size, f"spec requests {format_size(size)}"))
     elif size < volume.size:
