@@ -1091,6 +1091,7 @@ spec:
                 - Pending
                 - Creating
                 - Ready
+                - Unavailable
                 - Updating
                 - Deleting
                 - Failed

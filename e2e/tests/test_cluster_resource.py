@@ -129,7 +129,7 @@ def test_deleting_cluster_with_volumes_is_blocked_with_remedy_and_io_continues(b
     box.wait("deletion is refused", lambda: refuses(small), 60)
     text = small.condition("DeletionBlocked")["message"]
     assert "1 volume(s) exist: /kept" in text and "kubectl annotate curvecluster small" in text, text
-    box.wait("an event says so", lambda: any("DeletionBlockedVolumesExist" in each for each in small.events()), 30)
+    box.wait("an event says so", lambda: any("Warning DeletionBlocked:" in each for each in small.events()), 30)
     kill_main(box, active_operator(box))
     assert small.transfer("compare", "/kept") == "same"
     assert all(replicas == 1 for replicas in small.workloads().values())

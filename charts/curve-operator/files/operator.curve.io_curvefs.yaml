@@ -807,6 +807,7 @@ spec:
                 - Pending
                 - Creating
                 - Ready
+                - Unavailable
                 - Updating
                 - Deleting
                 - Failed

@@ -8,7 +8,7 @@ from pydantic import Field
 
 from curve_operator.api.base import ApiModel
 
-Phase = Literal["Pending", "Creating", "Ready", "Updating", "Deleting", "Failed"]
+Phase = Literal["Pending", "Creating", "Ready", "Unavailable", "Updating", "Deleting", "Failed"]
 Health = Literal["Healthy", "Degraded", "Unavailable", "Unknown"]
 ConditionStatus = Literal["True", "False", "Unknown"]
 

@@ -70,6 +70,11 @@ class MdsConnection:
         return self._cluster
 
 
+def describe_error(error: CurveError) -> str:
+    """Return an error's text for the status. A transient error's advice is omitted, because the operator retries."""
+    return str(error).removesuffix(f". {error.todo}") if error.retryable else str(error)
+
+
 async def look(client: MdsClient, *, want_names: bool, volumes: bool = True) -> MdsView:
     """Query the MDS and return its status. Failures are reported in the result's `error` field.
 
@@ -103,7 +108,7 @@ async def look(client: MdsClient, *, want_names: bool, volumes: bool = True) -> 
                 entries = (await client.namespace.ListDirectory(request, timeout=TIMEOUT)).entries
                 stores = tuple(entry.path for entry in entries if VOLUME_LABEL in entry.labels)
     except CurveError as error:
-        return MdsView(error=str(error))
+        return MdsView(error=describe_error(error))
     found = replace(view(status, servers, paths), filesystems=filesystems, store_volumes=stores)
     if volumes:
         return found

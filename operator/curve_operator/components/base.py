@@ -151,6 +151,9 @@ def report(
     for pod in observed.pods:
         if component_of(pod) == component:
             why = trouble(pod) or observed.answers.get(pod["metadata"]["name"], "")
+            node = observed.nodes_by_name.get((pod.get("spec") or {}).get("nodeName", ""))
+            if not why and node is not None and not node.ready and not ready_since(pod):
+                why = f"node {node.name} is not ready"
             if why:
                 reasons.append(f"{pod['metadata']['name']}: {why}")
     text = f"{ready}/{wanted} {what} ready" + (f" ({'; '.join(reasons[:REASONS_SHOWN])})" if reasons else "")

@@ -11,7 +11,8 @@ from curve_operator.api import kinds
 from curve_operator.kube.client import Kube
 from curve_operator.metrics import UNSERVED
 from curve_operator.runtime.ownership import REMIND, operator_of
-from curve_operator.status.publisher import EventText, Teller
+from curve_operator.status.events import EventText
+from curve_operator.status.publisher import Teller
 from curve_storage.errors import CurveError, PermissionDenied
 from curve_storage.telemetry import logs
 

@@ -14,7 +14,8 @@ from typing import Any
 from curve_operator import names
 from curve_operator.controllers.cluster.reconcile import cluster_named
 from curve_operator.kube.work_queue import ACTED, SETTLED, WAITING, Outcome, Round
-from curve_operator.status.publisher import EventText, Teller
+from curve_operator.status.events import EventText
+from curve_operator.status.publisher import Teller
 from curve_storage.errors import Aborted, NotFound
 
 REMIND = 1800.0

@@ -13,6 +13,7 @@ from curve_operator.api.filesystem import FilesystemStatus
 from curve_operator.kube.client import Kube
 from curve_operator.model.actions import Finding
 from curve_operator.status import kstatus
+from curve_operator.status.events import EventText, transitions
 from curve_storage.errors import Aborted, CurveError, NotFound
 from curve_storage.telemetry import logs
 
@@ -22,29 +23,6 @@ S = TypeVar("S", ClusterStatus, FilesystemStatus)
 
 REPORTS = {"DisksRemoved", "MetaserversRemoved", "DisksRefused", "DeletionBlocked"}
 """The conditions that indicate a problem when True. All others indicate one when False."""
-
-TOLD_AT_ONCE = {
-    "Accepted",
-    "BackedUp",
-    "CredentialsRead",
-    "DataRemoved",
-    "DeletionBlocked",
-    "DisksRefused",
-    "Reconciled",
-}
-"""The conditions whose problems produce an event when they first appear.
-
-The others produce one only when they change, because they start out False in every new cluster.
-"""
-
-
-@dataclass(frozen=True)
-class EventText:
-    """The content of a Kubernetes event. `type` is "Normal" or "Warning"."""
-
-    type: str
-    reason: str
-    message: str
 
 
 def unreadable(model: type[S], resource: Mapping[str, Any], error: str, now: datetime) -> S:
@@ -131,30 +109,6 @@ def with_standing(
 def changed(before: Mapping[str, Any], after: Mapping[str, Any]) -> bool:
     """Return whether the status needs to be written. Condition timestamps are stable, so every difference counts."""
     return {key: value for key, value in before.items() if key in after} != dict(after)
-
-
-def transitions(before: Mapping[str, Any], after: ClusterStatus | FilesystemStatus) -> list[EventText]:
-    """Events for what an administrator would want to have been told; none for mere progress of counters."""
-    found = []
-    if before.get("phase") != after.phase:
-        kind = "Warning" if after.phase in ("Failed", "Unavailable") else "Normal"
-        found.append(EventText(kind, f"Phase{after.phase}", after.message or f"the cluster is {after.phase}"))
-    if isinstance(after, ClusterStatus) and before.get("health", "Unknown") != after.health:
-        bad = after.health in ("Degraded", "Unavailable")
-        text = "; ".join(after.reasons[:3]) if bad else after.message
-        found.append(EventText("Warning" if bad else "Normal", f"Health{after.health}", text or after.message))
-    old = {item["type"]: item for item in before.get("conditions") or []}
-    for condition in after.conditions:
-        if condition.type in ("Ready", "Progressing", *kstatus.TYPES):
-            continue
-        was = old.get(condition.type, {}).get("status")
-        good = (condition.status == "True") != (condition.type in REPORTS)
-        if was == condition.status or (was is None and (good or condition.type not in TOLD_AT_ONCE)):
-            continue
-        found.append(
-            EventText("Normal" if good else "Warning", f"{condition.type}{condition.reason}"[:128], condition.message)
-        )
-    return found
 
 
 @dataclass(frozen=True)

@@ -337,10 +337,7 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
     mark = '--patch={"status": {"inUse": "it is mounted"}}'
     kubernetes.kubectl("patch", *filesystem, "--subresource=status", "--type=merge", mark)
     said = kubernetes.kubectl("delete", *filesystem).stderr
-    assert (
-        "it is mounted. Delete them first, or force the deletion and lose the data: kubectl annotate curvefilesystem full -n guarded"
-        in said
-    )
+    assert "it is mounted. Delete them first, or lose them: kubectl annotate curvefilesystem full -n guarded" in said
     kubernetes.kubectl("annotate", *filesystem, f"{names.ANNOTATION_CONFIRM}=full")
     assert kubernetes.kubectl("delete", *filesystem).returncode == 0
     change({"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "other"}}})

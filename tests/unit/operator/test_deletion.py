@@ -10,7 +10,7 @@ import pytest
 from curve_operator import names
 from curve_operator.model.actions import ConfirmDeletion, Delete, Disown, Scale
 from curve_operator.model.observed import NO_MDS
-from curve_operator.status.publisher import transitions
+from curve_operator.status.events import transitions
 from tests.unit.operator.plan_view import applied
 
 
@@ -164,7 +164,7 @@ class TestDeletion:
         before = world.resource["status"]
         world.step()
         events = {event.reason: event for event in transitions(before, world.status())}
-        event = events["DataRemovedNodeNotReady"]
+        event = events["DataNotRemoved"]
         assert (
             event.type == "Warning"
             and "n1" in event.message

@@ -8,7 +8,8 @@ from typing import Any
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.controllers.cluster.status import make_status
-from curve_operator.status.publisher import interrupted, transitions, with_standing
+from curve_operator.status.events import transitions
+from curve_operator.status.publisher import interrupted, with_standing
 from curve_storage.errors import PermissionDenied
 
 

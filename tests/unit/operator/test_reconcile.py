@@ -117,7 +117,7 @@ async def test_an_unexpected_error_is_told_and_the_next_good_round_clears_it(api
     assert (found["status"], found["reason"]) == ("False", "InternalError")
     assert "AttributeError" in found["message"] and api.status("a", "demo")["message"] == found["message"]
     events = [item for (kind, _, _), item in api.objects.items() if kind == "Event"]
-    assert [item["reason"] for item in events if item["type"] == "Warning"] == ["ReconciledInternalError"]
+    assert [item["reason"] for item in events if item["type"] == "Warning"] == ["ReconcileFailed"]
     api.objects[names.KIND, "a", "demo"]["spec"].pop("placement")
     await operator.round("a", "demo")
     assert api.condition("a", "demo", "Reconciled")["status"] == "True"

@@ -8,7 +8,8 @@ from typing import Any
 from curve_operator import names
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.model.observed import NO_MDS
-from curve_operator.status.publisher import changed, transitions, unreadable
+from curve_operator.status.events import transitions
+from curve_operator.status.publisher import changed, unreadable
 
 
 def test_a_serving_cluster(world: Any) -> None:
@@ -107,7 +108,7 @@ def test_a_cluster_whose_etcd_came_up_empty_is_still_the_same(world: Any) -> Non
     assert (status.cluster_id, status.volumes, status.health) == ("c-1", 3, "Unavailable")
     assert "leave the chunkservers' disks as they are" in status.message
     events = {event.reason: event for event in transitions(before, status)}
-    assert "metadata of cluster c-2" in events["MdsReadyAnotherCluster"].message
+    assert "metadata of cluster c-2" in events["MdsUnavailable"].message
     world.resource["metadata"]["deletionTimestamp"] = "2026-01-02T00:00:00Z"
     assert world.step().actions == []
     assert next(item.status for item in world.status().conditions if item.type == "DeletionBlocked") == "True"
@@ -145,7 +146,7 @@ def test_events_only_on_transitions(world: Any) -> None:
     world.register(pool=True, health="degraded", reasons=("copyset 3 lacks a member",))
     world.step()
     (event,) = transitions(settled, world.status())
-    assert (event.type, event.reason) == ("Warning", "HealthDegraded")
+    assert (event.type, event.reason) == ("Warning", "ClusterDegraded")
     assert "copyset 3" in event.message
 
 

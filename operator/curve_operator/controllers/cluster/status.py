@@ -58,7 +58,7 @@ def make_status(
     else:
         findings.append(Finding("Reconciled", True, "Succeeded"))
     ready = pool_created and mds.known and mds.health != "unavailable" and not settings.problems
-    phase = _phase(settings, observed, plan, ready=ready, pool_created=pool_created, all_up=running == wanted > 0)
+    phase = _phase(settings, observed, plan, ready=ready, pool_created=pool_created)
     health, reasons = _health(observed, plan, pool_created=pool_created)
     message = _message(settings, phase, health, waiting, reasons)
     findings.append(Finding("Ready", ready, "Serving" if ready else "NotServing", message))
@@ -131,9 +131,8 @@ def make_status(
     )
 
 
-def _phase(
-    settings: Settings, observed: Observed, plan: Plan, *, ready: bool, pool_created: bool, all_up: bool
-) -> Phase:
+def _phase(settings: Settings, observed: Observed, plan: Plan, *, ready: bool, pool_created: bool) -> Phase:
+    """Return the phase. It is Ready only while the cluster can serve I/O."""
     if observed.deleting:
         return "Deleting"
     if settings.problems:
@@ -142,7 +141,12 @@ def _phase(
         return "Creating" if observed.workloads("etcd") or observed.workloads("mds") else "Pending"
     if plan.updating:
         return "Updating"
-    return "Ready" if ready or all_up else "Creating" if not observed.mds.known and not observed.status else "Ready"
+    if observed.status.get("phase") in (None, "Pending", "Creating"):
+        # A new cluster gets its block pool before its metaservers have started. That is not an outage.
+        starting = any(each.ok is False and each.type in ("MetaserverReady", "MetaPoolReady") for each in plan.findings)
+        if starting or not ready:
+            return "Creating"
+    return "Ready" if ready else "Unavailable"
 
 
 def _health(observed: Observed, plan: Plan, *, pool_created: bool) -> tuple[Health, list[str]]:
@@ -178,7 +182,7 @@ def _message(settings: Settings, phase: str, health: str, waiting: list[str], re
         return f"deletion is blocked: {waiting[0]}" if waiting else "the cluster is being deleted"
     if settings.problems:
         return settings.problems[0]
-    if phase != "Ready" and waiting:
+    if phase not in ("Ready", "Unavailable") and waiting:
         return f"waiting for {waiting[0]}"
     if health == "Healthy":
         paused = "; the operator is paused" if settings.paused else ""

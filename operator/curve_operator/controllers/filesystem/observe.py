@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from curve_operator import names
-from curve_operator.clients.mds import MdsConnection
+from curve_operator.clients.mds import MdsConnection, describe_error
 from curve_operator.controllers.cluster.dependents import of_cluster
 from curve_operator.controllers.cluster.observe import node_of
 from curve_operator.controllers.cluster.parse_spec import interpret
@@ -148,7 +148,7 @@ async def _ask(kube: Kube, cluster: Cluster, wanted: Wanted, seen: Seen) -> Answ
         cluster_id = (await cluster.mds.admin.GetStatus(mds_pb2.Empty())).cluster_id
         listed = (await service.List(pb.ListRequest())).filesystems
     except CurveError as error:
-        return Answers(error=f"the MDS is unreachable: {error}")
+        return Answers(error=f"the MDS is unreachable: {describe_error(error)}")
     if cluster_id != seen.cluster_status.get("clusterId"):
         return Answers(error=f"the MDS has metadata of another cluster: see the status of {wanted.spec.cluster_name}")
     records = {item.name: _record(item) for item in listed}
@@ -164,7 +164,7 @@ async def _ask(kube: Kube, cluster: Cluster, wanted: Wanted, seen: Seen) -> Answ
         if wanted.spec.s3 is None and wanted.spec.object_server.storage_class_name is None:
             answers = await with_volume(cluster.mds, answers, wanted.name, int(seen.status.get("volumeId") or 0))
     except CurveError as error:
-        return Answers(error=f"the MDS is unreachable: {error}")
+        return Answers(error=f"the MDS is unreachable: {describe_error(error)}")
     if record is None or record.store != wanted.store or record.state != "ready":
         return answers
     try:
@@ -172,7 +172,7 @@ async def _ask(kube: Kube, cluster: Cluster, wanted: Wanted, seen: Seen) -> Answ
             answers, options=dict((await service.Administer(pb.NameRequest(name=record.name))).store_options)
         )
     except CurveError as error:
-        return Answers(error=f"the MDS is unreachable: {error}")
+        return Answers(error=f"the MDS is unreachable: {describe_error(error)}")
     try:
         answers = replace(answers, usage=await within(TIMEOUT, "metaservers", lifecycle.usage(cluster, record.name)))
         answers = replace(

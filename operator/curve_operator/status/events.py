@@ -1,0 +1,118 @@
+"""Decide which Kubernetes events a change of a resource's status produces: one event for each cause.
+
+One failure changes several fields at once. If etcd loses its quorum, for example, `EtcdReady`, `MdsReady`, the pool
+conditions, `health` and `phase` all change. They are reported as one event that names the most fundamental component.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from curve_operator.api.cluster_status import ClusterStatus
+from curve_operator.api.filesystem import FilesystemStatus
+
+Status = Mapping[str, Any]
+
+_OUTAGES = {
+    "EtcdReady": "EtcdUnavailable",
+    "MdsReady": "MdsUnavailable",
+    "ChunkserverReady": "ChunkserverUnavailable",
+    "MetaserverReady": "MetaserverUnavailable",
+    "ClusterReady": "ClusterUnavailable",
+    "StoreReady": "ObjectStoreUnavailable",
+    "MetadataReady": "MetadataUnavailable",
+}
+"""The event reason for each readiness condition that is False. A component is listed before those that need it."""
+
+_PROBLEMS = {
+    ("Accepted", "False"): "SpecRejected",
+    ("BackedUp", "False"): "BackupFailed",
+    ("CredentialsRead", "False"): "CredentialsInvalid",
+    ("DataRemoved", "False"): "DataNotRemoved",
+    ("DeletionBlocked", "True"): "DeletionBlocked",
+    ("DisksRefused", "True"): "DisksRefused",
+    ("Reconciled", "False"): "ReconcileFailed",
+}
+"""The reason of the warning for a (condition, status) that has a cause of its own."""
+
+_CHANGES = {
+    ("Accepted", "True"): "SpecAccepted",
+    ("BackedUp", "True"): "BackupSucceeded",
+    ("Reconciled", "True"): "ReconcileSucceeded",
+    ("ZonesSpread", "False"): "ZonesNotSpread",
+    ("ZonesSpread", "True"): "ZonesSpread",
+}
+"""The reason of the normal event for a (condition, status). A condition's first value produces no such event."""
+
+
+@dataclass(frozen=True)
+class EventText:
+    """The content of a Kubernetes event. `type` is "Normal" or "Warning"."""
+
+    type: str
+    reason: str
+    message: str
+
+
+def transitions(before: Status, after: ClusterStatus | FilesystemStatus) -> list[EventText]:
+    """Return the events for the change from the stored status `before` to `after`."""
+    subject = "Cluster" if isinstance(after, ClusterStatus) else "Filesystem"
+    current = after.model_dump(mode="json", by_alias=True)
+    events = _condition_events(before, current)
+    if event := _health_event(subject, before, current):
+        events.append(event)
+    elif before.get("phase") != after.phase and not any(
+        each.type == "Warning" or each.reason == "SpecAccepted" for each in events
+    ):
+        kind = "Warning" if after.phase in ("Failed", "Unavailable") else "Normal"
+        events.append(EventText(kind, f"{subject}{after.phase}", after.message or f"the phase is {after.phase}"))
+    return events
+
+
+def _condition_events(before: Status, after: Status) -> list[EventText]:
+    previous = {item["type"]: item["status"] for item in before.get("conditions") or ()}
+    events = []
+    for condition in after["conditions"]:
+        name, status = key = condition["type"], condition["status"]
+        if previous.get(name) == status:
+            continue
+        if key in _PROBLEMS:
+            events.append(EventText("Warning", _PROBLEMS[key], condition["message"]))
+        elif key in _CHANGES and name in previous:
+            events.append(EventText("Normal", _CHANGES[key], condition["message"] or f"{name} is {status}"))
+    return events
+
+
+def _health_event(subject: str, before: Status, after: Status) -> EventText | None:
+    """Return the one event for a change of health or of its root cause, or None if there is no such change."""
+    old, new = _health(before), _health(after)
+    if new == "Healthy":
+        recovered = old in ("Degraded", "Unavailable")
+        return EventText("Normal", f"{subject}Healthy", after["message"]) if recovered else None
+    if new == "Unknown":
+        return None
+    earlier, failing = _failing_components(before), _failing_components(after)
+    cause = next(iter(failing), None)
+    # With unchanged health, report only a more fundamental failure. If no component was failing before, the pod's
+    # readiness has merely caught up with what the MDS had already reported.
+    if new == old and (cause is None or not earlier or cause in earlier):
+        return None
+    if cause is not None:
+        return EventText("Warning", _OUTAGES[cause], failing[cause])
+    return EventText("Warning", f"{subject}{new}", "; ".join(after.get("reasons", ())[:3]) or after["message"])
+
+
+def _health(status: Status) -> str:
+    """Return the health as far as events are concerned. It is Unknown while components are expected to be down."""
+    phase = status.get("phase")
+    if phase in (None, "Pending", "Creating", "Deleting", "Failed"):
+        return "Unknown"
+    return str(status.get("health") or ("Healthy" if phase == "Ready" else "Unavailable"))
+
+
+def _failing_components(status: Status) -> dict[str, str]:
+    """Return the message of each readiness condition that is False, the most fundamental component first."""
+    failing = {item["type"]: item for item in status.get("conditions") or () if item["status"] == "False"}
+    return {name: failing[name].get("message", "") for name in _OUTAGES if name in failing}
