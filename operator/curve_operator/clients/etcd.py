@@ -21,7 +21,7 @@ from curve_operator.model.settings import Settings
 from curve_storage.errors import Unavailable
 from curve_storage.telemetry import logs
 
-log = logs.get("curve_operator.etcd")
+log = logs.get("curve_operator.clients.etcd")
 
 LOOK_TIMEOUT = 2.0
 CHANGE_TIMEOUT = 10.0

@@ -24,8 +24,8 @@ from curve_storage.rpc.caller_identity import ADMINISTRATOR
 NAME = "mds"
 WIPE = ""
 HTTP_PORT = 6701
-NO_ETCD = ("etcd is unreachable at ", "etcd does not answer at ")
-"""The start of an MDS's /readyz reply when it cannot reach etcd, in this release and in earlier ones.
+NO_ETCD = "etcd does not answer at "
+"""The start of an MDS's /readyz reply when it cannot reach etcd. The wording is the same in all releases.
 
 Its etcd endpoints follow. An MDS of an older release reads the endpoints only at startup, and must be
 restarted if all have changed.

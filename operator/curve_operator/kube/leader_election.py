@@ -110,7 +110,7 @@ class Lease:
         while True:
             try:
                 if await self.attempt():
-                    log.info("leader", identity=self._identity)
+                    log.info("acquired the leader Lease", identity=self._identity)
                     return
                 if not told:
                     log.info(

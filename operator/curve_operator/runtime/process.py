@@ -25,7 +25,7 @@ from curve_storage.errors import ConfigError
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 
-log = logs.get("curve_operator.process")
+log = logs.get("curve_operator.runtime.process")
 
 
 @dataclass

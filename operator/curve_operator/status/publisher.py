@@ -161,7 +161,11 @@ class Teller:
             # The resource has just been deleted. Problems with its deletion still deserve an event.
             pass
         for event in transitions(before, status):
-            log.info("event", resource=f"{metadata['namespace']}/{metadata['name']}", reason=event.reason)
+            log.info(
+                "emitting a Kubernetes event",
+                resource=f"{metadata['namespace']}/{metadata['name']}",
+                reason=event.reason,
+            )
             await self.event(resource, event)
 
     async def event(self, resource: dict[str, Any], event: EventText) -> None:

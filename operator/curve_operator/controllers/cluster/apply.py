@@ -43,7 +43,7 @@ from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry import logs
 
-log = logs.get("curve_operator.apply")
+log = logs.get("curve_operator.controllers.cluster")
 
 _ADMIN_STATES = {
     "active": pb.ADMIN_STATE_READWRITE,
@@ -71,11 +71,18 @@ async def act(
     errors = []
     different = False
     for action in plan.actions:
-        log.info("action", cluster=f"{settings.namespace}/{settings.name}", do=_title(action), reason=action.reason)
+        log.info(
+            "applying an action",
+            cluster=f"{settings.namespace}/{settings.name}",
+            action=_title(action),
+            reason=action.reason,
+        )
         try:
             different |= await _do(kube, mds, settings, observed, action, now)
         except CurveError as error:
-            log.warning("action failed", do=_title(action), error=str(error))
+            log.warning(
+                "failed to apply an action; the next reconcile retries it", action=_title(action), error=str(error)
+            )
             errors.append(f"{_title(action)}: {error}")
             if isinstance(action, SetFinalizers):
                 # The resource may be gone, and objects created for it now would never be deleted.

@@ -59,7 +59,7 @@ async def act(kube: Kube, mds: MdsConnection, seen: Seen, plan: FilesystemPlan) 
         return [], True
     errors, different = [], False
     for action in plan.actions:
-        log.info("action", filesystem=f"{namespace}/{name}", reason=action.reason)
+        log.info("applying an action", filesystem=f"{namespace}/{name}", reason=action.reason)
         try:
             match action:
                 case Apply(manifest=manifest):
@@ -89,7 +89,7 @@ async def act(kube: Kube, mds: MdsConnection, seen: Seen, plan: FilesystemPlan) 
     for call in plan.calls:
         assert seen.cluster is not None
         title = f"{_TITLES[type(call)]} file system {call.name}"
-        log.info("action", filesystem=f"{namespace}/{name}", do=title, reason=call.reason)
+        log.info("applying an action", filesystem=f"{namespace}/{name}", action=title, reason=call.reason)
         try:
             await within(TIMEOUT, "cluster and store", _call(await connect(kube, mds, seen.cluster), seen, call))
         except CurveError as error:
